@@ -21,7 +21,7 @@ from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 
 MOST_WRITES: Final = 50
-"""Most writes in one cycle. When a thousand nodes drift at once, launches must not queue behind their conditions."""
+"""Most writes in one cycle. When a thousand nodes drift at once, evictions must not queue behind their conditions."""
 
 
 def claim_writes(snapshot: Snapshot) -> tuple[AddFinalizer | WriteClaimStatus, ...]:

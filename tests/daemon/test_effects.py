@@ -313,6 +313,20 @@ def test_nodes_are_marked_before_others_are_bought_instead_of_them() -> None:
     actor.close()
 
 
+def test_launches_that_wait_for_ec2_hold_up_no_other_action(monkeypatch: pytest.MonkeyPatch) -> None:
+    ec2_answers, done = threading.Event(), threading.Event()
+    monkeypatch.setitem(executing.CARRIERS, a.Launch, lambda *_: ec2_answers.wait(60.0))
+    monkeypatch.setitem(executing.CARRIERS, a.WriteClaimStatus, lambda *_: done.set())
+    actor = actor_for(World())
+    launches = [_launch(f"w-{number}", "w") for number in range(10)]
+    try:
+        actor.carry_out(Plan(now=NOW, actions=(*launches, a.WriteClaimStatus(REASON, a.Target("old"), ()))))
+        assert done.wait(10.0)
+    finally:
+        ec2_answers.set()
+        actor.close()
+
+
 def test_the_rest_of_an_object_that_never_comes_back_is_forgotten() -> None:
     """Each pod that is evicted leaves one."""
     world = World()

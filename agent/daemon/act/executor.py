@@ -91,8 +91,9 @@ class Actor:
     wake: Callable[[], None]
     workers: int = 8
     pool: Executor | None = None
-    """The executor for all actions. By default the actor creates its own, with ``workers`` threads."""
+    """The executor for all actions. By default launches have ``workers`` threads, and other actions as many again."""
     _pool: Executor = field(init=False)
+    _launch_pool: Executor = field(init=False)
     _review_pool: Executor = field(init=False)
     _under_way: dict[str, Future[bool]] = field(default_factory=dict)
     _drafts: dict[str, ClaimDraft] = field(default_factory=dict)
@@ -101,6 +102,7 @@ class Actor:
 
     def __post_init__(self) -> None:
         self._pool = self.pool or ThreadPoolExecutor(max_workers=self.workers, thread_name_prefix="effect")
+        self._launch_pool = self.pool or ThreadPoolExecutor(max_workers=self.workers, thread_name_prefix="launch")
         self._review_pool = self.pool or ThreadPoolExecutor(REVIEWS_AT_ONCE, thread_name_prefix="review")
 
     def carry_out(self, plan: Plan) -> tuple[Action, ...]:
@@ -121,7 +123,7 @@ class Actor:
                 reviews += is_review
                 if isinstance(action, a.Launch | a.AdoptMachine):
                     self._drafts[key] = action.draft
-                future = (self._review_pool if is_review else self._pool).submit(self._run_action, action, first)
+                future = self._pool_for(action).submit(self._run_action, action, first)
                 self._under_way[key] = future
             for launch in _awaited_replacements(action):
                 marks[launch].append(future)
@@ -168,8 +170,18 @@ class Actor:
 
     def close(self) -> None:
         """Cancel the queued actions and accept no more. The next process continues any that do not finish."""
-        self._pool.shutdown(wait=False, cancel_futures=True)
-        self._review_pool.shutdown(wait=False, cancel_futures=True)
+        for pool in (self._pool, self._launch_pool, self._review_pool):
+            pool.shutdown(wait=False, cancel_futures=True)
+
+    def _pool_for(self, action: Action) -> Executor:
+        """Return the workers that run the action.
+
+        Launches wait for EC2 and reviews wait for STS. Each kind has its own workers, so that evictions, joining nodes
+        and statuses never queue behind them.
+        """
+        if isinstance(action, a.ReviewCertificate):
+            return self._review_pool
+        return self._launch_pool if isinstance(action, a.Launch | a.ContinueLaunch) else self._pool
 
     def _startable_actions(self, plan: Plan) -> list[Action]:
         """Return the plan's actions that are not backing off.
@@ -197,7 +209,7 @@ class Actor:
         Every error except ``Fenced`` starts a back-off for the action's object.
         """
         rests = backoff_key(action)
-        # These were submitted earlier, so they already have workers and waiting cannot deadlock.
+        # These were submitted earlier and wait for nothing themselves, so waiting cannot deadlock.
         if not all(done.result() for done in first):
             return False
         try:
