@@ -193,10 +193,10 @@ def conditions(listed: tuple[Condition, ...]) -> list[dict[str, object]]:
 def with_condition(held: tuple[Condition, ...], new: Condition, now: datetime) -> tuple[Condition, ...]:
     """Return the conditions ``held`` with ``new`` added. An old condition of the same type is dropped.
 
-    If the status is unchanged, the old transition time is kept. Otherwise the transition time is ``now``.
+    If the status is unchanged, the old transition time is kept. Otherwise it is that of ``new``, or else ``now``.
     """
     old = next((c for c in held if c.type == new.type), None)
-    since = old.last_transition if old is not None and old.status == new.status else now
+    since = old.last_transition if old is not None and old.status == new.status else new.last_transition
     dated = msgspec.structs.replace(new, last_transition=since or now)
     return (*(c for c in held if c.type != new.type), dated)
 

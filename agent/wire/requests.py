@@ -5,6 +5,7 @@ Sources: kubernetes.io/docs/concepts/workloads/pods/sidecar-containers (resource
 """
 
 from collections.abc import Iterable
+from datetime import datetime
 
 import msgspec
 
@@ -56,16 +57,42 @@ class Container(msgspec.Struct, gc=False, rename="camel"):
     ports: tuple[Port, ...] | None = None
 
 
+class _Run(msgspec.Struct, gc=False, rename="camel"):
+    started_at: datetime | None = None
+
+
+class _ContainerState(msgspec.Struct, gc=False):
+    running: _Run | None = None
+    terminated: _Run | None = None
+
+
 class ContainerStatus(msgspec.Struct, gc=False, rename="camel"):
     """An entry of ``status.containerStatuses``. During an in-place resize, its resources lag behind the spec."""
 
     name: str | None = None
     resources: Needs | None = None
     allocated_resources: Quantities | None = None
+    state: _ContainerState | None = None
+    restart_count: int | None = None
 
     def given(self) -> Resources:
         """Return, per resource, the larger of the requests in effect and the allocated resources."""
         return larger(self.resources, self.allocated_resources)
+
+
+def running_since(statuses: Iterable[ContainerStatus]) -> datetime | None:
+    """Return when the last of a pod's containers started.
+
+    Returns None if a container has not started yet, or was restarted and so no longer reports its first start.
+    """
+    latest = None
+    for status in statuses:
+        run = (status.state.running or status.state.terminated) if status.state is not None else None
+        if run is None or run.started_at is None or status.restart_count:
+            return None
+        if latest is None or run.started_at.timestamp() > latest.timestamp():
+            latest = run.started_at
+    return latest
 
 
 class AllocatedResources(msgspec.Struct):
