@@ -120,6 +120,8 @@ class Pod(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     claims: tuple[str, ...] = ()
     """Names of the PersistentVolumeClaims it mounts."""
     started_at: datetime | None = None
+    running_since: datetime | None = None
+    """When the last of its containers started. None before that, and after a container was restarted."""
     restart_policy: str = "Always"
     """``Never`` and ``OnFailure`` are for pods that run to an end."""
     scheduler_name: str = ""

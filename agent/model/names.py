@@ -120,6 +120,12 @@ TRIAL: Final = "joinery.sh/trial"
 """On a NodeClaim of `joinery try`: when the daemon deletes it at the latest. Also the taint that keeps pods off it."""
 ADOPT: Final = "joinery.sh/adopted"
 """On a NodeClaim that was rebuilt from an instance's tags: the instance's id."""
+USER_DATA_STARTED: Final = "joinery.sh/user-data-started"
+"""Label of a Node, set by its machine: when Joinery's script began, in seconds since 1970."""
+JOIN_STARTED: Final = "joinery.sh/join-started"
+"""Label of a Node, set by its machine: when Joinery's script called ``kubeadm join``, in seconds since 1970."""
+BAKED: Final = "joinery.sh/baked"
+"""Label of a Node, set by its machine: ``true`` if it started from a baked image, else ``false``."""
 
 # EC2 tags. Keys with a slash are fine for tags but not readable through IMDS.
 TAG_CLUSTER: Final = "joinery.sh/cluster"
