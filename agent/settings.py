@@ -142,6 +142,9 @@ class Settings(Written):
     terminate_first: Flag = True
     """Whether a drifted, expired or unhealthy node is terminated before its replacement is launched if the replacement
     needs its place: in a full capacity reservation, or in a static pool at its limit. If false, the node stays."""
+    bake_images: Flag = False
+    """Whether Joinery bakes an image for each EC2NodeClass, from which nodes start without installing anything. Each
+    bake runs a small instance for some minutes. New installations start with true."""
     lease_duration_seconds: Annotated[Whole, Between(5, 300)] = 15
     """After this many seconds without a renewal of the Lease, another daemon takes over."""
     log_format: Literal["auto", "json", "console"] = "auto"

@@ -107,6 +107,11 @@ spec:
                 type: string
                 description: 'Joinery''s extension: when to switch to the newest matching image, as a cron schedule in UTC.
                   Unset: when the terms change, or with `joinery ami bump`.'
+              bake:
+                type: boolean
+                description: 'Joinery''s extension: whether the class''s images are baked, if the setting bakeImages is on.
+                  Unset: only if the class has the distribution''s own image and joins by Joinery''s script. Changing it replaces
+                  no node.'
               subnetSelectorTerms:
                 description: Where nodes are launched. If a zone has several matching subnets, the one with the most free
                   addresses is used.
@@ -641,7 +646,7 @@ spec:
                 description: Instance profile in use.
               conditions:
                 description: Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,
-                  PlacementGroupReady, ValidationSucceeded.
+                  PlacementGroupReady, ValidationSucceeded, Baked.
                 items:
                   description: One condition of a status, in the shape that Kubernetes uses everywhere.
                   properties:

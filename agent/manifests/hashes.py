@@ -19,6 +19,7 @@ _CLASS_EXCLUDED: Final = frozenset(
         "amiFamily",
         "amiSelectorTerms",
         "amiRefresh",
+        "bake",
         "subnetSelectorTerms",
         "securityGroupSelectorTerms",
         "capacityReservationSelectorTerms",

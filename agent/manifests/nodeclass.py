@@ -49,6 +49,9 @@ class EC2NodeClassSpec(Written):
     ami_refresh: Schedule | None = None
     """Joinery's extension: when to switch to the newest matching image, as a cron schedule in UTC. Unset: when the
     terms change, or with `joinery ami bump`."""
+    bake: Flag | None = None
+    """Joinery's extension: whether the class's images are baked, if the setting bakeImages is on. Unset: only if the
+    class has the distribution's own image and joins by Joinery's script. Changing it replaces no node."""
     subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
     """Where nodes are launched. If a zone has several matching subnets, the one with the most free addresses is
     used."""
@@ -219,7 +222,7 @@ class EC2NodeClassStatus(Observed):
     """Instance profile in use."""
     conditions: Conditions = CONDITION_LIST
     """Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,
-    PlacementGroupReady, ValidationSucceeded."""
+    PlacementGroupReady, ValidationSucceeded, Baked."""
 
 
 class EC2NodeClassManifest(Written):

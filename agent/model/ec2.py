@@ -6,6 +6,7 @@ from typing import Final, Literal
 import msgspec
 
 from agent.model import names
+from agent.model.baking import TAG_BAKE
 from agent.model.constraints import Requirement, named_value
 from agent.model.kubernetes import Condition, Meta
 from agent.model.names import ClaimName, ClaimUid, ClassName, InstanceId, InstanceTypeName, PoolName, ProviderId, Zone
@@ -325,6 +326,11 @@ class Machine(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """Name of its pool, from its tags."""
         return PoolName(v) if (v := self.tags.get(names.TAG_POOL)) else None
 
+    @property
+    def bake(self) -> str:
+        """The ID of the bake that it is the builder of, from its tags. Empty for any other instance."""
+        return "" if names.TAG_CLAIM_UID in self.tags else self.tags.get(TAG_BAKE, "")
+
     def is_ours(self, cluster: str, cluster_uid: str) -> bool:
         """Return whether the tags show that Joinery launched the instance for this cluster, and so may terminate it.
 
@@ -357,6 +363,8 @@ class Override(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Its rank by corrected prices, 0 for the cheapest. None: EC2 chooses by its own prices."""
     kubelet: KubeletValues = ()
     """Computed kubelet settings of its type. They go into the launch template, so one request has only one set."""
+    plain_image_id: str = ""
+    """The image that ``image_id`` was baked from, or empty if it is not a baked image."""
 
 
 class LaunchRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -1,0 +1,124 @@
+"""Baked images: node images that the daemon prepares, so that new machines need not install anything.
+
+A *bake* is one attempt to make such an image. A *builder* instance boots the plain image, prepares itself and powers
+off, and its disk becomes the image. Builder, image and snapshot all carry the bake's ID in a tag.
+"""
+
+from datetime import datetime
+from typing import Final, Literal
+
+import msgspec
+
+from agent.model.kubernetes import Condition
+from agent.model.names import ClassName, InstanceId
+from agent.model.reasons import Reason
+
+BAKED: Final = "Baked"
+"""The type of the EC2NodeClass condition that says whether new nodes start from baked images."""
+RECORDS: Final = "joinery.sh/bakes"
+"""Annotation of an EC2NodeClass: the latest ``BakeRecord`` of each architecture, as JSON."""
+REQUEST: Final = "joinery.sh/bake-now"
+"""Annotation of an EC2NodeClass, set by `joinery bake`. Each new value starts a bake at once."""
+TAG_BAKE: Final = "joinery.sh/bake"
+"""Tag of a builder, a baked image and its snapshot: the ID of the bake."""
+TAG_PLAIN_IMAGE: Final = "joinery.sh/plain-image"
+"""Tag of a baked image and its snapshot: the image that it was baked from."""
+TAG_BAKED_FROM: Final = "joinery.sh/baked-from"
+"""Tag of a node's instance: ``BAKED=PLAIN`` for each baked image in its launch request, separated by spaces."""
+
+
+def base_of(bake: str) -> str:
+    """Return the part of a bake's ID that covers the plain image, the script and the encryption of the disk.
+
+    A bake's ID is ``BASE-CONTAINERS-TIME``. Images with the same base differ only in the container images that they
+    have pulled, so a node can start from any of them.
+    """
+    return bake.partition("-")[0]
+
+
+def recipe_of(bake: str) -> str:
+    """Return the part of a bake's ID that covers everything in the image: its base and its container images."""
+    return bake.rpartition("-")[0]
+
+
+def plain_image_of(image_id: str, instance_tags: dict[str, str]) -> str:
+    """Return the plain image behind an instance's image. That is the image itself, unless it is a baked one."""
+    pairs = (pair.partition("=") for pair in instance_tags.get(TAG_BAKED_FROM, "").split())
+    return next((plain for baked, _, plain in pairs if baked == image_id), image_id)
+
+
+class BakedImage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """An image that this cluster's daemon has baked."""
+
+    id: str
+    bake: str
+    node_class: ClassName
+    state: Literal["pending", "available", "failed", "disabled"]
+    created_at: datetime
+    state_reason: str = ""
+    """EC2's explanation, if the image has failed."""
+
+
+class BakedSnapshot(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The EBS snapshot of a baked image. It costs money until it is deleted, even if the image is gone."""
+
+    id: str
+    bake: str
+    created_at: datetime
+
+
+class BakeRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rename="camel"):
+    """The latest bake of one class and architecture. It is stored on the class before the builder is bought."""
+
+    bake: str
+    at: datetime
+    """When the bake began, or when it failed."""
+    tries: int = 1
+    """The number of bakes in a row that gave no usable image, counting this one."""
+    generation: int = 0
+    """The generation of the class. After a change of the class, a failed bake is repeated at once."""
+    request: str = ""
+    """The value of the annotation ``REQUEST`` when the bake began."""
+    image: str = ""
+    """The ID of the resulting image, once it is available."""
+    failure: str = ""
+    rejected: tuple[str, ...] = ()
+    """The IDs of baked images from which nodes did not start. They are never used again."""
+
+
+class ClassBaking(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """What the daemon knows about baking for one EC2NodeClass."""
+
+    script: str = ""
+    """A digest of the builder's script and disk settings. Empty if the class is not baked, or is not ready."""
+    refusal: Reason | None = None
+    """Why the class is not baked."""
+    condition: Condition | None = None
+    """The condition ``BAKED`` as it is stored on the class."""
+
+
+class BuilderConsole(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """What a builder has said on its console so far."""
+
+    phase: str = ""
+    failure: str = ""
+
+
+class Baking(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Everything that decisions about baking need, apart from the builders, which are among the instances."""
+
+    classes: dict[ClassName, ClassBaking] = {}
+    images: tuple[BakedImage, ...] = ()
+    snapshots: tuple[BakedSnapshot, ...] = ()
+    consoles: dict[InstanceId, BuilderConsole] = {}
+    fault: Reason | None = None
+    """Why EC2's images could not be listed. ``images`` and ``snapshots`` are then those of the last listing."""
+
+
+def bake_records(annotations: dict[str, str]) -> dict[str, BakeRecord]:
+    """Return the bake records in a class's annotations, by architecture. Unreadable records count as none."""
+    try:
+        records = msgspec.json.decode(annotations.get(RECORDS, "{}"), type=dict[str, BakeRecord])
+    except msgspec.DecodeError:
+        return {}
+    return {architecture: record for architecture, record in records.items() if record.at.tzinfo is not None}
