@@ -229,6 +229,8 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     daemonsets: tuple[DaemonSet, ...] = ()
     jobs: dict[str, Job] = {}
     """By UID. A Job that is not known counts as one without retries."""
+    min_counts: dict[str, int] = {}
+    """By ``namespace/name`` of a PodGroup: how many of its pods must start together."""
     attachments: tuple[VolumeAttachment, ...] = ()
     volumes: tuple[Volume, ...] = ()
     volume_claims: tuple[VolumeClaim, ...] = ()
