@@ -95,6 +95,21 @@ def lasting_taints(taints: Iterable[Taint], claim: NodeClaim) -> tuple[Taint, ..
     return tuple(t for t in taints if not is_ephemeral(t) and (t.key, t.effect) not in startup)
 
 
+def booking_taint(request: str) -> Taint:
+    """Return the taint that stands for the cordon of a node that is booked for this ProvisioningRequest.
+
+    The taint exists only in plans. Its key is that of a cordon, so DaemonSets tolerate it. Its value is the request's
+    ``namespace/name``.
+    """
+    return Taint(UNSCHEDULABLE.key, UNSCHEDULABLE.effect, request)
+
+
+def booking_of(entries: Iterable[Taint | Toleration]) -> str:
+    """Return the request named by a ``booking_taint`` or by its toleration, or "" if there is none among these."""
+    # The API server accepts no slash in the value of a real taint or toleration.
+    return next((entry.value for entry in entries if entry.key == UNSCHEDULABLE.key and "/" in entry.value), "")
+
+
 def describe(taint: Taint) -> str:
     """Return the taint as kubectl writes it: ``key=value:effect``."""
     return f"{taint.key}={taint.value}:{taint.effect}" if taint.value else f"{taint.key}:{taint.effect}"

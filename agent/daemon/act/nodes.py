@@ -200,8 +200,8 @@ def relabel(context: EffectContext, action: RelabelNode) -> None:
 def disrupt(context: EffectContext, action: DisruptNode) -> None:
     """Taint the node, record the reason on its claim and delete the claim.
 
-    If the reason is Empty, the node's pods are listed again after tainting. If a pod has arrived since the decision,
-    the taint is removed and the node stays.
+    If the node goes because it is unused, its pods are listed again after tainting. If a pod has arrived since the
+    decision, the taint is removed and the node stays.
     """
     if action.node is not None:
         node = context.cache.get(NODES, action.node.name)
@@ -209,7 +209,8 @@ def disrupt(context: EffectContext, action: DisruptNode) -> None:
             return
         if not node.has_taint(names.DISRUPTED_TAINT):
             taint_disrupted(context, node)
-        if action.reason.code == "Empty" and (found := _unexpected_pod(context, node.name, action.expendable)):
+        is_unused = action.reason.code in {"Empty", "GangIncomplete"}
+        if is_unused and (found := _unexpected_pod(context, node.name, action.expendable)):
             _cancel_disruption(context, node.name, found)
             return
     mark_disrupted(context, action)
