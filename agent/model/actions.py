@@ -9,6 +9,7 @@ from datetime import datetime
 import msgspec
 
 from agent.model import names
+from agent.model.baking import BakeRecord
 from agent.model.buffers import BufferStatus
 from agent.model.constraints import Requirement
 from agent.model.ec2 import CapacityType, LaunchRequest, Override
@@ -350,6 +351,61 @@ class DeleteTemplate(Act, frozen=True, gc=False, omit_defaults=True, tag="delete
     template_id: str
 
 
+class BakeAct(Act, frozen=True, gc=False, omit_defaults=True):
+    """Base of the actions that make and remove baked images."""
+
+    name: str
+    """What it changes: the name of an EC2NodeClass, or the ID of an instance, image or snapshot."""
+
+
+class LaunchBuilder(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="launchBuilder"):
+    """Record a new bake on its class, then launch the on-demand instance that prepares the image."""
+
+    node_class: Target
+    architecture: str
+    records: dict[str, BakeRecord]
+    """All bake records of the class by architecture, including the new one."""
+    containers: tuple[str, ...]
+    """The container images to pull."""
+    candidates: tuple[Override, ...]
+    """The offerings that EC2 may choose from, cheapest first."""
+    price_nano_usd: int
+    """The hourly price of the most expensive candidate."""
+
+
+class WriteBakeRecords(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="writeBakeRecords"):
+    """Store on a class how its bakes have ended."""
+
+    node_class: Target
+    records: dict[str, BakeRecord]
+
+
+class WriteBakedCondition(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="writeBakedCondition"):
+    """Set the condition Baked of a class. None removes it."""
+
+    condition: Condition | None
+
+
+class CreateImage(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="createImage"):
+    """Make an image of a builder that has powered itself off."""
+
+    node_class: ClassName
+    bake: str
+    plain_image_id: str
+
+
+class TerminateBuilder(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="terminateBuilder"):
+    """Terminate a builder."""
+
+
+class DeregisterImage(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="deregisterImage"):
+    """Deregister a baked image that nothing needs."""
+
+
+class DeleteSnapshot(BakeAct, frozen=True, gc=False, omit_defaults=True, tag="deleteSnapshot"):
+    """Delete the snapshot of a baked image that is gone."""
+
+
 class SetProtectedMode(Act, frozen=True, gc=False, omit_defaults=True, tag="setProtectedMode"):
     """Write the pool's protected-mode annotation, which pauses launches after failed joins.
 
@@ -402,6 +458,13 @@ Action = (
     | WriteBufferStatus
     | WriteClassStatus
     | DeleteTemplate
+    | LaunchBuilder
+    | WriteBakeRecords
+    | WriteBakedCondition
+    | CreateImage
+    | TerminateBuilder
+    | DeregisterImage
+    | DeleteSnapshot
     | SetProtectedMode
     | WriteHolds
 )

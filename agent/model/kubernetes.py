@@ -351,6 +351,8 @@ class DaemonSet(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     meta: Meta
     template: Pod
+    images: tuple[str, ...] = ()
+    """The images of its containers and init containers."""
 
 
 class LabelSelection(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

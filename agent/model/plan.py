@@ -5,6 +5,7 @@ from datetime import datetime
 import msgspec
 
 from agent.model.actions import Action, Launch
+from agent.model.baking import Baking
 from agent.model.buffers import CapacityBuffer
 from agent.model.ec2 import CapacityError, InstanceType, Machine, NodeClass
 from agent.model.kubernetes import (
@@ -160,6 +161,8 @@ class Memory(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """By pool and the generations of the pool and its class: whether each of the last launches joined."""
     given_up: tuple[ClaimUid, ...] = ()
     """Claims whose failed join is already counted; they remain in snapshots until their deletion shows."""
+    unused_images: dict[str, datetime] = {}
+    """By ID: since when nothing has needed a baked image."""
     placed: dict[PodKey, Placed] = {}
     """Pods that have a place on a node and are not bound yet."""
     holds: Holds | None = None
@@ -225,6 +228,8 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     """When ``machines`` was read, so that each listing is counted only once."""
     reservations_at: datetime | None = None
     """When EC2 was asked last how much room capacity reservations have. None: not known."""
+    baking: Baking | None = None
+    """The baked images, and which classes want them. None: they have not been listed."""
     pdbs: tuple[PodDisruptionBudget, ...] = ()
     daemonsets: tuple[DaemonSet, ...] = ()
     jobs: dict[str, Job] = {}
