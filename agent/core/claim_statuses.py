@@ -14,6 +14,7 @@ from agent.core.disruption import drift
 from agent.core.disruption.candidates import Candidate, held_by_time, idle_since
 from agent.core.lifecycle import claims, delays
 from agent.core.lifecycle.conditions import INFORMING, ready
+from agent.core.lifecycle.startup import first_pod_condition
 from agent.model import names
 from agent.model.actions import AddFinalizer, WriteClaimStatus
 from agent.model.kubernetes import Condition, NodeClaim
@@ -44,6 +45,8 @@ def _due_writes(cluster: ClusterState) -> Iterator[AddFinalizer | WriteClaimStat
             yield AddFinalizer(reason, target(claim.meta))
     for claim in idle:
         wanted = _wanted_conditions(cluster, claim)
+        if (started := first_pod_condition(cluster, claim)) is not None:
+            wanted = (*wanted, started)
         held = (c for c in claim.conditions if c.type in INFORMING)
         # Deletion begins a new generation, which the next step of the termination writes anyway.
         is_current = claim.is_leaving or all(c.observed_generation == claim.meta.generation for c in claim.conditions)
