@@ -149,6 +149,8 @@ class RegisterNode(Act, frozen=True, gc=False, omit_defaults=True, tag="register
     """Pods to nominate to the node before it accepts pods. Otherwise kube-scheduler would spread them differently,
     and some would not fit.
     """
+    cordon: bool = False
+    """Whether to cordon the node, because it is booked for a ProvisioningRequest. DaemonSets still start there."""
 
 
 class InitializeNode(Act, frozen=True, gc=False, omit_defaults=True, tag="initializeNode"):
@@ -335,6 +337,29 @@ class WriteBufferStatus(Act, frozen=True, gc=False, omit_defaults=True, tag="wri
     status: BufferStatus
 
 
+class WriteRequestStatus(Act, frozen=True, gc=False, omit_defaults=True, tag="writeRequestStatus"):
+    """Set conditions of a ProvisioningRequest, unless it has changed since the decision."""
+
+    request: Target
+    conditions: tuple[Condition, ...]
+
+
+class BookedNode(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A node that is booked for a ProvisioningRequest, with the pending pods that are to run there."""
+
+    claim: Target
+    node: Target
+    pods: tuple[Target, ...] = ()
+
+
+class OpenNodes(Act, frozen=True, gc=False, omit_defaults=True, tag="openNodes"):
+    """End the booking of nodes, one after the other: nominate its pods, uncordon it, and note that on its claim."""
+
+    request: str
+    """``namespace/name`` of the ProvisioningRequest, which may be gone."""
+    nodes: tuple[BookedNode, ...]
+
+
 class WriteClassStatus(Act, frozen=True, gc=False, omit_defaults=True, tag="writeClassStatus"):
     """Write what a class's selectors were resolved to, and its conditions."""
 
@@ -456,6 +481,8 @@ Action = (
     | WritePoolStatus
     | WriteOverlayStatus
     | WriteBufferStatus
+    | WriteRequestStatus
+    | OpenNodes
     | WriteClassStatus
     | DeleteTemplate
     | LaunchBuilder

@@ -22,6 +22,7 @@ from agent.model.kubernetes import (
 from agent.model.names import ClaimName, ClaimUid, ClassName, InstanceId, PodKey, PoolName
 from agent.model.overlays import NodeOverlay
 from agent.model.reasons import Blocked, Reason, Refusal
+from agent.model.requests import ProvisioningRequest
 from agent.model.resources import Resources
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
 
@@ -222,6 +223,7 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     overlays: tuple[NodeOverlay, ...] = ()
     """Already applied to ``instance_types``; here for their faults and conflicts."""
     buffers: tuple[CapacityBuffer, ...] = ()
+    requests: tuple[ProvisioningRequest, ...] = ()
     machines: tuple[Machine, ...] | None = ()
     """Instances with the cluster's tag, ours and Terraform's. None: EC2 could not be read."""
     machines_at: datetime | None = None
