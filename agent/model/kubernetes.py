@@ -270,6 +270,20 @@ class Closed(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     duration_seconds: int
 
 
+class MissingDevices(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """DRA devices that a pool's new nodes would not offer, although their instance types have them."""
+
+    resource: str
+    """The resource that counts the devices."""
+    why: str
+    types: tuple[str, ...] = ()
+    """The instance types that are affected. Empty: all."""
+
+    def affects(self, kind: str) -> bool:
+        """Return whether nodes of this instance type would lack the devices."""
+        return not self.types or kind in self.types
+
+
 class NodePool(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The rules for launching and disrupting a set of nodes. A pool with ``faults`` does neither."""
 
@@ -307,6 +321,8 @@ class NodePool(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """What is wrong with the manifest, one sentence each, although it passed the CRD's schema."""
     notes: tuple[str, ...] = ()
     """What is accepted but means nothing without EKS, one sentence each."""
+    missing_devices: tuple[MissingDevices, ...] = ()
+    """Derived by ``core.devices``, not read from the pool."""
 
     @property
     def name(self) -> PoolName:
