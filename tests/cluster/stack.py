@@ -36,7 +36,13 @@ class Stack:
         self.folder = folder
         self._boots = boots
         self.control_plane = control_plane
-        self.settings = {"clusterName": "team", "region": REGION, "admission": "attested", **settings}
+        self.settings = {
+            "clusterName": "team",
+            "region": REGION,
+            "admission": "attested",
+            "observeRecord": str(folder / "observed.jsonl"),
+            **settings,
+        }
         self.ec2 = EmbeddedEc2(log=folder / "ec2.log")
         self._exit = ExitStack()
         self.daemon: DaemonProcess | None = None

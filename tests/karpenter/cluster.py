@@ -38,7 +38,6 @@ def cluster(folder: Path) -> Iterator[Stack]:
     plane = ControlPlane(folder / "plane")
     settings = {
         "listenAddress": f"{plane.host}:8081",
-        "observeRecord": str(folder / "observed.jsonl"),
         # Karpenter has no such brakes.
         "maxNodes": 1000,
         "launchesPerMinute": 1000,
