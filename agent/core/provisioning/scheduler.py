@@ -36,7 +36,7 @@ from agent.core.scheduling.pod_groups import PodGroup, PodRules, pod_groups
 from agent.core.scheduling.preferences import PreferenceLevels
 from agent.core.scheduling.requirements import Requirements, normalized
 from agent.core.scheduling.selectors import Selectors, known_namespaces
-from agent.core.scheduling.taints import SOFT
+from agent.core.scheduling.taints import SOFT, booking_of
 from agent.core.scheduling.topology import Running, Topology
 from agent.core.verification import binding_order, verify
 from agent.model import names
@@ -231,8 +231,13 @@ def _run_round(scheduling: Scheduling) -> bool:
     """Place the waiting pods and buy nodes for them within the limits; return whether another round could do more."""
     before = (len(scheduling.bought), len(scheduling.closed), len(scheduling.placement.unavailable))
     new = scheduling.placement.schedule(scheduling.domains())
-    for weight in sorted({pods.where.weight for pods in new}):
-        _buy_nodes(scheduling, weight, [pods for pods in new if pods.where.weight == weight and pods.keys])
+    # A node that is booked for a ProvisioningRequest takes no other pods, so each request is packed by itself.
+    packed = defaultdict[tuple[int, str], list[NewPods]](list)
+    for pods in (pods for pods in new if pods.keys):
+        booking = booking_of(scheduling.placement.groups[pods.group].example.tolerations)
+        packed[pods.where.weight, booking].append(pods)
+    for weight, booking in sorted(packed):
+        _buy_nodes(scheduling, weight, packed[weight, booking])
     if not any(scheduling.placement.waiting.values()) or scheduling.usage.brake() is not None:
         return False
     return (len(scheduling.bought), len(scheduling.closed), len(scheduling.placement.unavailable)) != before
