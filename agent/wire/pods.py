@@ -16,6 +16,8 @@ from agent.wire.requests import AllocatedResources, Container, ContainerStatus, 
 _EVERY_ADDRESS = frozenset({None, "", "0.0.0.0", "::"})  # noqa: S104 - what a manifest may say, not what is bound to
 _UNPLACED = frozenset({"Unschedulable", "Schedulable", "Undetermined"})
 """Reasons of PodScheduled for a pod that needs room. The last two are Volcano's, for a pod that waits for its gang."""
+_REQUEST = "autoscaling.x-k8s.io/consume-provisioning-request"
+_OLD_REQUEST = "cluster-autoscaler.kubernetes.io/consume-provisioning-request"
 _VOLCANO_GROUP = "scheduling.k8s.io/group-name"
 _COSCHEDULING_GROUP = "scheduling.x-k8s.io/pod-group"
 
@@ -104,12 +106,15 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
     def gang(self, metadata: WireMeta) -> str:
         """Return the name of the pod's gang, the group of pods that must be scheduled together.
 
-        Recognizes the pod groups of Kubernetes, Volcano and scheduler-plugins. Returns an empty string if the pod is in
-        no gang or has a scheduling gate.
+        The pods of a ProvisioningRequest are a gang, and so are the pod groups of Kubernetes, Volcano and
+        scheduler-plugins. Returns an empty string if the pod is in no gang or has a scheduling gate.
         """
+        annotations = metadata.annotations or {}
         named = (
-            (self.scheduling_group.pod_group_name if self.scheduling_group is not None else None)
-            or (metadata.annotations or {}).get(_VOLCANO_GROUP)
+            annotations.get(_REQUEST)
+            or annotations.get(_OLD_REQUEST)
+            or (self.scheduling_group.pod_group_name if self.scheduling_group is not None else None)
+            or annotations.get(_VOLCANO_GROUP)
             or (metadata.labels or {}).get(_COSCHEDULING_GROUP)
         )
         return named if named and not self.scheduling_gates else ""

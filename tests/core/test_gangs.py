@@ -75,7 +75,10 @@ def test_nothing_is_bought_for_a_gang_that_a_limit_cuts_short() -> None:
     assert len(plan.refusals) == 8
     [(_, reason)] = plan.refusals[0].reasons
     assert reason.code == "LimitExceeded"
-    assert reason.message.startswith("waits with 7 others of gang default/a: room for 5 of 8, then NodePool workers")
+    assert reason.message == (
+        "waits with 7 others: room for 5 of 8, then NodePool workers is at its limit (nodes: 5); "
+        "gang default/a starts as one"
+    )
 
 
 def test_nothing_is_bought_for_a_gang_with_one_pod_that_no_node_holds() -> None:
@@ -139,7 +142,7 @@ def test_a_gang_that_got_half_of_its_nodes_keeps_none_and_is_tried_again_later_e
         asked = replace(carried_out(asked, plan, seconds=minutes * 60 - 1), claims=())
         plan = decide(asked)
         assert plan.launches == ()
-        assert "got only some of its nodes (room for 2 of 4" in plan.refusals[0].reasons[0][1].message
+        assert "could not start on the nodes that it got (room for 2 of 4" in plan.refusals[0].reasons[0][1].message
         asked = carried_out(asked, plan, seconds=1)
 
 

@@ -19,6 +19,7 @@ from agent.core.lifecycle import draining
 from agent.core.lifecycle.delays import when_finished
 from agent.core.lifecycle.draining import STUCK_AFTER, is_waited_for
 from agent.core.provisioning.headroom import headroom
+from agent.core.scheduling.gangs import gang_name, running_gangs
 from agent.core.scheduling.marks import KEEPS_NODE, kept_by, mark_of
 from agent.core.scheduling.must_finish import must_finish
 from agent.core.scheduling.offerings import price_of
@@ -33,7 +34,7 @@ from agent.core.scheduling.pods import (
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.kubernetes import DISRUPTED, Node, NodeClaim, NodePool, Pod
-from agent.model.names import PodKey, PoolName
+from agent.model.names import NodeName, PodKey, PoolName
 from agent.model.plan import Placement
 from agent.model.reasons import Blocked, ReasonCode
 
@@ -58,6 +59,8 @@ class Candidate(msgspec.Struct, frozen=True, eq=False):
     """The placeholder pods that reserve spare room on this node. They exist only in the plan."""
     work: tuple[Pod, ...] = ()
     """The ``pods`` whose work cannot be repeated, so that they have to finish on this node."""
+    gangs: dict[str, frozenset[NodeName]] = {}
+    """The gangs that run both here and on other nodes, by name, each with all of its nodes."""
 
     @property
     def is_finishing(self) -> bool:
@@ -125,7 +128,7 @@ def candidates(
             occupied |= {placement.node, placement.claim}
         elif placement.node is not None:
             room.setdefault(placement.node, []).append(placement.pod)
-    found = []
+    found, running = [], running_gangs(cluster)
     for claim in cluster.snapshot.claims:
         node, pool = cluster.node_of(claim), cluster.pool.get(claim.pool) if claim.pool is not None else None
         if node is None or pool is None or node.meta.deleted_at is not None or cluster.is_control_plane(node):
@@ -139,7 +142,8 @@ def candidates(
         pods = tuple(pod for pod in moving if not is_expendable(cluster.snapshot, pod))
         work = tuple(pod for pod in pods if must_finish(cluster.snapshot, pod))
         since, kept = idle_since(claim, events), tuple(room.get(node.name, ()))
-        found.append(Candidate(claim, node, pool, pods, price_of(cluster, claim), since, kept, work))
+        gangs = {name: running[name] for pod in pods if pod.gang and (name := gang_name(pod)) in running}
+        found.append(Candidate(claim, node, pool, pods, price_of(cluster, claim), since, kept, work, gangs))
     return tuple(sorted(found, key=lambda c: (c.pool.name, c.claim.name)))
 
 

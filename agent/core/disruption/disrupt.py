@@ -18,6 +18,7 @@ from agent.core.disruption.drift import Drifted
 from agent.core.disruption.emptiness import Empty
 from agent.core.disruption.expiration import Expired
 from agent.core.disruption.finishing import finishing
+from agent.core.disruption.half_sets import GangIncomplete
 from agent.core.disruption.interruption import Interrupted
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
@@ -32,10 +33,11 @@ from agent.core.scheduling.input import SchedulingResult
 from agent.model.actions import DisruptNode, RecordPodEvent, SetFinishing, UndisruptNode
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, ClaimUid
-from agent.model.plan import Notice
+from agent.model.plan import Backoff, Notice
 from agent.model.reasons import Blocked
 
 METHODS: Final[tuple[Method, ...]] = (
+    GangIncomplete(),
     Interrupted(),
     Unhealthy(),
     Expired(),
@@ -63,6 +65,8 @@ class Disruption(msgspec.Struct, frozen=True):
     """Nodes that consolidation may remove if they are not worth their price."""
     notices: tuple[Notice, ...] = ()
     next_at: datetime | None = None
+    backoffs: dict[str, Backoff] = {}
+    """New entries for ``Holds.backoffs``."""
 
 
 def plan_disruption(
@@ -99,7 +103,8 @@ def plan_disruption(
         if not method.is_voluntary:
             _run_method(method, planning, [c for c in every if c.claim.name not in planning.gone], parts)
         elif is_calm:
-            is_calm = not _run_method(method, planning, [c for c in every if c.claim.name not in must], parts)
+            left = [c for c in every if c.claim.name not in must and c.claim.name not in planning.gone]
+            is_calm = not _run_method(method, planning, left, parts)
     is_seen = snapshot.disrupt and snapshot.machines is not None
     tainted = parts.of("nodes whose work finishes", (), finishing, planning) if is_seen else ()
     if any(claim.name in snapshot.busy for claim in snapshot.claims if claim.is_true("Initialized")):
@@ -114,6 +119,7 @@ def plan_disruption(
         consolidatable=planning.consolidatable,
         notices=(*warnings(cluster, every), *blocked_repairs(planning)),
         next_at=min((time for time in planning.times if time > snapshot.now), default=None),
+        backoffs=begun.backoffs,
     )
 
 

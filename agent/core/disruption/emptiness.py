@@ -65,7 +65,8 @@ class Empty(Method):
         for c in candidates:
             if c.claim.name not in sentences or not moving.isdisjoint(promised_pods(c.claim)):
                 continue
-            hold = self.hold(cluster, c) or planning.budgets.hold(c.pool, self.reason)
+            hold = planning.kept_for_gangs.get(c.claim.name) or self.hold(cluster, c)
+            hold = hold or planning.budgets.hold(c.pool, self.reason)
             if hold is not None:
                 planning.hold(c.node.name, hold, self.reason)
                 continue
@@ -83,6 +84,7 @@ def going_empty(planning: Planning) -> list[Candidate]:
         c
         for c in planning.candidates
         if empty.why(cluster, c) and c.claim.name not in planning.gone and moving.isdisjoint(promised_pods(c.claim))
+        if c.claim.name not in planning.kept_for_gangs
         if (hold := empty.hold(cluster, c)) is None or hold.until is not None
         if planning.budgets.size(c.pool, empty.reason) > 0
     ]

@@ -4,11 +4,19 @@ Karpenter deletes them outright. A pod that may not be evicted, or whose work ca
 ``terminationGracePeriod`` ends.
 """
 
+from collections.abc import Sequence
 from datetime import datetime, timedelta
+from typing import Final
 
 from agent.core.cluster import ClusterState
-from agent.core.disruption.candidates import Candidate
+from agent.core.disruption.candidates import Candidate, held_by_other_pods
+from agent.core.disruption.gangs import sharing_gangs
 from agent.core.disruption.method import Forced
+from agent.core.disruption.planning import Planning
+from agent.model.names import ClaimName
+
+EXPIRES_SOON: Final = timedelta(hours=1)
+"""Pods are not moved to a node that expires within this time, and it goes early with an expired node of its gang."""
 
 
 def expires_at(candidate: Candidate) -> datetime | None:
@@ -40,3 +48,24 @@ class Expired(Forced):
     def due_at(self, candidate: Candidate) -> datetime | None:
         """Return when the node expires, or None if it never does."""
         return expires_at(candidate)
+
+    def _affected_nodes(
+        self, planning: Planning, candidates: Sequence[Candidate]
+    ) -> tuple[list[Candidate], dict[ClaimName, str]]:
+        """Return the expired nodes, and the nodes that share a gang with them and expire soon. Also explains each."""
+        cluster, (going, sentences) = planning.cluster, super()._affected_nodes(planning, candidates)
+        due = (c for c in candidates if c.gangs and (c.claim.name in sentences or _may_go_early(cluster, c)))
+        for group in sharing_gangs(due) if going else ():
+            early = [c for c in group if c.claim.name not in sentences]
+            for c in early if len(early) < len(group) else ():
+                together = f"goes with the expired nodes of gang {min(c.gangs)}, so that it restarts only once"
+                sentences[c.claim.name] = f"node {c.node.name} expires within an hour and {together}"
+                going.append(c)
+        return going, sentences
+
+
+def _may_go_early(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the node expires soon, and has no protected pod and no work to finish other than a gang's."""
+    end = expires_at(candidate)
+    is_soon = end is not None and end <= cluster.snapshot.now + EXPIRES_SOON
+    return is_soon and all(pod.gang for pod in candidate.work) and held_by_other_pods(cluster, candidate) is None

@@ -4,15 +4,20 @@ Most subclasses only define when they apply, and inherit the rest. ``disrupt.MET
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
+from typing import Final
 
 from agent.core.cluster import ClusterState
 from agent.core.disruption.candidates import Candidate, Hold, held_by_other_pods, held_by_owner, held_by_work
+from agent.core.disruption.gangs import as_group, held_by_budgets, held_by_other_node, held_by_pause, sharing_gangs
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.simulation import Simulation, Stuck
 from agent.model.names import ClaimName
 from agent.model.reasons import ReasonCode
+
+STUCK_GANGS: Final = 8
+"""After this many gangs whose pods have no other place, no further gang is simulated in the same cycle."""
 
 
 class Method(ABC):
@@ -60,13 +65,13 @@ class Method(ABC):
         If the reason applies to a node that has to stay, the obstacle is recorded in ``planning``.
         """
         sentences = {c.claim.name: why for c in candidates if (why := self.why(planning.cluster, c))}
-        free = []
-        for c in sorted((c for c in candidates if c.claim.name in sentences), key=_disruption_order):
-            hold = self.hold(planning.cluster, c)
-            if hold is None:
-                free.append(c)
-            else:
+        affected = sorted((c for c in candidates if c.claim.name in sentences), key=_disruption_order)
+        holds = {c.claim.name: self.hold(planning.cluster, c) for c in affected}
+        holds |= self._disrupt_gangs(planning, affected, sentences, holds)
+        for c in affected:
+            if (hold := holds[c.claim.name]) is not None:
                 planning.hold(c.node.name, hold, self.reason)
+        free = [c for c in affected if holds[c.claim.name] is None and c.claim.name not in planning.gone]
         # Pods are not sent to nodes that are disrupted next, unless no node can be launched for them.
         later = {c.node.name for c in free} if len(planning.budgets.within(free, self.reason)) < len(free) else set()
         going, simulation, stuck = self._replaceable(planning, free, later)
@@ -83,6 +88,52 @@ class Method(ABC):
     def fall_back(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
         """Handle a failure of ``disrupt``. By default nothing is done, and the next cycle tries again."""
         del planning, candidates
+
+    def _disrupt_gangs(
+        self,
+        planning: Planning,
+        affected: Sequence[Candidate],
+        sentences: Mapping[ClaimName, str],
+        holds: Mapping[ClaimName, Hold | None],
+    ) -> dict[ClaimName, Hold]:
+        """Disrupt the ``affected`` nodes of each gang together, if all of them can go now.
+
+        Returns the obstacle for each node that stays because of its gang, by claim name. ``holds`` has the obstacles
+        of the single nodes. A gang with only one affected node is left to the caller, unless something holds it.
+        """
+        cluster, known, stuck = planning.cluster, {c.node.name for c in planning.candidates}, 0
+        staying = dict[ClaimName, Hold]()
+        for group in sharing_gangs(affected):
+            own = next((as_group(group, hold) for c in group if (hold := holds[c.claim.name])), None)
+            hold = own or held_by_pause(cluster, group) or held_by_other_node(cluster, group, known)
+            if hold is None and len(group) > 1:
+                hold = held_by_budgets(cluster, planning.budgets, group, self.reason)
+                if hold is None and stuck >= STUCK_GANGS:
+                    hold = as_group(group, Hold(f"Node {group[0].node.name}", "other gangs were checked first"))
+                elif hold is None:
+                    hold = self._replace_together(planning, group, sentences, {c.node.name for c in affected})
+                    stuck += hold is not None
+            staying |= {c.claim.name: holds[c.claim.name] or hold for c in group} if hold is not None else {}
+        return staying
+
+    def _replace_together(
+        self,
+        planning: Planning,
+        group: Sequence[Candidate],
+        sentences: Mapping[ClaimName, str],
+        closed: Collection[str],
+    ) -> Hold | None:
+        """Disrupt all nodes of the group and return None, or return why one of their pods would have no place.
+
+        Nodes named in ``closed`` take no pods.
+        """
+        simulation = planning.simulate(group, self.reason, closed=closed)
+        if simulation.stuck:
+            return as_group(group, next(iter(simulation.stuck.values())).hold)
+        planning.disrupt(group, self.reason, sentences, simulation)
+        for c in group:
+            planning.budgets.take(c.pool)
+        return None
 
     def _replaceable(
         self, planning: Planning, free: Sequence[Candidate], closed: Collection[str] = ()
@@ -121,15 +172,16 @@ class Forced(Method):
     def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
         """Disrupt every node that this reason applies to, and plan places for its pods.
 
-        Unless ``goes_at_once`` is set, a node stays while its pods need a replacement that cannot be launched.
+        Unless ``goes_at_once`` is set, a node stays while its pods need a replacement that cannot be launched. The
+        other nodes of its gang then stay too.
         """
         going, sentences = self._affected_nodes(planning, candidates)
         simulation = planning.simulate(going, self.reason, into_promised=True)
-        while not self.goes_at_once and (waiting := {n for n, stuck in simulation.stuck.items() if not stuck.is_final}):
+        while not self.goes_at_once and (waiting := _waiting_nodes(planning.cluster, going, simulation)):
             # Keep the node until a replacement can be launched for its pods.
             for c in going:
                 if c.claim.name in waiting:
-                    planning.hold(c.node.name, simulation.stuck[c.claim.name].hold, self.reason)
+                    planning.hold(c.node.name, waiting[c.claim.name], self.reason)
             going = [c for c in going if c.claim.name not in waiting]
             simulation = planning.simulate(going, self.reason, into_promised=True)
         sentences |= {name: f"{sentences[name]}; {stuck.hold.message}" for name, stuck in simulation.stuck.items()}
@@ -150,6 +202,16 @@ class Forced(Method):
         """Return the nodes that this reason applies to, and the explanation for each by claim name."""
         sentences = {c.claim.name: why for c in candidates if (why := self.why(planning.cluster, c))}
         return [c for c in candidates if c.claim.name in sentences], sentences
+
+
+def _waiting_nodes(cluster: ClusterState, going: Sequence[Candidate], simulation: Simulation) -> dict[ClaimName, Hold]:
+    """Return the obstacles of the nodes that must wait for a replacement, their own or one for their gang."""
+    waiting = {name: stuck.hold for name, stuck in simulation.stuck.items() if not stuck.is_final}
+    for group in sharing_gangs(going):
+        own = next((as_group(group, waiting[c.claim.name]) for c in group if c.claim.name in waiting), None)
+        if (hold := held_by_pause(cluster, group) or own) is not None:
+            waiting = {c.claim.name: hold for c in group} | waiting
+    return waiting
 
 
 def _disruption_order(candidate: Candidate) -> tuple[bool, float, float, ClaimName]:

@@ -7,6 +7,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState, target
 from agent.core.disruption.candidates import BudgetUse, Candidate, Hold, idle_since
+from agent.core.disruption.gangs import kept_for_gangs, sharing_gangs
 from agent.core.disruption.savings import Replacement
 from agent.core.disruption.simulation import Simulation, simulate
 from agent.core.lifecycle.draining import has_time
@@ -47,6 +48,8 @@ class Planning:
         """The times at which the decision may change just because time has passed."""
         self.gone = set[str]()
         """Names of the nodes and claims that this plan disrupts."""
+        self.kept_for_gangs = kept_for_gangs(cluster, self.pods)
+        """The holds on unused nodes that wait for the other nodes of a gang, by claim name."""
         self._promised, self._events = _promised(cluster, result) | _nominated_nodes(cluster), events
 
     def simulate(
@@ -104,7 +107,8 @@ class Planning:
     ) -> None:
         """Add the disruption of these nodes to the plan, with the launches and placements of ``simulation``.
 
-        Each node waits for its replacements, unless ``at_once`` is set.
+        Each node waits for its replacements, unless ``at_once`` is set. Nodes that share a gang also wait for each
+        other's replacements.
 
         Raises:
             PlanInvalid: The planned move of one of their pods fails the check.
@@ -123,6 +127,7 @@ class Planning:
         bought = sum(launch.price_nano_usd for launch in launches)
         # A static pool replaces each of its nodes, whatever is on it.
         static = [launch for launch in launches if self.cluster.pool[launch.draft.pool].replicas is not None]
+        actions = dict[ClaimName, DisruptNode]()
         for c in candidates:
             moved = [places[key] for key in (*(pod.key for pod in c.pods), *c.headroom) if key in places]
             replacements = {p.launch for p in moved if p.launch in by_id and p.launch is not None}
@@ -134,18 +139,19 @@ class Planning:
             coming |= {starting[p.node] for p in moved if p.node in starting}
             self.gone |= {c.claim.name, c.node.name}
             there = self.cluster.pods_on.get(c.node.name, ())
-            self.actions.append(
-                DisruptNode(
-                    reason=Reason(reason, sentences[c.claim.name] + _work_clause(c, reason)),
-                    claim=target(c.claim.meta),
-                    node=target(c.node.meta),
-                    pool=c.pool.name,
-                    savings_nano_usd=c.price - bought * c.price // price,
-                    replacements=tuple(sorted(replacements)),
-                    waits_for=() if at_once else tuple(sorted(coming)),
-                    expendable=tuple(pod.key for pod in there if is_expendable(self.cluster.snapshot, pod)),
-                )
+            actions[c.claim.name] = DisruptNode(
+                reason=Reason(reason, sentences[c.claim.name] + _work_clause(c, reason)),
+                claim=target(c.claim.meta),
+                node=target(c.node.meta),
+                pool=c.pool.name,
+                savings_nano_usd=c.price - bought * c.price // price,
+                replacements=tuple(sorted(replacements)),
+                waits_for=() if at_once else tuple(sorted(coming)),
+                expendable=tuple(pod.key for pod in there if is_expendable(self.cluster.snapshot, pod)),
             )
+        for group in () if at_once else sharing_gangs(candidates):
+            actions |= _waiting_for_all({c.claim.name: actions[c.claim.name] for c in group})
+        self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
         self.result = msgspec.structs.replace(result, refusals=(*result.refusals, *simulation.refusals))
 
@@ -160,12 +166,24 @@ class Planning:
             node, pool = self.cluster.node_of(claim), self.cluster.pool.get(claim.pool) if claim.pool else None
             if node is None or not claim.is_true("Initialized") or node.ready != "True":
                 closed |= {claim.name, node.name if node is not None else claim.name}
+            elif claim.name in self.kept_for_gangs:
+                closed.add(node.name)
             elif pool is not None and pool.consolidate_after_seconds and (since := idle_since(claim, self._events)):
                 ends = since + timedelta(seconds=pool.consolidate_after_seconds)
                 if ends > self.cluster.snapshot.now:
                     closed.add(node.name)
                     self.times.append(ends)
         return frozenset(closed)
+
+
+def _waiting_for_all(actions: Mapping[ClaimName, DisruptNode]) -> dict[ClaimName, DisruptNode]:
+    """Return copies of the disruptions in which each node waits for the replacements of all of them."""
+    launches = tuple(sorted({number for action in actions.values() for number in action.replacements}))
+    claims = tuple(sorted({name for action in actions.values() for name in action.waits_for}))
+    return {
+        name: msgspec.structs.replace(action, replacements=launches, waits_for=claims)
+        for name, action in actions.items()
+    }
 
 
 def _work_clause(candidate: Candidate, reason: ReasonCode) -> str:

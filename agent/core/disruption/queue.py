@@ -9,13 +9,18 @@ from typing import Final
 import msgspec
 
 from agent.core.cluster import ClusterState, target, waits_for
+from agent.core.lifecycle.backoff import pause
+from agent.core.scheduling.gangs import INCOMPLETE, gang_name, pause_in_force, replacement_pause, running_gangs
 from agent.model.actions import DisruptNode, UndisruptNode
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.names import ClaimUid, PoolName
+from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 
 REST: Final = timedelta(minutes=10)
 """How long a node is left alone after its replacement failed."""
+LONGEST_REST: Final = timedelta(hours=4)
+"""The nodes of a gang are left alone for twice as long after each incomplete replacement, up to this time."""
 
 
 class Continued(msgspec.Struct, frozen=True):
@@ -23,6 +28,8 @@ class Continued(msgspec.Struct, frozen=True):
 
     actions: tuple[DisruptNode | UndisruptNode, ...] = ()
     failed: dict[ClaimUid, datetime] = {}
+    backoffs: dict[str, Backoff] = {}
+    """New entries for ``Holds.backoffs``."""
 
 
 def continued(cluster: ClusterState) -> Continued:
@@ -32,6 +39,7 @@ def continued(cluster: ClusterState) -> Continued:
     cancelled if a replacement is missing, the marking is incomplete, or the node has been exempted from repair.
     """
     actions, failed = list[DisruptNode | UndisruptNode](), dict[ClaimUid, datetime]()
+    half_replaced = list[Node]()
     for claim in cluster.snapshot.claims:
         node, why = cluster.node_of(claim), claim.condition("DisruptionReason")
         if node is None or claim.meta.deleted_at is not None or claim.name in cluster.snapshot.busy:
@@ -48,11 +56,36 @@ def continued(cluster: ClusterState) -> Continued:
             # A replacement that was never created has not failed: the process that planned it died.
             if any(name in cluster.claim for name in missing):
                 failed[claim.uid] = cluster.snapshot.now + REST
+            if _is_half_replaced(cluster, claim):
+                half_replaced.append(node)
         elif claim.interruption is not None or all(cluster.claim[n].is_true("Initialized") for n in waits_for(claim)):
             reason = Reason(why.reason, why.message)
             pool = claim.pool or PoolName("")
             actions.append(DisruptNode(reason=reason, claim=target(claim.meta), node=target(node.meta), pool=pool))
-    return Continued(tuple(actions), failed)
+    return Continued(tuple(actions), failed, _gang_pauses(cluster, half_replaced))
+
+
+def _is_half_replaced(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether some of the claim's replacements exist, and others are gone or being deleted."""
+    replacements = (cluster.claim.get(name) for name in waits_for(claim))
+    return len({one is not None and one.meta.deleted_at is None for one in replacements}) > 1
+
+
+def _gang_pauses(cluster: ClusterState, nodes: list[Node]) -> dict[str, Backoff]:
+    """Return a pause for each gang on these nodes that has none yet. ``half_sets`` then gives its replacements back."""
+    snapshot, gangs, pauses = cluster.snapshot, running_gangs(cluster) if nodes else {}, {}
+    for pod in (pod for node in nodes for pod in cluster.pods_on.get(node.name, ())):
+        name = gang_name(pod)
+        if name in gangs and pause_in_force(snapshot, key := replacement_pause(name)) is None:
+            before = snapshot.approvals.holds.backoffs.get(key)
+            tries = before.tries + 1 if before is not None else 1
+            until = snapshot.now + pause(tries, REST, LONGEST_REST)
+            sentence = (
+                f"only some of the replacements for the nodes of gang {name} could be launched. They are given back, "
+                f"and the gang stays where it is until {until:%H:%M} UTC, or `joinery resume`"
+            )
+            pauses[key] = Backoff(tries, snapshot.now, until, Reason(INCOMPLETE, sentence), pod.key)
+    return pauses
 
 
 def _undisrupt(claim: NodeClaim, node: Node, what: str) -> UndisruptNode:

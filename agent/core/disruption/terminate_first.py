@@ -12,6 +12,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState, target
 from agent.core.disruption.candidates import Candidate
+from agent.core.disruption.gangs import held_by_gang
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.repair import Unhealthy, brakes, due_for_repair
@@ -107,6 +108,9 @@ def _may_go(planning: Planning, candidate: Candidate, method: Method) -> bool:
     """Return whether the lack of a replacement is the only obstacle to disrupting the node."""
     cluster = planning.cluster
     if stranded(cluster, candidate.pods, candidate.node.name) is not None:
+        return False
+    # Going one node at a time would restart a gang once for each node. A gang with an unhealthy node is broken anyway.
+    if not isinstance(method, Unhealthy) and held_by_gang(cluster, candidate) is not None:
         return False
     if not method.is_voluntary:
         return True

@@ -5,9 +5,7 @@
 """
 
 from collections.abc import Collection, Iterable, Sequence
-from datetime import timedelta
 from functools import partial
-from typing import Final
 
 import msgspec
 
@@ -24,7 +22,8 @@ from agent.core.disruption.candidates import (
 )
 from agent.core.disruption.consolidation import POLICIES
 from agent.core.disruption.emptiness import always_kept, going_empty
-from agent.core.disruption.expiration import expires_at
+from agent.core.disruption.expiration import EXPIRES_SOON, expires_at
+from agent.core.disruption.gangs import held_by_gang
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.savings import Command, Replacement
@@ -34,10 +33,8 @@ from agent.core.disruption.validation import still_valid
 from agent.core.provisioning.node_claims import with_cheaper_fallbacks
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.scheduling.taints import tolerates
+from agent.core.verification.gangs import check_gangs_stay
 from agent.model.reasons import Blocked, count
-
-EXPIRES_SOON: Final = timedelta(hours=1)
-"""Pods are not moved to a node that expires within this time."""
 
 
 class Underutilized(Method):
@@ -71,6 +68,7 @@ class Underutilized(Method):
         holds = (
             held_by_owner,
             held_by_other_pods,
+            held_by_gang,
             held_by_time,
             held_by_recent_move,
             held_by_work,
@@ -108,6 +106,7 @@ class Underutilized(Method):
             command = _validate_earlier_search(planning, free, working, going_next)
         if command is not None:
             going, replacement = command
+            check_gangs_stay(planning.cluster, {c.node.name for c in going})
             sentence = _describe_consolidation(going, replacement)
             for c in going:
                 planning.budgets.take(c.pool)

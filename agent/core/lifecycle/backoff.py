@@ -28,7 +28,7 @@ FORGOTTEN: Final = timedelta(hours=1)
 """How long a backoff is remembered after its pause ends; a machine that does not join is given up long before."""
 MOST: Final = 500
 """The most backoffs that are kept, because all are stored in one object."""
-NOT_WANTED: Final = frozenset({"Empty", "Underutilized", "Drifted", "Expired", "Static", "Closed"})
+NOT_WANTED: Final = frozenset({"Empty", "Underutilized", "Drifted", "Expired", "Static", "Closed", "GangIncomplete"})
 """Reasons for which a node goes because Joinery decided so."""
 
 

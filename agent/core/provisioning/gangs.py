@@ -1,12 +1,12 @@
 """Buys nodes for all pods of a gang, or for none.
 
-A gang is a group of pods that its scheduler starts together: half of its nodes would cost money and run nothing. Once
-one of its pods runs, the others are ordinary pods.
+1. All pods are scheduled together. If every gang is complete, that is the result.
+2. Otherwise gangs are left out until the remaining ones are complete.
+3. Gangs that were left out are retried one by one. One of them may be spread over minutes by the launch rate.
+4. A gang that has some nodes and cannot get the others is paused. ``disruption.half_sets`` gives those nodes back.
 """
 
-import re
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -16,161 +16,173 @@ from agent.core.cluster import ClusterState
 from agent.core.lifecycle.backoff import pause
 from agent.core.provisioning.priority import SCARCE, schedule_by_priority
 from agent.core.provisioning.scheduler import schedule
+from agent.core.scheduling.gangs import (
+    INCOMPLETE,
+    Gang,
+    kept_until,
+    launch_pause,
+    patience,
+    pause_in_force,
+    pending_gangs,
+)
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pods import is_active, promised_pods
 from agent.core.scheduling.preferences import node_constraints_key
-from agent.model.kubernetes import NodeClaim, Pod
-from agent.model.names import PodKey
-from agent.model.plan import Backoff
-from agent.model.reasons import Reason, Refusal, count
+from agent.core.verification.gangs import check_whole_gangs
+from agent.model.kubernetes import Pod
+from agent.model.plan import Backoff, Snapshot
+from agent.model.quantity import format_amount
+from agent.model.reasons import Reason, Refusal, count, duration
+from agent.model.resources import Resources
 
+ESTIMATES: Final = 2
+"""How often one decision estimates which of the incomplete gangs would fit without the others."""
 TRIES: Final = 8
-"""How many gangs are retried alone in one decision when capacity is short. Each retry is a full scheduling run."""
+"""How many gangs are retried alone in one decision. Each retry is a full scheduling run."""
+MANY_PODS: Final = 1_000
+"""If more pods have a place, a retry is slow. A decision then makes only one, and none if it already buys nodes."""
 FIRST: Final = timedelta(minutes=3)
 """The pause after a gang got only some of its nodes. It doubles each time."""
 LONGEST: Final = timedelta(minutes=30)
-INCOMPLETE: Final = "GangIncomplete"
-_PAUSED: Final = frozenset({"BackOff", "SchedulerRefuses"})
-"""Refusal codes of pods that already have their own pause. After one failed join, it lasts only seconds."""
-_IMPLICIT: Final = re.compile(r"podgroup-[0-9a-f-]{36}")
-"""Matches the groups that Volcano creates for every pod owner, named after its UID. Their pods start one by one."""
-_MIN_AVAILABLE: Final = re.compile(r"pod group is not ready, .*?\b([0-9]{1,9}) minAvailable")
-"""Matches the message in which Volcano reports how many pods of a group must start together."""
+_TOO_FEW_PODS: Final = "GangTooSmall"
+_CONTESTED: Final = SCARCE | {"InsufficientCapacity"}
+"""Refusal codes which mean that a gang might fit if other gangs did not take the room."""
+_TEMPORARY: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _TOO_FEW_PODS})
+"""Refusal codes that usually end soon, so that a gang keeps the nodes that it has."""
 _Reasons = tuple[tuple[str, Reason], ...]
 """Pairs of pool name and reason, as in a ``Refusal``."""
-
-
-class Gang(msgspec.Struct, frozen=True, eq=False):
-    """A group of pods that must start together, none of which runs yet."""
-
-    name: str
-    """``namespace/name``."""
-    pods: tuple[Pod, ...]
-    needed: int
-    """How many of the pods must have a place before the gang can start."""
-    claims: tuple[NodeClaim, ...]
-    """The NodeClaims that were bought for its pods and are not being removed."""
-
-    @property
-    def pause_key(self) -> str:
-        """Its key in ``Holds.backoffs``."""
-        return f"gang/{self.name}"
-
-    def room(self, placed: Collection[PodKey]) -> int:
-        """Return how many of its pods have a place."""
-        return sum(pod.key in placed for pod in self.pods)
 
 
 def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[SchedulingResult, dict[str, Backoff]]:
     """Schedule all pods, but leave out each gang that has too few places to start.
 
-    Returns the result and the new pauses, by ``Gang.pause_key``. A gang is paused if it got only some of its nodes.
-    No pod is placed on those nodes, so they are later removed as empty.
+    Returns the result and the new pauses for ``Holds.backoffs``. A gang is paused if it got only some of its nodes.
 
     Raises:
-        PlanInvalid: as ``schedule``.
+        PlanInvalid: as ``schedule``, or if the result buys nodes for only a part of a gang.
     """
-    gangs = list(_pending_gangs(inputs))
+    snapshot, gangs = cluster.snapshot, pending_gangs(cluster, inputs.pods)
     if not gangs:
         return schedule_by_priority(inputs), {}
-    backoffs = cluster.snapshot.approvals.holds.backoffs
-    paused = {g: b.reason for g in gangs if (b := backoffs.get(g.pause_key)) is not None and b.until > inputs.now}
-    held = {pod.key: reason for gang, reason in paused.items() for pod in gang.pods}
-    inputs = msgspec.structs.replace(inputs, obstacles=inputs.obstacles | held)
-    gangs = [gang for gang in gangs if gang not in paused]
-    result = schedule_by_priority(inputs)
-    if not inputs.launch or len(_complete_gangs(gangs, result)) == len(gangs):
-        return result, {}
-    # Brakes that only spread launches over time must not keep a large gang from ever starting.
-    limits = msgspec.structs.replace(inputs.limits, launches_per_minute=1 << 30)
-    result, refused = _schedule_whole_gangs(msgspec.structs.replace(inputs, limits=limits, protected={}), gangs)
-    recent = sum(inputs.now - at < timedelta(minutes=1) for at in inputs.launches)
-    if inputs.protected or recent + len(result.launches) > inputs.limits.launches_per_minute:
-        result = schedule_by_priority(_without_gangs(inputs, refused))
-    refusals = [
-        Refusal(pod.key, _with_gang_prefix(gang, reasons)) for gang, reasons in refused.items() for pod in gang.pods
-    ]
-    result = msgspec.structs.replace(result, refusals=tuple(sorted((*result.refusals, *refusals), key=lambda r: r.pod)))
-    pauses = (
-        (gang, _new_pause(inputs, gang, reasons, backoffs.get(gang.pause_key))) for gang, reasons in refused.items()
-    )
-    return result, {gang.pause_key: backoff for gang, backoff in pauses if backoff is not None}
+    held = {gang: (("", why),) for gang in gangs if (why := _why_held(snapshot, gang)) is not None}
+    asked = _without_gangs(inputs, held)
+    result, incomplete = _schedule_whole_gangs(asked, [gang for gang in gangs if gang not in held])
+    incomplete |= held
+    result = _with_refusals(result, incomplete)
+    check_whole_gangs(gangs, result)
+    # While nothing may be launched, it is not known whether a gang could be completed.
+    pauses = {
+        launch_pause(gang.name): _new_pause(snapshot, gang, reasons)
+        for gang, reasons in incomplete.items()
+        if inputs.launch and _must_give_back(snapshot, gang, reasons)
+    }
+    ends = (pauses.get(key) or pause_in_force(snapshot, key) for key in (launch_pause(gang.name) for gang in gangs))
+    times = (result.next_at, *(end.until for end in ends if end), *(kept_until(snapshot, gang) for gang in gangs))
+    next_at = min((time for time in times if time is not None and time > snapshot.now), default=None)
+    return msgspec.structs.replace(result, next_at=next_at), pauses
 
 
-def _pending_gangs(inputs: SchedulingInput) -> Iterator[Gang]:
-    """Yield the gangs among the pods to schedule.
+def _why_held(snapshot: Snapshot, gang: Gang) -> Reason | None:
+    """Return why the gang is not scheduled at all, or None.
 
-    A gang is skipped if one of its pods already runs, or if a single pod is enough to start it.
+    It may be paused, lack pods, or have waited too long for a node that is still starting.
     """
-    members = defaultdict[str, list[Pod]](list)
-    for pod in inputs.pods:
-        if pod.gang and not _IMPLICIT.fullmatch(pod.gang):
-            members[f"{pod.meta.namespace}/{pod.gang}"].append(pod)
-    if not members:
-        return
-    on_nodes = (pod for pod in (*inputs.bound, *inputs.pods) if pod.gang and pod.node_name is not None)
-    running = {f"{pod.meta.namespace}/{pod.gang}" for pod in on_nodes if is_active(pod)}
-    staying = (pair.claim for pair in inputs.nodes if pair.claim is not None and not pair.is_leaving)
-    bought = {key: claim for claim in staying for key in promised_pods(claim)}
-    for name, pods in sorted(members.items()):
-        said = (_MIN_AVAILABLE.match(pod.unschedulable_message) for pod in pods)
-        needed = min(len(pods), max((int(found[1]) for found in said if found), default=len(pods)))
-        if name not in running and needed > 1:
-            claims = {bought[pod.key].name: bought[pod.key] for pod in pods if pod.key in bought}
-            yield Gang(name, tuple(sorted(pods, key=lambda pod: pod.key)), needed, tuple(claims.values()))
-
-
-def _complete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> list[Gang]:
-    placed = {placement.pod for placement in result.placements}
-    return [gang for gang in gangs if gang.room(placed) >= gang.needed]
-
-
-def _without_gangs(inputs: SchedulingInput, gangs: Iterable[Gang]) -> SchedulingInput:
-    """Return the input without the pods of these gangs.
-
-    Also sets ``narrow``, so that a launch counts against the limits only as its cheapest instance type.
-    """
-    left_out = {pod.key for gang in gangs for pod in gang.pods}
-    return msgspec.structs.replace(inputs, pods=tuple(p for p in inputs.pods if p.key not in left_out), narrow=True)
+    if (paused := pause_in_force(snapshot, launch_pause(gang.name))) is not None:
+        return paused.reason
+    if len(gang.pods) < gang.needed:
+        return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} pods that must start together exist")
+    if _is_overdue(snapshot, gang) and not all(claim.is_true("Initialized") for claim in gang.claims):
+        return Reason(
+            "RegistrationTimeout", f"no further node became ready in {duration(patience(snapshot).total_seconds())}"
+        )
+    return None
 
 
 def _schedule_whole_gangs(
     inputs: SchedulingInput, gangs: Sequence[Gang]
 ) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
-    """Schedule the pods so that each gang is either complete or left out.
+    """Schedule the pods so that each gang is complete, left out, or only delayed by a brake.
 
-    Returns the result, and the reasons for each gang that was left out. Gangs that lacked capacity are retried
-    one by one, ``TRIES`` of them at most.
+    Returns the result, and the reasons for each gang that is not complete.
     """
-    result, refused = schedule_by_priority(_without_gangs(inputs, ())), dict[Gang, _Reasons]()
-    kept = list(gangs)
-    while len(complete := _complete_gangs(kept, result)) < len(kept):
-        if any(gang.claims for gang in kept if gang not in complete):
-            # A gang that has some of its nodes comes before those that have none.
-            complete = [gang for gang in complete if gang.claims]
-        refused |= _why_incomplete([gang for gang in kept if gang not in complete], result)
-        kept, result = complete, schedule_by_priority(_without_gangs(inputs, refused))
-    # The refused gangs competed with each other, so some may fit alone.
-    failed, tries = dict[object, _Reasons](), 0
-    for gang in sorted(refused, key=_gang_rank):
-        shape = (gang.name if gang.claims else "", gang.needed, *map(_pod_shape, gang.pods))
+    first = result = schedule_by_priority(inputs)
+    if not inputs.launch:
+        return result, {}
+    kept, left_out, estimates = list(gangs), dict[Gang, _Reasons](), ESTIMATES
+    while incomplete := _why_incomplete(inputs, kept, result):
+        if any(gang.claims and _is_contested(reasons) for gang, reasons in incomplete.items()):
+            behind = Reason("LimitExceeded", "what is left goes first to gangs that have some of their nodes")
+            incomplete = {gang: (("", behind),) for gang in kept if not gang.claims} | incomplete
+        hopeful = _likely_to_fit(incomplete, result) if estimates > 0 else ()
+        left_out |= {gang: reasons for gang, reasons in incomplete.items() if gang not in hopeful}
+        kept, estimates = [gang for gang in kept if gang not in left_out], estimates - 1
+        result = schedule_by_priority(_narrowed(inputs, left_out))
+    result, incomplete = _retry_alone(inputs, result, left_out)
+    return msgspec.structs.replace(result, next_at=result.next_at or first.next_at), incomplete
+
+
+def _likely_to_fit(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
+    """Return the first gangs by rank that request no more than ``result`` gave to all of these gangs together."""
+    placed, chosen = {placement.pod for placement in result.placements}, set[Gang]()
+    left = Resources.total(pod.requests for gang in incomplete for key, pod in gang.pods.items() if key in placed)
+    for gang in sorted((gang for gang, reasons in incomplete.items() if _is_contested(reasons)), key=_gang_rank):
+        requests = Resources.total(pod.requests for pod in gang.pods.values())
+        if not requests.fits_in(left):
+            break
+        left -= requests
+        chosen.add(gang)
+    return chosen
+
+
+def _retry_alone(
+    inputs: SchedulingInput, result: SchedulingResult, left_out: Mapping[Gang, _Reasons]
+) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
+    """Add the gangs that were left out to ``result`` one by one, if they fit. Also returns why the others wait.
+
+    A gang is tried without the launch rate and protected mode, which only spread launches over time. If it fits, it
+    gets as many nodes as they allow now. Later gangs wait for it, so that they do not all hold half of their nodes.
+    """
+    left_out, delayed, failed = dict(left_out), dict[Gang, _Reasons](), dict[object, _Reasons]()
+    unbraked = msgspec.structs.replace(inputs.limits, launches_per_minute=1 << 30)
+    tries = TRIES if len(result.placements) <= MANY_PODS else int(len(result.launches) == len(inputs.decided.launches))
+    allowed = inputs.limits.launches_per_minute - sum(inputs.now - at < timedelta(minutes=1) for at in inputs.launches)
+    for gang in sorted((gang for gang, reasons in left_out.items() if _is_contested(reasons)), key=_gang_rank):
+        shape = (gang.name if gang.claims else "", gang.needed, *map(_pod_shape, gang.pods.values()))
         if shape in failed:
-            refused[gang] = failed[shape]
-        elif tries < TRIES and any(reason.code in SCARCE for _, reason in refused[gang]):
-            tries += 1
-            others = [other for other in refused if other is not gang]
-            tried = schedule(msgspec.structs.replace(_without_gangs(inputs, others), decided=result))
-            if len(_complete_gangs([*kept, gang], tried)) > len(kept):
-                kept, result = [*kept, gang], tried
-                del refused[gang]
-            else:
-                failed[shape] = refused[gang] = _why_incomplete([gang], tried)[gang]
-    return result, refused
+            left_out[gang] = failed[shape]
+            continue
+        if not tries or (delayed and len(result.launches) >= allowed):
+            break
+        tries -= 1
+        asked = msgspec.structs.replace(_narrowed(inputs, left_out.keys() - {gang}), decided=result)
+        tried = schedule(msgspec.structs.replace(asked, limits=unbraked, protected={}))
+        if reasons := _why_incomplete(inputs, [gang], tried).get(gang):
+            failed[shape] = left_out[gang] = reasons
+            continue
+        del left_out[gang]
+        result = schedule(asked) if inputs.protected or len(tried.launches) > allowed else tried
+        delayed = _why_incomplete(inputs, [*delayed, gang], result)
+    return result, left_out | delayed
+
+
+def _without_gangs(inputs: SchedulingInput, gangs: Iterable[Gang]) -> SchedulingInput:
+    """Return the input without the pods of these gangs."""
+    left_out = {key for gang in gangs for key in gang.pods}
+    pods = tuple(pod for pod in inputs.pods if pod.key not in left_out) if left_out else inputs.pods
+    return msgspec.structs.replace(inputs, pods=pods)
+
+
+def _narrowed(inputs: SchedulingInput, gangs: Iterable[Gang]) -> SchedulingInput:
+    """Return the input without these gangs. A launch then counts against limits only as its cheapest instance type."""
+    return msgspec.structs.replace(_without_gangs(inputs, gangs), narrow=True)
+
+
+def _is_contested(reasons: _Reasons) -> bool:
+    return any(reason.code in _CONTESTED for _, reason in reasons)
 
 
 def _gang_rank(gang: Gang) -> tuple[bool, int, int, str]:
     """Return the gang's sort key: gangs that have nodes come first, then higher priorities, then smaller gangs."""
-    return not gang.claims, -max(pod.priority for pod in gang.pods), gang.needed, gang.name
+    return not gang.claims, -max(pod.priority for pod in gang.pods.values()), gang.needed, gang.name
 
 
 def _pod_shape(pod: Pod) -> object:
@@ -178,42 +190,72 @@ def _pod_shape(pod: Pod) -> object:
     return pod.requests, pod.tolerations, pod.priority, node_constraints_key(pod)
 
 
-def _why_incomplete(gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, _Reasons]:
-    """Return the reasons why each gang is incomplete.
-
-    They are the reasons of the gang's first refused pod, prefixed with the number of pods that did get a place.
-    """
-    placed, refusals = {p.pod for p in result.placements}, {r.pod: r.reasons for r in result.refusals}
-    behind = (("", Reason("LimitExceeded", "what is left goes first to gangs that have some of their nodes")),)
-    explained = {}
+def _why_incomplete(inputs: SchedulingInput, gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, _Reasons]:
+    """Return the gangs that have too few places in ``result``, each with the reasons of its first refused pod."""
+    refusals, explained = {refusal.pod: refusal.reasons for refusal in result.refusals}, {}
     for gang in gangs:
-        reasons = next((refusals[pod.key] for pod in gang.pods if pod.key in refusals), None)
-        room = f"room for {gang.room(placed)} of {gang.needed}, then " if reasons and gang.room(placed) else ""
-        explained[gang] = tuple((pool, Reason(why.code, room + why.message)) for pool, why in reasons or behind)
+        refused = [refusals[key] for key in gang.pods if key in refusals]
+        if (room := len(gang.pods) - len(refused)) < gang.needed:
+            explained[gang] = tuple((pool, _with_room(inputs, pool, why, room, gang)) for pool, why in refused[0])
     return explained
 
 
-def _with_gang_prefix(gang: Gang, reasons: _Reasons) -> _Reasons:
-    """Return the reasons, each prefixed with a note that the pod waits with the rest of its gang."""
-    waits = f"waits with {count(len(gang.pods) - 1, 'other')} of gang {gang.name}"
-    return tuple((pool, Reason(why.code, f"{waits}: {why.message}")) for pool, why in reasons)
+def _with_room(inputs: SchedulingInput, pool: str, why: Reason, room: int, gang: Gang) -> Reason:
+    """Return a pool's reason, prefixed with the number of the gang's pods that have ``room``, if there are any."""
+    if not room:
+        return why
+    message = why.message
+    if message.startswith(f"NodePool {pool} uses "):
+        # That message counts the gang's nodes as used, although they are not bought.
+        limits = next(one.limits for one in inputs.pools if one.name == pool)
+        listed = ", ".join(f"{name}: {format_amount(name, limit)}" for name, limit in sorted(limits.items()))
+        message = f"NodePool {pool} is at its limit ({listed})"
+    return Reason(why.code, f"room for {room} of {gang.needed}, then {message}")
 
 
-def _new_pause(inputs: SchedulingInput, gang: Gang, reasons: _Reasons, before: Backoff | None) -> Backoff | None:
-    """Return a new pause for a gang that cannot start although nodes were bought for it.
+def _with_refusals(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
+    """Return the result with a refusal in the gang's words for each pod of these gangs that has no place."""
+    if not incomplete:
+        return result
+    placed, refusals = {placement.pod for placement in result.placements}, {r.pod: r for r in result.refusals}
+    for gang, reasons in incomplete.items():
+        waits = f"waits with {count(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
+        told = tuple(
+            (
+                pool,
+                why if why.code == INCOMPLETE else Reason(why.code, f"{waits}: {why}; gang {gang.name} starts as one"),
+            )
+            for pool, why in reasons
+        )
+        refusals |= {key: Refusal(key, told) for key in gang.pods if key not in placed}
+    return msgspec.structs.replace(result, refusals=tuple(refusals[key] for key in sorted(refusals)))
 
-    ``before`` is the gang's last pause. Returns None if no node was bought since that pause, or if the refused pod
-    already has a pause of its own.
-    """
-    bought_at = max((c.meta.created_at for c in gang.claims if c.meta.created_at is not None), default=None)
-    if bought_at is None or (before is not None and bought_at <= before.ended_at):
-        return None
-    if all(why.code in _PAUSED for _, why in reasons):
-        return None
+
+def _is_overdue(snapshot: Snapshot, gang: Gang) -> bool:
+    until = kept_until(snapshot, gang)
+    return until is not None and snapshot.now >= until
+
+
+def _must_give_back(snapshot: Snapshot, gang: Gang, reasons: _Reasons) -> bool:
+    """Return whether an incomplete gang has nodes that it should not keep any longer. False if it is already paused."""
+    if not gang.claims or pause_in_force(snapshot, launch_pause(gang.name)) is not None:
+        return False
+    # A claim that is being deleted counts against these two brakes only until its instance has ended.
+    is_freeing = any(claim.meta.deleted_at is not None for claim in snapshot.claims)
+    temporary = _TEMPORARY | {"MaxNodes", "MaxPricePerHour"} if is_freeing else _TEMPORARY
+    return _is_overdue(snapshot, gang) or all(why.code not in temporary for _, why in reasons)
+
+
+def _new_pause(snapshot: Snapshot, gang: Gang, reasons: _Reasons) -> Backoff:
+    """Return the next pause for a gang that got only some of its nodes. It is twice as long as the last one."""
+    before = snapshot.approvals.holds.backoffs.get(launch_pause(gang.name))
     tries = before.tries + 1 if before is not None else 1
-    until = inputs.now + pause(tries, FIRST, LONGEST)
+    until = snapshot.now + pause(tries, FIRST, LONGEST)
+    # Pools that the gang has no node from rarely explain anything.
+    pools = {claim.pool for claim in gang.claims}
+    causes = [why.message for pool, why in reasons if pool in pools] or [why.message for _, why in reasons]
     sentence = (
-        f"gang {gang.name} got only some of its nodes ({'; '.join(why.message for _, why in reasons)}). They are not "
-        f"kept for it, and it is tried again at {until:%H:%M} UTC, or at once after `joinery resume`"
+        f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
+        f"is tried again at {until:%H:%M} UTC, or at once after `joinery resume`"
     )
-    return Backoff(tries, bought_at, until, Reason(INCOMPLETE, sentence), gang.pods[0].key)
+    return Backoff(tries, snapshot.now, until, Reason(INCOMPLETE, sentence), next(iter(gang.pods)))

@@ -1,0 +1,85 @@
+"""Gives back the nodes of a gang that got only some of the nodes that it needs.
+
+That happens to a pending gang (``provisioning.gangs``) and to the replacements for a running one (``queue``). Both
+record a pause for the gang. The nodes have never run a pod, so neither budgets nor consolidateAfter keep them.
+"""
+
+from collections.abc import Sequence
+
+from agent.core.cluster import ClusterState, target
+from agent.core.disruption.candidates import Candidate
+from agent.core.disruption.method import Method
+from agent.core.disruption.planning import Planning, moving_pods
+from agent.core.lifecycle import holds
+from agent.core.scheduling.gangs import (
+    INCOMPLETE,
+    gang_name,
+    launch_pause,
+    pause_in_force,
+    replacement_pause,
+    unused_claims,
+)
+from agent.core.scheduling.offerings import price_of
+from agent.core.scheduling.pods import is_expendable, promised_pods
+from agent.model.actions import DisruptNode
+from agent.model.kubernetes import NodeClaim
+from agent.model.names import PodKey, PoolName
+from agent.model.reasons import Reason
+
+
+class GangIncomplete(Method):
+    """Gives back the unused nodes of paused gangs, including those that are still starting."""
+
+    reason = INCOMPLETE
+    is_voluntary = False
+
+    def why(self, cluster: ClusterState, candidate: Candidate) -> None:
+        """Return None: such a node goes at once, so there is never a hold to explain."""
+        del cluster, candidate
+
+    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
+        """Disrupt each unused node that was bought for a paused gang, unless the plan has other pods for it.
+
+        Waits while the pause is being written. Otherwise a crash could lose the pause, and the next process would buy
+        the same nodes again at once.
+        """
+        del candidates
+        cluster, paused = planning.cluster, _paused_pods(planning)
+        if not paused or holds.OBJECT in cluster.snapshot.busy:
+            return
+        moving = moving_pods(cluster)
+        kept = {place.node or place.claim for place in planning.result.placements} | {*cluster.snapshot.busy}
+        for claim in unused_claims(cluster):
+            pods = promised_pods(claim)
+            gang = next((paused[key] for key in pods if key in paused), None)
+            if gang is not None and kept.isdisjoint({claim.name, claim.node_name or ""}) and moving.isdisjoint(pods):
+                action = _give_back(cluster, claim, gang)
+                planning.actions.append(action)
+                planning.gone |= {one.name for one in (action.claim, action.node) if one is not None}
+
+
+def _paused_pods(planning: Planning) -> dict[PodKey, str]:
+    """Return the pods of paused gangs, each with the name of its gang."""
+    snapshot = planning.cluster.snapshot
+    if not any(backoff.reason.code == INCOMPLETE for backoff in snapshot.approvals.holds.backoffs.values()):
+        return {}
+    members = ((pod, gang_name(pod)) for pod in (*planning.pods, *planning.cluster.bound) if pod.gang)
+    return {
+        pod.key: gang
+        for pod, gang in members
+        if pause_in_force(snapshot, launch_pause(gang) if pod.node_name is None else replacement_pause(gang))
+    }
+
+
+def _give_back(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
+    node = cluster.node_of(claim)
+    pods = cluster.pods_on.get(node.name, ()) if node is not None else ()
+    name = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"
+    return DisruptNode(
+        reason=Reason(INCOMPLETE, f"{name} was bought for gang {gang}, which cannot start on the nodes that it got"),
+        claim=target(claim.meta),
+        node=target(node.meta) if node is not None else None,
+        pool=claim.pool or PoolName(""),
+        savings_nano_usd=price_of(cluster, claim),
+        expendable=tuple(pod.key for pod in pods if is_expendable(cluster.snapshot, pod)),
+    )
