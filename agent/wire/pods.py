@@ -11,7 +11,15 @@ from agent.model.kubernetes import RESOURCE_CLAIMS, Pod, PodResourceClaim, Toler
 from agent.model.names import NodeName
 from agent.wire.affinity import NO_AFFINITY, NO_TERMS, Affinity, PodLabels, Spread
 from agent.wire.objects import Quantities, Texts, WireCondition, WireMeta, texts
-from agent.wire.requests import AllocatedResources, Container, ContainerStatus, Needs, larger, pod_requests
+from agent.wire.requests import (
+    AllocatedResources,
+    Container,
+    ContainerStatus,
+    Needs,
+    larger,
+    pod_requests,
+    running_since,
+)
 
 _EVERY_ADDRESS = frozenset({None, "", "0.0.0.0", "::"})  # noqa: S104 - what a manifest may say, not what is bound to
 _UNPLACED = frozenset({"Unschedulable", "Schedulable", "Undetermined"})
@@ -226,6 +234,7 @@ def pod_model(wire: WirePod) -> Pod:
         termination_grace_seconds=spec.termination_grace_period_seconds,
         claims=tuple(spec.claims(meta.name)),
         started_at=status.start_time,
+        running_since=running_since(status.container_statuses) if status.container_statuses else None,
         restart_policy=spec.restart_policy or "Always",
         scheduler_name="" if spec.scheduler_name == "default-scheduler" else spec.scheduler_name or "",
         gang=spec.gang(wire.metadata),
