@@ -13,6 +13,7 @@ from agent.core.disruption.candidates import Candidate, candidates
 from agent.core.disruption.disrupt import METHODS
 from agent.core.disruption.stranded import stranded
 from agent.core.lifecycle.node_pools import paused
+from agent.core.lifecycle.startup import Startup, startup
 from agent.core.provisioning.headroom import headroom
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pods import is_reschedulable
@@ -58,6 +59,7 @@ class NodeExplained(msgspec.Struct, frozen=True):
     """The pods that would have to move."""
     causes: tuple[Cause, ...] = ()
     """The reasons that are blocked by a hold, followed by the others."""
+    startup: Startup | None = None
 
 
 def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | None:
@@ -100,6 +102,7 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
         price_nano_usd=price_of(cluster, claim),
         pods=tuple(pod.key for pod in candidate.pods) if candidate is not None else (),
         causes=causes,
+        startup=startup(claim, node, cluster.machine_of(claim)),
     )
 
 

@@ -1,6 +1,6 @@
 """Formats money, shares, resources, durations and times for people."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -46,6 +46,16 @@ def span(seconds: float) -> str:
         if whole >= 2 * size:
             return f"{whole // size}{unit}"
     return f"{whole}s"
+
+
+def step_name(step: str) -> str:
+    """Return the name of a step of a node's start for people: ``firstPod`` is ``first pod``."""
+    return step.replace("firstPod", "first pod").replace("ready", "Ready")
+
+
+def step_seconds(steps: Mapping[str, int]) -> str:
+    """Format the steps of a node's start: ``request 2s, boot 14s``."""
+    return ", ".join(f"{step_name(step)} {seconds}s" for step, seconds in steps.items())
 
 
 def clock(moment: datetime, now: datetime) -> str:

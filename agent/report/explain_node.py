@@ -1,7 +1,9 @@
-"""Formats the explanation of why a node stays or is disrupted, as text and as JSON."""
+"""Formats the explanation of why a node stays or is disrupted, and how long it took to start, as text and as JSON."""
 
 from agent.core.explain_node import Cause, NodeExplained
+from agent.core.lifecycle.startup import Startup
 from agent.model.reasons import count
+from agent.report.amounts import step_name
 from agent.report.json_text import API_VERSION, Json, dollars, pretty
 
 _VERDICTS = {
@@ -11,10 +13,19 @@ _VERDICTS = {
     "Goes": "is being disrupted",
     "Leaving": "is being removed",
 }
+_STEP_ENDS = {
+    "request": "EC2 launched the instance",
+    "boot": "its userData began",
+    "userData": "it called kubeadm join",
+    "join": "its Node existed",
+    "ready": "it was ready for pods",
+    "firstPod": "a pod that had waited for it ran",
+}
+_IMAGES = {True: ", from a baked image", False: ", from a plain image", None: ""}
 
 
 def node_text(explained: NodeExplained) -> str:
-    """Return a node's explanation as text: the verdict, then one line per disruption reason.
+    """Return a node's explanation as text: the verdict, one line per disruption reason, the steps of its start.
 
     ``!`` marks a reason that applies but is blocked, ``x`` a reason that does not apply.
     """
@@ -30,7 +41,24 @@ def node_text(explained: NodeExplained) -> str:
     ]
     if explained.causes:
         lines += ["", "Reasons to disrupt it:", *map(_cause_line, explained.causes)]
+    if explained.startup is not None:
+        lines += ["", *_startup_lines(explained.startup)]
     return "\n".join(lines) + "\n"
+
+
+def _startup_lines(startup: Startup) -> list[str]:
+    """Return a heading, and a line for each finished step of the node's start."""
+    ready = startup.ready_seconds
+    heading = f"It was ready {ready}s after its NodeClaim was created" if ready is not None else "Its start so far"
+    width = max(len(step_name(step)) for step in startup.steps)
+    lines = [f"{heading}{_IMAGES[startup.baked]}:"]
+    for step, seconds in startup.steps.items():
+        lines.append(f"  {step_name(step):{width}}  {seconds:>3}s  until {_STEP_ENDS[step.rpartition('+')[2]]}")
+    if any("+" in step for step in startup.steps):
+        lines.append(
+            "  Steps with a + are counted together, because it is not known when one ended and the next began."
+        )
+    return lines
 
 
 def _cause_line(cause: Cause) -> str:
@@ -39,6 +67,7 @@ def _cause_line(cause: Cause) -> str:
 
 def node_json(explained: NodeExplained) -> bytes:
     """Return a node's explanation as JSON."""
+    startup = explained.startup
     body: Json = {
         "apiVersion": API_VERSION,
         "kind": "Explanation",
@@ -56,5 +85,6 @@ def node_json(explained: NodeExplained) -> bytes:
             {"reason": c.reason, "applies": c.applies, "blocker": c.blocker, "message": c.message}
             for c in explained.causes
         ],
+        "startup": startup and {"steps": startup.steps, "readySeconds": startup.ready_seconds, "baked": startup.baked},
     }
     return pretty(body)

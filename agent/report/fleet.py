@@ -39,6 +39,30 @@ class Amount(_Part, frozen=True):
         return self.requested / self.allocatable if self.allocatable else 0.0
 
 
+class NodeStartup(_Part, frozen=True):
+    """How long a node took to start."""
+
+    steps: dict[str, int] = {}
+    """The seconds of each finished step, in their order: request, boot, userData, join, ready, firstPod.
+
+    Steps that cannot be told apart are one, with a name such as ``boot+userData+join``.
+    """
+    ready_seconds: int | None = None
+    """The seconds from the creation of the NodeClaim until it was ready for pods; None until then."""
+    baked: bool | None = None
+    """Whether the machine started from a baked image; None if it has not said so."""
+
+
+class PoolStartup(_Part, frozen=True):
+    """The medians of the starts of a pool's present nodes."""
+
+    nodes: int
+    """How many nodes were counted: those that have become ready."""
+    baked_nodes: int
+    ready_seconds: int
+    steps: dict[str, int]
+
+
 class FleetNode(_Part, frozen=True):
     """A node, from the moment its NodeClaim exists until its instance is gone."""
 
@@ -63,6 +87,8 @@ class FleetNode(_Part, frozen=True):
     created_at: datetime | None = None
     resources: dict[str, Amount] = {}
     labels: dict[str, str] = {}
+    startup: NodeStartup | None = None
+    """None if Joinery did not launch it, or has not yet."""
 
 
 class Limit(_Part, frozen=True):
@@ -102,6 +128,8 @@ class FleetPool(_Part, frozen=True):
     """When a window of its budgets next opens or closes."""
     trouble: str = ""
     """Why it cannot launch nodes now; empty if it can."""
+    startup: PoolStartup | None = None
+    """None while none of its nodes has become ready."""
 
     @property
     def nodes(self) -> int:

@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, disable_cre
 from prometheus_client.core import GaugeMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.registry import Collector
 
+from agent.core.lifecycle.startup import startup
 from agent.core.scheduling.pods import promised_pods
 from agent.model import names
 from agent.model.actions import DisruptNode
@@ -44,20 +45,22 @@ class Metrics:
     """All of the daemon's Prometheus metrics."""
 
     def __init__(self, prefix: str, published: Published) -> None:
-        # The _created series would double the number of series, and nobody uses them.
         """Create a registry with all metrics. Their names start with ``prefix``.
 
         ``published`` is called at each scrape. It returns the last snapshot, plan and status document, or None before
         the first cycle.
         """
+        # The _created series would double the number of series, and nobody uses them.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self._registry = CollectorRegistry()
         self._lifecycle = NodeLifecycle(prefix, self._registry)
+        self._starts = NodeStarts(prefix, self._registry)
         self._registry.register(_Gauges(prefix, published, self._lifecycle))
 
     def look(self, snapshot: Snapshot, journal: Journal, *, leads: bool) -> None:
         """Update the counters and histograms with what changed since the last call. Only the leader counts."""
         self._lifecycle.look(snapshot, journal, leads=leads)
+        self._starts.look(snapshot, leads=leads)
 
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
@@ -200,6 +203,42 @@ class NodeLifecycle:
         self._disrupted.labels(reason, claim.pool or "", claim.meta.labels.get(names.CAPACITY_TYPE, "")).inc()
         if reason in {"empty", "underutilized", "drifted", "static"}:
             self._decisions.labels("delete", reason, reason if reason == "empty" else "").inc()
+
+
+class NodeStarts:
+    """The histogram of the steps of a node's start, with the same seconds as `joinery explain node/NAME`."""
+
+    def __init__(self, prefix: str, registry: CollectorRegistry) -> None:
+        self._seconds = Histogram(
+            f"{prefix}_nodes_startup_step_duration_seconds",
+            "Time that each step of a node's start takes: request, boot, userData, join, ready, firstPod. "
+            "Steps that cannot be told apart are joined by +.",
+            ("step", "nodepool"),
+            buckets=SECONDS,
+            registry=registry,
+        )
+        self._known: dict[ClaimUid, tuple[NodeClaim, frozenset[str]]] = {}
+        """Each NodeClaim as last seen, and the steps that it had finished."""
+        self._was_leader = False
+
+    def look(self, snapshot: Snapshot, *, leads: bool) -> None:
+        """Record the steps that have finished since the previous call, if this daemon was the leader at both calls."""
+        nodes = {node.name: node for node in snapshot.nodes}
+        machines = {machine.provider_id: machine for machine in snapshot.machines or ()}
+        known = {}
+        for claim in snapshot.claims:
+            before, done = self._known.get(claim.uid, (None, frozenset[str]()))
+            if before is not claim and claim.provider_id is not None:
+                node = nodes.get(claim.node_name) if claim.node_name is not None else None
+                found = startup(claim, node, machines.get(claim.provider_id))
+                for step, seconds in found.steps.items() if found is not None else ():
+                    # Steps become joined when the Node is gone, and must not be counted again under their new name.
+                    parts = frozenset(step.split("+"))
+                    if leads and self._was_leader and not parts & done:
+                        self._seconds.labels(step, claim.pool or "").observe(seconds)
+                    done |= parts
+            known[claim.uid] = claim, done
+        self._known, self._was_leader = known, leads
 
 
 def _observe_duration(histogram: Histogram, since: datetime | None, until: datetime | None) -> None:

@@ -16,7 +16,7 @@ from agent.report.fleet import COMING, GOING, Amount, Fleet, Step
 from agent.report.history import DAY, Entry
 from agent.report.replayed import Replayed
 from agent.report.selecting import ordered
-from agent.report.status_text import disruptable
+from agent.report.status_text import counted_starts, disruptable
 from agent.report.weeks import Hours
 from agent.report.weeks_picture import picture
 
@@ -24,6 +24,8 @@ MOST_ROWS: Final = 100
 """The most rows of a long list. Nodes are always shown in full."""
 FEWER_ROWS: Final = 15
 """The most rows of a list in which only the first ones matter."""
+NEWEST_STARTS: Final = 8
+"""How many nodes get a bar of their start. The list of nodes has the seconds of all."""
 WIDTH, HEIGHT = 1000, 100
 """The size of the cost chart, in SVG units."""
 
@@ -59,6 +61,21 @@ class Steps(msgspec.Struct, frozen=True):
     message: str
 
 
+class Start(msgspec.Struct, frozen=True):
+    """One row about starts on the status page: a node, or the median of a pool."""
+
+    name: str
+    about: str
+    ready_seconds: int | None
+    steps: dict[str, int]
+    is_node: bool = False
+
+    @property
+    def seconds(self) -> int:
+        """The sum of the steps."""
+        return sum(self.steps.values())
+
+
 def page(
     fleet: Fleet,
     well: tuple[bool, str],
@@ -86,6 +103,7 @@ def page(
         nodes=ordered(fleet.nodes, "phase"),
         types=types(fleet),
         steps=steps(fleet.plan),
+        starts=starts(fleet),
         most=MOST_ROWS,
         few=FEWER_ROWS,
     )
@@ -115,6 +133,20 @@ def steps(plan: Sequence[Step]) -> list[Steps]:
         )
         for (action, message), group in alike.items()
     ]
+
+
+def starts(fleet: Fleet) -> list[Start]:
+    """Return the rows about starts: the median of each pool, then the newest nodes that Joinery launched."""
+    rows = [
+        Start(pool.name, counted_starts(pool.startup), pool.startup.ready_seconds, pool.startup.steps)
+        for pool in fleet.pools
+        if pool.startup is not None
+    ]
+    newest = [(node, node.startup) for node in ordered(fleet.nodes, "age") if node.startup is not None]
+    for node, startup in newest[:NEWEST_STARTS]:
+        about = ", ".join(filter(None, (node.instance_type, "from a baked image" if startup.baked else "")))
+        rows.append(Start(node.name, about, startup.ready_seconds, startup.steps, is_node=True))
+    return rows
 
 
 def curve(entries: Sequence[Entry], now: datetime) -> Curve | None:
@@ -170,5 +202,7 @@ def _template() -> Template:
         "share": lambda resources, name: resources.get(name, Amount()).share,
         "colour": _phase_colour,
         "disruptable": disruptable,
+        "step": amounts.step_name,
+        "steps": amounts.step_seconds,
     }
     return environment.get_template("page.html")

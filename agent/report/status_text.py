@@ -9,7 +9,7 @@ import msgspec
 
 from agent.model.reasons import count
 from agent.report import fleet as f
-from agent.report.amounts import amount, lasted, percent, usd
+from agent.report.amounts import amount, lasted, percent, step_seconds, usd
 from agent.report.columns import GAP
 
 BAR: Final = 24
@@ -47,6 +47,10 @@ def _resource_amount(node: f.FleetNode, resource: str) -> f.Amount:
     return node.resources.get(resource, f.Amount())
 
 
+def _ready_in(startup: f.NodeStartup | f.PoolStartup | None) -> str:
+    return f"{startup.ready_seconds}s" if startup is not None and startup.ready_seconds is not None else "<none>"
+
+
 Column = tuple[str, Callable[[f.FleetNode, f.Fleet], str]]
 """A column's heading, and the function that returns its cell for a node."""
 _NODE: Final[tuple[Column, ...]] = (
@@ -69,17 +73,20 @@ _WIDE: Final[tuple[Column, ...]] = (
     ("ZONE", lambda n, _: n.zone or "<none>"),
     ("NODECLAIM", lambda n, _: n.node_claim or "<none>"),
     ("AGE", lambda n, fleet: lasted(n.created_at, fleet.at)),
+    ("START", lambda n, _: _ready_in(n.startup)),
 )
 
 
 def status(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
-    """Return the text of `joinery status`: headline, costs, resource use, troubles, nodes and pending pods."""
+    """Return the text of `joinery status`: headline, costs, resource use, troubles, nodes, starts, pending pods."""
     lines = [*_headline_lines(fleet, screen), "", *_cost_lines(fleet.money), *_resource_lines(fleet, screen), ""]
     needs, copes = [t for t in fleet.trouble if not t.handled], [t for t in fleet.trouble if t.handled]
     troubled = [*(t.message for t in needs), *(fleet.daemon.faults if fleet.daemon is not None else ())]
     lines += [screen.paint(line, _YELLOW) for text in troubled for line in _wrapped(f"! {text}", screen)]
     lines += [""] if troubled else []
     lines += nodes(_without_repeated_troubles(fleet), screen, wide=wide).splitlines()
+    starts = [f"{p.name}: {start_sentence(p.startup)}" for p in fleet.pools if p.startup is not None]
+    lines += ["", *(line for text in starts for line in _wrapped(text, screen))] if starts else []
     refused = [pod for pod in fleet.pending_pods if pod.state == "Refused"]
     if fleet.pending_pods:
         sentence = f"{count(len(fleet.pending_pods), 'pending pod')}"
@@ -91,6 +98,20 @@ def status(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
         more = f" (and {number - 1} more like it)" if number > 1 else ""
         lines += ["", *(screen.paint(line, _DIM) for line in _wrapped(f"{first}{more}", screen))]
     return "\n".join(lines) + "\n"
+
+
+def start_sentence(startup: f.PoolStartup) -> str:
+    """Return how long a pool's nodes took to start, in all and step by step."""
+    return f"ready in {startup.ready_seconds}s ({counted_starts(startup)}): {step_seconds(startup.steps)}"
+
+
+def counted_starts(startup: f.PoolStartup) -> str:
+    """Return which nodes a pool's start times come from, such as "median of 5 nodes, 3 from a baked image"."""
+    nodes = f"median of {startup.nodes} nodes" if startup.nodes > 1 else "1 node"
+    if not startup.baked_nodes:
+        return nodes
+    some = f"{startup.baked_nodes} " if startup.baked_nodes < startup.nodes else ""
+    return f"{nodes}, {some}from a baked image"
 
 
 def _without_repeated_troubles(fleet: f.Fleet) -> f.Fleet:
@@ -189,8 +210,10 @@ def pools(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
         ]
         if wide:
             row += [str(pool.weight), f"{pool.budgets_change_at:%a %H:%M}" if pool.budgets_change_at else "<none>"]
+            row.append(_ready_in(pool.startup))
         rows.append(row)
-    return _table([*headings, *(["WEIGHT", "WINDOW"] * wide)], rows, [p.trouble for p in fleet.pools], [], screen)
+    headings += ["WEIGHT", "WINDOW", "START"] * wide
+    return _table(headings, rows, [p.trouble for p in fleet.pools], [], screen)
 
 
 def disruptable(pool: f.FleetPool) -> str:

@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
+from statistics import median_high
 from typing import Any, Final
 
 import msgspec
@@ -11,6 +12,7 @@ from agent.aws.shipped import PriceTable, shipped_catalog
 from agent.core.cluster import ClusterState, waits_for
 from agent.core.disruption.budgets import UNLIMITED, next_change
 from agent.core.disruption.candidates import BudgetUse
+from agent.core.lifecycle.startup import FIRST_POD, startup
 from agent.core.scheduling.offerings import price_of
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
@@ -147,6 +149,7 @@ def _claimed_node(
         price = _price(prices, labels.get(names.INSTANCE_TYPE, ""), labels.get(names.ZONE, ""))
     allocatable = node.allocatable if node is not None else claim.allocatable
     resources = _resources(cluster.pods_on.get(node.name, ()) if node is not None else (), allocatable)
+    started = startup(claim, node, cluster.machine_of(claim))
     return f.FleetNode(
         name=node.name if node is not None else claim.name,
         phase=phase,
@@ -162,6 +165,7 @@ def _claimed_node(
         created_at=claim.meta.created_at,
         resources=resources,
         labels=labels,
+        startup=f.NodeStartup(started.steps, started.ready_seconds, started.baked) if started is not None else None,
     )
 
 
@@ -356,7 +360,26 @@ def _fleet_pools(cluster: ClusterState, nodes: Iterable[f.FleetNode]) -> Iterato
             disruptions=tuple(_allowed_disruptions(pool, budgets)),
             budgets_change_at=next_change(pool, cluster.snapshot.now),
             trouble=why_pool_cannot_launch(cluster, pool),
+            startup=_median_startup(pool_nodes),
         )
+
+
+def _median_startup(nodes: Iterable[f.FleetNode]) -> f.PoolStartup | None:
+    """Return the medians of the starts of the nodes that have become ready, or None if there is no such node.
+
+    The steps are those of the newest node. Older nodes may have reported fewer, and count only for the steps they have.
+    """
+    by_age = sorted(nodes, key=lambda n: n.created_at.timestamp() if n.created_at is not None else 0)
+    ready = [n.startup for n in by_age if n.startup is not None and n.startup.ready_seconds is not None]
+    if not ready:
+        return None
+    seconds = {step: [s.steps[step] for s in ready if step in s.steps] for step in (*ready[-1].steps, FIRST_POD)}
+    return f.PoolStartup(
+        nodes=len(ready),
+        baked_nodes=sum(s.baked is True for s in ready),
+        ready_seconds=median_high(s.ready_seconds or 0 for s in ready),
+        steps={step: median_high(found) for step, found in seconds.items() if found},
+    )
 
 
 def _limits(pool: NodePool, used: Resources, nodes: int) -> Iterator[f.Limit]:

@@ -126,7 +126,7 @@ def test_every_panel_and_every_rule_asks_for_what_the_daemon_serves(
 ) -> None:
     ask(prometheus, expression)
     served = set(re.findall(r"^# TYPE (\S+)", get(f"http://{daemon}/metrics").decode(), re.MULTILINE))
-    asked = {re.sub("_bucket$", "", name) for name in re.findall(r"\bjoinery_\w+", expression)}
+    asked = {re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"\bjoinery_\w+", expression)}
     assert asked
     assert asked <= served
 
