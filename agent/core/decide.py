@@ -70,7 +70,8 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     # Pods of nodes that go may share a new node with pending ones, so launches for both are in one answer.
     scheduled = disrupted.scheduled
     waiting = parts.of("pods that are not bound", Unbound(), unbound, cluster, scheduled.placements)
-    held = msgspec.structs.replace(held, backoffs=held.backoffs | provisioned.backoffs | waiting.refused)
+    paused = provisioned.backoffs | disrupted.backoffs | waiting.refused
+    held = msgspec.structs.replace(held, backoffs=held.backoffs | paused)
     held = msgspec.structs.replace(held, moved=parts.of("pods that have moved", held.moved, recent_moves, cluster))
     past = (disrupted.failed, disrupted.unconsolidatable)
     memory = parts.of("the memory", snapshot.memory, next_memory, cluster, steps, swept, pods_seen, *past)

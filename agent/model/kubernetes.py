@@ -350,6 +350,13 @@ class PodDisruptionBudget(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
     """It never allows an eviction: maxUnavailable is 0 or 0 %, or minAvailable is 100 %."""
 
 
+class GangSize(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A PodGroup of Kubernetes, Volcano or scheduler-plugins, reduced to how many of its pods must start together."""
+
+    meta: Meta
+    min_count: int = 1
+
+
 class Job(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A Job, reduced to how many evictions it survives."""
 
