@@ -184,4 +184,5 @@ def _search_inputs(snapshot: Snapshot, plan: Plan) -> object:
         snapshot.pdbs,
         snapshot.daemonsets,
         snapshot.jobs,
+        snapshot.min_counts,
     )

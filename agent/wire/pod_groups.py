@@ -1,0 +1,46 @@
+"""Decodes the PodGroups of Kubernetes, Volcano and scheduler-plugins."""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from agent.model.kubernetes import GangSize
+from agent.wire.objects import WireMeta
+from agent.wire.reading import reader
+
+API_VERSIONS: Final = ("scheduling.k8s.io/v1alpha2", "scheduling.volcano.sh/v1beta1", "scheduling.x-k8s.io/v1alpha1")
+"""The three APIs that have a kind PodGroup."""
+
+
+class _Gang(msgspec.Struct, gc=False, rename="camel"):
+    min_count: int | None = None
+
+
+class _Policy(msgspec.Struct, gc=False):
+    gang: _Gang | None = None
+
+
+class _Spec(msgspec.Struct, gc=False, rename="camel"):
+    min_member: int | None = None
+    scheduling_policy: _Policy | None = None
+
+
+class _PodGroup(msgspec.Struct, gc=False):
+    metadata: WireMeta
+    spec: _Spec | None = None
+
+
+def _gang_size(wire: _PodGroup) -> GangSize:
+    """Convert a PodGroup to its model. Without a minimum, as under the policy ``basic``, its pods start one by one."""
+    spec = wire.spec or _Spec()
+    gang = (spec.scheduling_policy or _Policy()).gang or _Gang()
+    return GangSize(wire.metadata.model(frozenset()), max(1, gang.min_count or spec.min_member or 1))
+
+
+gang_size: Callable[[bytes | msgspec.Raw], GangSize] = reader(_PodGroup, _gang_size)
+
+
+def min_counts(groups: Iterable[GangSize]) -> dict[str, int]:
+    """Return how many pods of each group must start together, by ``namespace/name``."""
+    return {f"{group.meta.namespace}/{group.meta.name}": group.min_count for group in groups}
