@@ -10,13 +10,14 @@ labels exist only under that prefix, because those dashboards need them.
 from collections import Counter as Count
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.registry import Collector
 
+from agent.core.cluster import waits_for
 from agent.core.lifecycle.startup import startup
 from agent.core.scheduling.pods import promised_pods
 from agent.model import names
@@ -33,8 +34,10 @@ SECONDS: Final = (1, 2, 5, 10, 15, 20, 30, 45, 60, 90, 120, 180, 300, 600, 900, 
 NONE: Final = "N/A"
 """Karpenter's label value for "not applicable", such as the NodePool of a node that it did not launch."""
 QUANTILES: Final = (0, 0.5, 0.9, 0.99, 1)
-MOST_ENDS: Final = 200
-"""How many of the latest terminations the quantiles of termination time are computed from."""
+LATEST: Final = 200
+"""How many of the latest durations the quantiles of a summary are computed from."""
+POD_START_SEEN_WITHIN: Final = timedelta(minutes=10)
+"""How long a started pod is remembered as counted. A start that is reported later than this is not counted."""
 _STEPS: Final = (("bought", "Launched"), ("registered", "Registered"), ("ready", "Initialized"))
 _WHERE: Final = ("nodepool", "capacity_type", "zone")
 _MACHINE: Final = ("nodepool", "capacity_type", "zone", "instance_type", "arch")
@@ -55,16 +58,41 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._lifecycle = NodeLifecycle(prefix, self._registry)
         self._starts = NodeStarts(prefix, self._registry)
-        self._registry.register(_Gauges(prefix, published, self._lifecycle))
+        self._pod_starts = PodStarts(prefix, self._registry)
+        self._registry.register(_Gauges(prefix, published))
 
     def look(self, snapshot: Snapshot, journal: Journal, *, leads: bool) -> None:
         """Update the counters and histograms with what changed since the last call. Only the leader counts."""
         self._lifecycle.look(snapshot, journal, leads=leads)
         self._starts.look(snapshot, leads=leads)
+        self._pod_starts.look(snapshot, leads=leads)
 
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
         return generate_latest(self._registry)
+
+
+class Durations(Collector):
+    """A Prometheus summary with quantiles, which those of prometheus_client lack and Karpenter's dashboards read."""
+
+    def __init__(self, name: str, about: str, registry: CollectorRegistry) -> None:
+        self._name, self._about = name, about
+        self._latest: deque[float] = deque(maxlen=LATEST)
+        self._count, self._sum = 0, 0.0
+        registry.register(self)
+
+    def observe(self, seconds: float) -> None:
+        """Record a duration."""
+        self._latest.append(seconds)
+        self._count, self._sum = self._count + 1, self._sum + seconds
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the count and the sum of all durations, with the quantiles of the ``LATEST`` ones."""
+        family = SummaryMetricFamily(self._name, self._about, self._count, self._sum)
+        latest = sorted(self._latest)
+        for quantile in QUANTILES if latest else ():
+            family.add_sample(self._name, {"quantile": f"{quantile:g}"}, latest[round(quantile * (len(latest) - 1))])
+        yield family
 
 
 class NodeLifecycle:
@@ -94,6 +122,7 @@ class NodeLifecycle:
         self._created = counter("nodes_created", "Nodes that have joined.", *_WHERE)
         self._terminated = counter("nodes_terminated", "Nodes whose instances are gone.", *_WHERE)
         self._claims = counter("nodeclaims_created", "NodeClaims that have been created.", "nodepool")
+        self._claims_gone = counter("nodeclaims_terminated", "NodeClaims that are gone, with a node or not.", *_WHERE)
         self._disrupted = counter(
             "nodeclaims_disrupted",
             "NodeClaims that have been deleted, by reason.",
@@ -103,13 +132,16 @@ class NodeLifecycle:
         )
         self._decisions = counter(
             "voluntary_disruption_decisions",
-            "Decisions to disrupt a node that still worked.",
+            "Nodes that still worked and were disrupted; the decision is replace if new nodes came first, else delete.",
             "decision",
             "reason",
             "consolidation_type",
         )
-        self.ends: deque[float] = deque(maxlen=MOST_ENDS)
-        """For the latest NodeClaims, the seconds from their deletion until their instance was gone."""
+        self._ends = Durations(
+            f"{prefix}_nodes_termination_duration_seconds",
+            "Time from the deletion of a NodeClaim until its instance was gone.",
+            registry,
+        )
         self._known: dict[ClaimUid, tuple[NodeClaim, frozenset[str]]] = {}
         """Each NodeClaim as last seen, and the lifecycle steps it had reached."""
         self._was_leader = False
@@ -140,13 +172,14 @@ class NodeLifecycle:
         for uid, (claim, done) in self._known.items():
             if not counts or uid in known:
                 continue
+            self._claims_gone.labels(*_location_labels(claim)).inc()
             if "disrupted" not in done:
                 # It was deleted and gone between two updates.
                 self._count_deletion(claim, journal)
             if "registered" in done:
                 self._terminated.labels(*_location_labels(claim)).inc()
                 if claim.meta.deleted_at is not None:
-                    self.ends.append((snapshot.now - claim.meta.deleted_at).total_seconds())
+                    self._ends.observe((snapshot.now - claim.meta.deleted_at).total_seconds())
         self._known, self._was_leader = known, leads
 
     def _awaits_binding(self, claim: NodeClaim) -> bool:
@@ -202,7 +235,8 @@ class NodeLifecycle:
         reason = _snake_case(why.code) if why is not None else "deleted"
         self._disrupted.labels(reason, claim.pool or "", claim.meta.labels.get(names.CAPACITY_TYPE, "")).inc()
         if reason in {"empty", "underutilized", "drifted", "static"}:
-            self._decisions.labels("delete", reason, reason if reason == "empty" else "").inc()
+            decision = "replace" if waits_for(claim) else "delete"
+            self._decisions.labels(decision, reason, reason if reason == "empty" else "").inc()
 
 
 class NodeStarts:
@@ -241,6 +275,30 @@ class NodeStarts:
         self._known, self._was_leader = known, leads
 
 
+class PodStarts:
+    """The summary of the time from a pod's creation until its containers run, for all pods of the cluster."""
+
+    def __init__(self, prefix: str, registry: CollectorRegistry) -> None:
+        self._seconds = Durations(
+            f"{prefix}_pods_startup_duration_seconds", "Time from a pod's creation until its containers ran.", registry
+        )
+        self._seen: set[str] = set()
+        """The UIDs of the pods that had started recently at the last update."""
+        self._was_leader = False
+
+    def look(self, snapshot: Snapshot, *, leads: bool) -> None:
+        """Record the pods that have started since the previous call, if this daemon was the leader at both calls."""
+        recently = snapshot.now - POD_START_SEEN_WITHIN
+        started = {
+            pod.meta.uid: (pod.running_since - pod.meta.created_at).total_seconds()
+            for pod in snapshot.pods
+            if pod.running_since is not None and pod.running_since > recently and pod.meta.created_at is not None
+        }
+        for uid in started.keys() - self._seen if leads and self._was_leader else ():
+            self._seconds.observe(max(0.0, started[uid]))
+        self._seen, self._was_leader = set(started), leads
+
+
 def _observe_duration(histogram: Histogram, since: datetime | None, until: datetime | None) -> None:
     """Record the seconds between two times, if both are known.
 
@@ -263,21 +321,19 @@ def _snake_case(code: str) -> str:
 class _Gauges(Collector):
     """A Prometheus collector for the metrics that are computed at each scrape."""
 
-    def __init__(self, prefix: str, published: Published, lifecycle: NodeLifecycle) -> None:
+    def __init__(self, prefix: str, published: Published) -> None:
         self._prefix = prefix
         self._published = published
-        self._lifecycle = lifecycle
 
     def describe(self) -> Iterable[Metric]:
         """Return nothing. Without this method the registry would call ``collect`` at registration."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the summary of termination times, then the gauges.
+        """Yield the gauges.
 
         There are no gauges before the first cycle. A standby daemon yields only the gauges about itself.
         """
-        yield self._termination_summary()
         published = self._published()
         if published is None:
             return
@@ -288,8 +344,11 @@ class _Gauges(Collector):
             families += [
                 *_cost_gauges(fleet),
                 *_node_gauges(fleet),
+                _unlabelled_gauge(
+                    "cluster_state_node_count", "Nodes, including those being launched.", len(fleet.nodes)
+                ),
                 *_pool_gauges(plan, fleet),
-                *_pod_gauges(snapshot, fleet),
+                *_pod_gauges(snapshot, fleet, by_node=self._prefix == PER_NODE),
             ]
             families += [
                 *_disruption_gauges(plan, fleet),
@@ -300,17 +359,6 @@ class _Gauges(Collector):
             for values, value in samples:
                 family.add_metric(values, value)
             yield family
-
-    def _termination_summary(self) -> Metric:
-        """Return a Prometheus summary, with quantiles, of the durations of the latest node terminations."""
-        name = f"{self._prefix}_nodes_termination_duration_seconds"
-        ends = sorted(self._lifecycle.ends)
-        family = SummaryMetricFamily(
-            name, "Time from the deletion of a NodeClaim until its instance was gone.", len(ends), sum(ends)
-        )
-        for quantile in QUANTILES if ends else ():
-            family.add_sample(name, {"quantile": f"{quantile:g}"}, ends[round(quantile * (len(ends) - 1))])
-        return family
 
 
 Family = tuple[str, str, tuple[str, ...], list[tuple[tuple[str, ...], float]]]
@@ -449,12 +497,16 @@ def _pool_gauges(plan: Plan, fleet: f.Fleet) -> Iterator[Family]:
     )
 
 
-def _pod_gauges(snapshot: Snapshot, fleet: f.Fleet) -> Iterator[Family]:
-    """Yield the gauges about pods: all pods by phase, pending pods by state, and the oldest pending pod's age."""
-    nodes = {n.name: _machine_labels(n) for n in fleet.nodes}
-    nowhere = (NONE,) * len(_MACHINE)
+def _pod_gauges(snapshot: Snapshot, fleet: f.Fleet, *, by_node: bool) -> Iterator[Family]:
+    """Yield the gauges about pods: all pods by phase, pending pods by state, and the oldest pending pod's age.
+
+    With ``by_node``, the pods of each node are counted apart.
+    """
+    where = (*_MACHINE, *["node"] * by_node)
+    nodes = {n.name: (*_machine_labels(n), *[n.name] * by_node) for n in fleet.nodes}
+    nowhere = (NONE,) * len(where)
     states = Count((*nodes.get(p.node_name or "", nowhere), p.meta.namespace, p.phase) for p in snapshot.pods)
-    yield "pods_state", "Pods by phase and kind of node.", (*_MACHINE, "namespace", "phase"), _samples(states)
+    yield "pods_state", "Pods by phase and kind of node.", (*where, "namespace", "phase"), _samples(states)
     waiting = Count(p.state for p in fleet.pending_pods)
     yield (
         "pods_pending",
@@ -501,9 +553,10 @@ def _per_node_gauges(snapshot: Snapshot, fleet: f.Fleet) -> Iterator[Family]:
             requests = {"cpu": pod.requests.cpu_milli / 1000, "memory": pod.requests.memory_bytes, "pods": 1}
             for name, amount in requests.items():
                 daemons[pod.node_name][name] += amount  # type: ignore[assignment]  # floats add up as well
-    rows = [
-        ((n.name, *_machine_labels(n), name), name, n.name, a) for n in fleet.nodes for name, a in n.resources.items()
-    ]
+    # The dashboard counts these series and divides by them, so a NodeClaim without a Node must have none.
+    joined = {node.name for node in snapshot.nodes}
+    nodes = (n for n in fleet.nodes if n.name in joined)
+    rows = [((n.name, *_machine_labels(n), name), name, n.name, a) for n in nodes for name, a in n.resources.items()]
     yield "nodes_allocatable", "What a node has for pods.", labels, [(key, a.allocatable) for key, _, _, a in rows]
     yield (
         "nodes_total_daemon_requests",

@@ -7,18 +7,20 @@ import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
 from agent.model import names
+from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
 from agent.report.fleet import Fleet, Running
 from agent.report.journal import Journal
-from agent.report.metrics import Metrics
+from agent.report.metrics import LATEST, Metrics
 from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.report.fleets import LABELS, drawn, joined
 
 KARPENTERS = """nodes_created_total nodes_terminated_total voluntary_disruption_eligible_nodes
 nodeclaims_disrupted_total
 voluntary_disruption_decisions_total pods_state nodepools_usage nodepools_limit nodes_allocatable
-nodes_total_daemon_requests nodes_total_pod_requests nodes_termination_duration_seconds"""
+nodes_total_daemon_requests nodes_total_pod_requests nodes_termination_duration_seconds
+pods_startup_duration_seconds nodeclaims_created_total nodeclaims_terminated_total cluster_state_node_count"""
 
 
 def samples(metrics: Metrics) -> dict[tuple[str, tuple[str, ...]], float]:
@@ -110,6 +112,45 @@ def test_karpenters_names_are_there_under_its_prefix_with_series_for_each_node()
     assert {f"karpenter_{name}" for name in KARPENTERS.split()} <= families
     assert 'node_name="database"' in text
     assert 'node_name="' not in of(drawn()[0]).text().decode()
+
+
+def test_karpenters_dashboard_finds_pods_by_node_and_counts_no_claim_as_a_node() -> None:
+    text = of(drawn()[0], prefix="karpenter").text().decode()
+    assert re.search(r'^karpenter_pods_state{.*\bnode="i-', text, re.MULTILINE)
+    assert 'node_name="workers-3"' not in text
+    assert 'node="' not in of(drawn()[0]).text().decode()
+
+
+def test_a_node_that_waited_for_a_new_one_counts_as_replaced() -> None:
+    claim, node, machine = joined(1)
+    seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
+    metrics = of(seen)
+    metrics.look(seen, journal, leads=True)
+    journal.publish(*drawn(seen)[:2], ())
+    about = msgspec.structs.replace(claim.meta, deleted_at=NOW, annotations={names.REPLACED_BY: '["workers-2"]'})
+    metrics.look(snapshot(claims=(msgspec.structs.replace(claim, meta=about),)), journal, leads=True)
+    assert samples(metrics)["joinery_voluntary_disruption_decisions_total", ("empty", "replace", "empty")] == 1
+
+
+def test_a_claim_that_never_got_a_node_is_a_terminated_claim_but_no_terminated_node() -> None:
+    metrics, journal = of(snapshot()), Journal(None)
+    metrics.look(snapshot(claims=(joined(1, conditions=())[0],)), journal, leads=True)
+    metrics.look(snapshot(), journal, leads=True)
+    assert [name for name, _ in samples(metrics) if "terminated" in name] == ["joinery_nodeclaims_terminated_total"]
+
+
+def test_each_start_of_a_pod_is_counted_once_and_the_count_of_a_summary_never_stops_growing() -> None:
+    def started(name: str) -> Pod:
+        return pod(meta=meta(name, uid=name, created_at=NOW - timedelta(seconds=40)), running_since=NOW)
+
+    metrics, journal = of(snapshot()), Journal(None)
+    before, new = started("before-the-daemon"), [started(f"web-{n}") for n in range(LATEST + 1)]
+    for pods in ((before,), (before, *new), (before, *new)):
+        metrics.look(snapshot(pods=pods), journal, leads=True)
+    found = samples(metrics)
+    assert found["joinery_pods_startup_duration_seconds_count", ()] == LATEST + 1
+    assert found["joinery_pods_startup_duration_seconds_sum", ()] == 40 * (LATEST + 1)
+    assert found["joinery_pods_startup_duration_seconds", ("0.5",)] == 40
 
 
 def test_a_daemon_that_stands_by_tells_of_itself_alone() -> None:
