@@ -21,6 +21,8 @@ from agent.manifests.cloud_init import bodies, unpacked
 PROGRAM: Final = "/opt/joinery/bootstrap"
 CONTAINER: Final = "joinery"
 """Name of the bootstrap container that fetches a Bottlerocket machine's token."""
+JOINS_EARLY: Final = "# joinery:joins-early\n"
+"""The last line of userData that a baked image may run as soon as the network is up."""
 _UNPACKING: Final = f"""\
 #!/bin/bash
 # What makes this instance a node is below, compressed to fit into EC2's user data. It runs from {PROGRAM}.
@@ -135,4 +137,6 @@ def script_in(user_data: str) -> str:
         script = containers.get(CONTAINER, {}).get("user-data")
         return user_data if script is None else base64.b64decode(script).decode()
     begin, end = _UNPACKING.split("%s")
-    return unpacked(user_data.removeprefix(begin).removesuffix(end)) if user_data.startswith(begin) else user_data
+    if not user_data.startswith(begin):
+        return user_data
+    return unpacked(user_data.removeprefix(begin).removesuffix(JOINS_EARLY).removesuffix(end))

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from agent.join import bottlerocket
 from agent.join.errors import TemplateFault
 from agent.join.facts import JoinFacts
-from agent.join.formats import ignition, script_in, unpacking
+from agent.join.formats import JOINS_EARLY, ignition, script_in, unpacking
 from agent.join.templates import render_template, render_user_template
-from agent.manifests.ami_families import AMI_FAMILIES, BY_NAME, cgroup_v1_fault, unsupported
+from agent.manifests.ami_families import BY_NAME, cgroup_v1_fault, unsupported
 from agent.manifests.cloud_init import MAX_USER_DATA_BYTES, SCRIPT, Part, UserDataFault, archive
 from agent.manifests.kubelet import kubelet_configuration
 from agent.manifests.nodeclass import EC2NodeClassSpec
@@ -159,7 +159,7 @@ def render(
         raise TemplateFault(f"amiFamily {why}")
     text = _own_user_data(spec.user_data or "", facts, annotations or {})
     if family.user_data == "any":
-        return _within_size_limit(text)
+        return within_size_limit(text)
     aliases = [term.alias for term in spec.ami_selector_terms]
     if spec.kubelet.get("failCgroupV1") is not False and (why := cgroup_v1_fault(aliases, facts.minor)):
         raise TemplateFault(why)
@@ -168,17 +168,21 @@ def render(
     except UserDataFault as error:
         raise TemplateFault(str(error)) from error
     if family.user_data == "TOML":
-        return _within_size_limit(_bottlerocket_user_data(spec, facts, user_data, options))
-    return _within_size_limit(_script_user_data(spec, facts, user_data, options))
+        return within_size_limit(_bottlerocket_user_data(spec, facts, user_data, options))
+    return within_size_limit(_script_user_data(spec, facts, user_data, options))
 
 
 def _script_user_data(spec: EC2NodeClassSpec, facts: JoinFacts, user_data: UserData, options: RenderOptions) -> str:
     """Render the bootstrap script, with the user's scripts included, as Ignition or cloud-init userData.
 
-    For cloud-init, the script is compressed if the userData would otherwise exceed EC2's size limit.
+    For cloud-init, the script is compressed if the userData would otherwise exceed EC2's size limit. If the user wrote
+    no part of it, not even a template, it ends with the line that lets a baked image run it early.
     """
     family = BY_NAME[spec.family]
-    values = _template_values(facts, options) | {
+    joins_early = family.user_data == "cloud-init" and user_data == UserData() and options.templates is None
+    values = template_values(facts, options) | {
+        "claimed": True,
+        "joins_early": joins_early,
         "family": family.name,
         "package_manager": family.package_manager,
         "joins": not user_data.joins,
@@ -195,8 +199,11 @@ def _script_user_data(spec: EC2NodeClassSpec, facts: JoinFacts, user_data: UserD
     script = render_template(options.templates, (f"{family.name.lower()}.sh.j2", "node.sh.j2"), values)
     if family.user_data == "Ignition":
         return ignition(script, user_data.settings)
-    whole = _with_cloud_init_parts(user_data, script)
-    return whole if len(whole.encode()) <= MAX_USER_DATA_BYTES else _with_cloud_init_parts(user_data, unpacking(script))
+    last_line = JOINS_EARLY if joins_early else ""
+    whole = _with_cloud_init_parts(user_data, script + last_line)
+    if len(whole.encode()) <= MAX_USER_DATA_BYTES:
+        return whole
+    return _with_cloud_init_parts(user_data, unpacking(script) + last_line)
 
 
 def _with_cloud_init_parts(user_data: UserData, script: str) -> str:
@@ -216,7 +223,7 @@ def _bottlerocket_user_data(
     if not facts.certificate_authority:
         raise TemplateFault("a Bottlerocket machine must be told the cluster's CA, which the join facts do not have")
     short = replace(facts, certificate_authority="")
-    script = render_template(options.templates, ("bottlerocket.sh.j2",), _template_values(short, options))
+    script = render_template(options.templates, ("bottlerocket.sh.j2",), template_values(short, options))
     return bottlerocket.user_data(
         spec,
         facts,
@@ -245,7 +252,7 @@ def render_fixed(template: str, options: RenderOptions, packages: tuple[str, ...
         "kubelet_flags": "$kubelet_flags",
         "kubernetes_packages": list(packages),
     }
-    return render_template(options.templates, (template,), _template_values(None, options) | values)
+    return render_template(options.templates, (template,), template_values(None, options) | values)
 
 
 class Host(msgspec.Struct, frozen=True):
@@ -273,7 +280,7 @@ def render_host(host: Host, facts: JoinFacts, options: RenderOptions) -> str:
     """
     flags = [f"--node-labels={','.join(f'{k}={v}' for k, v in sorted(host.labels.items()))}"] if host.labels else []
     flags += [f"--register-with-taints={','.join(host.taints)}"] if host.taints else []
-    values = _template_values(facts, options) | {
+    values = template_values(facts, options) | {
         "host": True,
         "name": host.name,
         "reset": host.reset,
@@ -284,41 +291,15 @@ def render_host(host: Host, facts: JoinFacts, options: RenderOptions) -> str:
 
 
 def render_bake(
-    family: str,
-    kubernetes_version: str,
-    options: RenderOptions,
-    images: tuple[str, ...] = (),
-    *,
-    poweroff: bool = False,
+    family: str, version: str, options: RenderOptions, images: tuple[str, ...] = (), *, poweroff: bool = False
 ) -> str:
-    """Render the script that prepares a machine as an AMI, with everything installed so that nodes join in seconds.
+    """Return the script for baking an image by hand; see ``agent.join.builder``."""
+    from agent.join import builder  # noqa: PLC0415 - it imports this module
 
-    Args:
-        family: The AMI family of the machine's base image.
-        kubernetes_version: The version to install, such as v1.36.3. Nodes must not be newer than their API server.
-        options: The cluster-wide options, whose mirrors supply the packages and container images.
-        images: Container images to pull in addition to those that every node needs.
-        poweroff: Power off the machine at the end, which EC2 needs for a clean image.
-
-    Raises:
-        TemplateFault: the family has no package manager, so there is nothing to bake.
-    """
-    managers = {f.name: f.package_manager for f in AMI_FAMILIES if f.package_manager != "none"}
-    if family not in managers:
-        known = ", ".join(sorted(managers))
-        raise TemplateFault(f"amiFamily {family} installs no packages, so there is nothing to bake; use one of {known}")
-    facts = JoinFacts("", "", "none:1", ("sha256:" + "0" * 64,), "", kubernetes_version)
-    values = {
-        "bake": True,
-        "family": family,
-        "package_manager": managers[family],
-        "images": images,
-        "poweroff": poweroff,
-    }
-    return render_template(options.templates, ("bake.sh.j2",), _template_values(facts, options) | values)
+    return builder.render_bake(family, version, options, images, poweroff=poweroff)
 
 
-def _template_values(facts: JoinFacts | None, options: RenderOptions) -> dict[str, object]:
+def template_values(facts: JoinFacts | None, options: RenderOptions) -> dict[str, object]:
     """Return the default variables for all templates.
 
     ``facts`` holds the cluster's details, such as its endpoint. It is None if the script reads them at run time.
@@ -334,6 +315,8 @@ def _template_values(facts: JoinFacts | None, options: RenderOptions) -> dict[st
         "fixed": False,
         "host": False,
         "bake": False,
+        "claimed": False,
+        "joins_early": False,
         "joins": True,
         "attested": False,
         "family": "",
@@ -382,7 +365,7 @@ def _own_user_data(text: str, facts: JoinFacts, annotations: Mapping[str, str]) 
     return render_user_template(text, msgspec.to_builtins(facts) | {"host": facts.host, "minor": facts.minor})
 
 
-def _within_size_limit(text: str) -> str:
+def within_size_limit(text: str) -> str:
     """Return the userData unchanged, or raise ``TemplateFault`` if it exceeds EC2's size limit."""
     size, most = len(text.encode()), MAX_USER_DATA_BYTES
     if size > most:

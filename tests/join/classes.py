@@ -10,9 +10,10 @@ from difflib import SequenceMatcher
 
 from msgspec.structs import replace
 
+from agent.join.builder import render_bake, render_builder
 from agent.join.facts import JoinFacts
 from agent.join.formats import script_in
-from agent.join.userdata import Proxies, RenderOptions, render, render_bake
+from agent.join.userdata import Proxies, RenderOptions, render
 from agent.manifests.nodeclass import EC2NodeClassSpec
 
 # As kubeadm makes it, with a key of 2,048 bits; nobody reads what is inside.
@@ -61,6 +62,7 @@ MADE_FROM = {
     )
 } | {
     "bottlerocket-disks.toml": "bottlerocket.toml",
+    "builder.sh": "bake.sh",
     "ubuntu-attested-user-script.sh": "ubuntu-user-script.sh",
 }
 """Which script another one is compared with."""
@@ -105,13 +107,11 @@ def variants() -> dict[str, str]:
     custom = node_class(
         amiFamily="Custom", amiSelectorTerms=[{"id": "ami-0123456789abcdef0"}], userData="#cloud-config\n{}\n"
     )
-    return {
+    user_data = {
         "ubuntu.sh": render(node_class(), FACTS),
-        "ubuntu-attested.sh": script_in(render(node_class(), ATTESTED, options=PROVING)),
-        "ubuntu-attested-user-script.sh": script_in(
-            render(node_class(userData=USER_SCRIPT), ATTESTED, options=PROVING)
-        ),
-        "flatcar-attested.sh": script_in(render(node_class(amiFamily="Flatcar"), ATTESTED, options=PROVING)),
+        "ubuntu-attested.sh": render(node_class(), ATTESTED, options=PROVING),
+        "ubuntu-attested-user-script.sh": render(node_class(userData=USER_SCRIPT), ATTESTED, options=PROVING),
+        "flatcar-attested.sh": render(node_class(amiFamily="Flatcar"), ATTESTED, options=PROVING),
         "ubuntu-kubelet.sh": render(node_class(kubelet={"maxPods": 58}), FACTS),
         "ubuntu-private-dns.sh": render(node_class(), FACTS, options=RenderOptions(node_name="private-dns")),
         "ubuntu-user-script.sh": render(node_class(userData=USER_SCRIPT), FACTS),
@@ -121,12 +121,14 @@ def variants() -> dict[str, str]:
         "ubuntu-surrounded.sh": render(node_class(), DUAL_STACK, options=SURROUNDED),
         "al2023.sh": render(node_class(amiFamily="AL2023"), FACTS),
         "rhel.sh": render(node_class(amiFamily="RHEL"), FACTS),
-        "flatcar.sh": script_in(render(node_class(amiFamily="Flatcar"), FACTS)),
-        "bottlerocket.sh": script_in(render(node_class(amiFamily="Bottlerocket"), FACTS)),
+        "flatcar.sh": render(node_class(amiFamily="Flatcar"), FACTS),
+        "bottlerocket.sh": render(node_class(amiFamily="Bottlerocket"), FACTS),
         "bottlerocket.toml": render(node_class(amiFamily="Bottlerocket"), FACTS),
         "bottlerocket-disks.toml": render(node_class(amiFamily="Bottlerocket", instanceStorePolicy="RAID0"), FACTS),
         "bake.sh": render_bake(
             "Ubuntu", "v1.36.3", RenderOptions(), ("docker.io/flannel/flannel:v0.27.4",), poweroff=True
         ),
+        "builder.sh": render_builder("Ubuntu", FACTS, SURROUNDED, ("flannel/flannel:v0.27.4",)),
         "custom.yaml": render(custom, FACTS),
     }
+    return {name: script_in(text) if name.endswith(".sh") else text for name, text in user_data.items()}

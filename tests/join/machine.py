@@ -1,6 +1,6 @@
 """A pretended instance without rights: the rendered script runs with its folders moved and its commands replaced.
 
-The script's absolute folders /etc, /run, /var, /opt and /usr/local are rewritten to a temporary one, and PATH holds
+The script's absolute folders, such as /etc, /run and /var, are rewritten to a temporary one, and PATH holds
 nothing but stand-ins that record how they were called and links to harmless real commands. The real execution, as root
 in namespaces and with a real kubeadm, is in tests/cluster.
 """
@@ -14,9 +14,13 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.join.formats import script_in, unpacking
+
+FOLDER = re.compile(r"(?<![\w./:~])/(etc|run|var|opt|usr/local|root|home)/")
 REAL = tuple(
     "bash sed grep awk mkdir chmod cat cp tail find shred sleep install rm sync env date "  # noqa: SIM905 - legible
-    "mktemp rmdir sha256sum openssl tar gzip ln mv readlink cmp touch dirname paste uname base64 od tr".split()
+    "mktemp rmdir sha256sum openssl tar gzip ln mv readlink cmp touch dirname paste uname base64 od tr "
+    "timeout truncate xargs".split()
 )
 BASE = ("hostnamectl", "swapoff", "modprobe", "modinfo", "sysctl", "systemctl", "poweroff", "curl")
 MANAGERS = {"apt": ("apt-get", "apt-mark"), "dnf": ("dnf",), "none": ()}
@@ -111,9 +115,16 @@ class Machine:
         """What a stand-in does besides recording: a piece of bash with its arguments."""
         (self.record / "behaviour" / name).write_text(text)
 
-    def moved(self, script: str) -> str:
-        """The script with its folders under this machine's root."""
-        return re.sub(r"(?<![\w./:~])/(etc|run|var|opt|usr/local)/", rf"{self.root}/\1/", script)
+    def moved(self, user_data: str) -> str:
+        """Return Joinery's script in this userData with its folders under this machine's root.
+
+        A compressed script is moved inside as well. A script without any path to move is refused: it is probably
+        encoded in another way, and would write to the real folders.
+        """
+        script, count = FOLDER.subn(rf"{self.root}/\1/", script_in(user_data))
+        assert count, "this script has no path that can be moved, so it is not run"
+        is_compressed = user_data.startswith(unpacking("").partition("<<")[0])
+        return FOLDER.sub(rf"{self.root}/\1/", unpacking(script)) if is_compressed else script
 
     def boot(self, script: str, *arguments: str) -> Boot:
         path = self.record / "script"

@@ -14,8 +14,9 @@ from click.testing import CliRunner, Result
 from agent.cli.bake import bake
 from agent.cli.token import token
 from agent.cli.userdata import userdata
+from agent.join.builder import render_bake
 from agent.join.rotation import LOCK_NAME
-from agent.join.userdata import RenderOptions, render, render_bake
+from agent.join.userdata import RenderOptions, render
 from agent.kube.lease import LeaseLock
 from tests.join.classes import FACTS, USER_SCRIPT, node_class
 from tests.join.cluster import AwsAnswering, Json

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import stat
 import subprocess
 import tomllib
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from agent.join.facts import parse_facts
 from agent.join.formats import script_in, unpacking
 from agent.join.userdata import Proxies, RenderOptions, render
+from agent.model.names import BAKED, JOIN_STARTED, USER_DATA_STARTED
 from tests.cluster.imds import MetadataServer, role_credentials
 from tests.join.classes import DUAL_STACK, FACTS, node_class
 from tests.join.cluster import AwsAnswering, Json
@@ -134,7 +136,7 @@ def test_a_plain_image_joins(make: Make) -> None:
 def test_a_compressed_script_does_the_same(make: Make) -> None:
     machine = make(True)
 
-    boot = machine.boot(unpacking(machine.moved(own())))
+    boot = machine.boot(unpacking(own()))
 
     assert boot.status == 0, boot.console
     assert boot.phases[-3:] == ["token", "join", "joined"]
@@ -268,6 +270,7 @@ def test_the_kubelet_drop_in_adds_to_kubeadms_and_loses_nothing(make: Make, scri
 
     drop_in = machine.text("etc/systemd/system/kubelet.service.d/90-joinery.conf")
     flags = f"--provider-id=aws:///{ZONE}/{ID} --register-with-taints=karpenter.sh/unregistered:NoExecute"
+    drop_in = re.sub(r' --node-labels=joinery[^"]*|EnvironmentFile=.*/join.env\n', "", drop_in)
     assert drop_in == (
         f'[Service]\nEnvironment="JOINERY_KUBELET_ARGS={flags}"\nExecStart=\n'
         f"ExecStart={machine.bin}/kubelet $KUBELET_KUBECONFIG_ARGS $KUBELET_CONFIG_ARGS $KUBELET_KUBEADM_ARGS "
@@ -283,6 +286,60 @@ def test_an_image_with_everything_baked_downloads_nothing(make: Make) -> None:
     assert boot.status == 0
     assert not boot.called("apt-get")
     assert not boot.called("curl")
+
+
+def baked_for(minor: str, make: Make) -> Machine:
+    """Return a machine whose image a builder has baked for this version of Kubernetes."""
+    machine = make(True)
+    (machine.root / "var/lib/joinery").mkdir(parents=True)
+    (machine.root / "var/lib/joinery/baked").write_text(f"{minor}\n")
+    return machine
+
+
+def test_a_baked_image_keeps_its_containerd_running_and_gets_the_mirrors_and_settings_of_today(make: Make) -> None:
+    machine = baked_for("1.36", make)
+    options = replace(QUICK, registry_mirrors={"docker.io": "https://mirror.example"})
+
+    boot = machine.boot(render(node_class(kubelet={"maxPods": 58}), FACTS, options=options))
+
+    assert boot.status == 0, boot.console
+    assert not any(map(boot.called, ("apt-get", "kubeadm version", "systemctl enable", "restart containerd")))
+    assert "https://mirror.example" in machine.text("etc/containerd/certs.d/docker.io/hosts.toml")
+    assert json.loads(machine.text("etc/joinery/kubelet.conf.d/90-joinery.conf"))["maxPods"] == 58
+
+
+@pytest.mark.parametrize(
+    "script",
+    [own(replace(QUICK, proxies=Proxies(https="http://proxy.invalid"))), users("#cloud-config\nca_certs: {}\n")],
+    ids=["proxy", "cloud-config"],
+)
+def test_a_baked_image_restarts_containerd_if_its_surroundings_may_have_changed(make: Make, script: str) -> None:
+    assert baked_for("1.36", make).boot(script).called("systemctl restart containerd")
+
+
+def test_an_image_that_was_baked_for_an_earlier_version_releases_its_packages_and_installs_new_ones(make: Make) -> None:
+    machine = baked_for("1.35", make)
+    machine.behave("apt-get", '[ "$1" != install ] || touch "$RECORD/upgraded"')
+    old = '[ -e "$RECORD/upgraded" ] || { echo v1.35.2; exit; }\n'
+    machine.behave("kubeadm", old + (machine.record / "behaviour/kubeadm").read_text())
+
+    boot = machine.boot(own())
+
+    assert boot.status == 0, boot.console
+    assert boot.calls.index("apt-mark unhold kubelet kubeadm") < boot.calls.index("apt-get install -y kubelet kubeadm")
+
+
+@pytest.mark.parametrize("baked", [False, True])
+def test_the_kubelet_is_told_when_the_script_and_the_join_began(make: Make, *, baked: bool) -> None:
+    machine = baked_for("1.36", make) if baked else make(False)
+
+    assert machine.boot(own()).status == 0
+
+    flags = machine.text("etc/joinery/join.env").removeprefix("JOINERY_KUBELET_ARGS=")
+    labels = dict(re.findall(r"(joinery\.sh/[\w-]+)=(\w+)", flags))
+    assert flags.startswith(f"--provider-id=aws:///{ZONE}/{ID} --register-with-taints=")
+    assert labels[BAKED] == str(baked).lower()
+    assert int(labels[USER_DATA_STARTED]) <= int(labels[JOIN_STARTED])
 
 
 def test_an_image_with_a_credential_provider_uses_it(make: Make) -> None:
@@ -611,7 +668,7 @@ def test_of_several_host_names_kubelet_gets_none_as_its_address(
     assert machine.boot(script_in(render(node_class(amiFamily=family), DUAL_STACK, options=QUICK))).status == 0
 
     drop_in = machine.text("etc/systemd/system/kubelet.service.d/90-joinery.conf")
-    assert ' --node-ip=10.0.1.23,fd00::17"' in drop_in
+    assert " --node-ip=10.0.1.23,fd00::17 " in drop_in
 
 
 def test_the_output_of_a_user_script_is_kept_without_its_token(make: Make) -> None:

@@ -139,7 +139,7 @@ def test_a_long_key_a_proxy_a_mirror_and_kubelet_settings_fit_together(family: s
 
 
 def test_a_class_whose_script_leaves_the_joining_to_us_joins() -> None:
-    rendered = render(node_class(userData=SETTLING_SCRIPT), FACTS)
+    rendered = script_in(render(node_class(userData=SETTLING_SCRIPT), FACTS))
 
     assert rendered.index("phase packages") < rendered.index("phase user-script") < rendered.index("phase join\n")
 
@@ -147,17 +147,17 @@ def test_a_class_whose_script_leaves_the_joining_to_us_joins() -> None:
 def test_a_user_script_is_verbatim_even_where_it_looks_like_jinja() -> None:
     script = "#!/bin/bash\na=(1 2)\necho ${#a[@]} '{{.Names}}' {% raw %} \"$(date)\" 'é' \\\n  end\n"
 
-    assert script in render(node_class(userData=script), FACTS)
+    assert script in script_in(render(node_class(userData=script), FACTS))
 
 
 def test_a_user_script_without_a_last_newline_still_ends_before_the_delimiter() -> None:
-    rendered = render(node_class(userData="#!/bin/bash\nexit 0"), FACTS)
+    rendered = script_in(render(node_class(userData="#!/bin/bash\nexit 0"), FACTS))
 
     assert "\nexit 0\nJOINERY_" in rendered
 
 
 def test_a_user_script_may_be_a_template_when_annotated() -> None:
-    rendered = render(node_class(userData=JINJA_SCRIPT), FACTS, {"joinery.sh/userdata": "jinja"})
+    rendered = script_in(render(node_class(userData=JINJA_SCRIPT), FACTS, {"joinery.sh/userdata": "jinja"}))
 
     assert f"\necho demo 1.36 sha256:{'a' * 64}\n" in rendered
 

@@ -13,7 +13,7 @@ from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.kinds import items
 from agent.kube.rbac import bootstrap_objects
-from agent.model.names import CALLER_IDENTITY
+from agent.model.names import BAKED, CALLER_IDENTITY, JOIN_STARTED, USER_DATA_STARTED
 from agent.sim.apiserver import ApiServer
 from agent.sim.machines.world import Pace
 from tests.cluster.processes import wait_until
@@ -74,6 +74,9 @@ def test_a_machine_joins_as_its_script_would_have_it(rig: Rig) -> None:
     assert node["spec"]["providerID"] == f"aws:///{ZONE_A}/{name}"
     assert node["spec"]["taints"] == [{"key": "karpenter.sh/unregistered", "effect": "NoExecute"}]
     assert node["status"]["capacity"]["cpu"] == "2"
+    labels = node["metadata"]["labels"]
+    assert labels[BAKED] == "false"
+    assert int(labels[USER_DATA_STARTED]) <= int(labels[JOIN_STARTED])
     rig.until("the last phase", lambda: "phase=joined" in rig.console())
     phases = [line.partition("=")[2] for line in rig.console().splitlines() if "phase=" in line]
     assert phases == ["begin", "identity", "system", "source", "packages", "containerd", "token", "join", "joined"]

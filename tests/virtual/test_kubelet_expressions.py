@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 
+from agent.join.formats import script_in
 from tests.faults.playing import cluster, ours, running, settled
 from tests.virtual.test_classes import ask
 from tests.virtual.world import World
@@ -16,7 +17,7 @@ def told(world: World) -> list[tuple[str, str, str]]:
     """Type, maxPods and reserved memory of each instance, from its userData."""
     found = []
     for instance in ours(world):
-        script = base64.b64decode(instance.user_data).decode()
+        script = script_in(base64.b64decode(instance.user_data).decode())
         [pods], [memory] = re.findall(r'"maxPods": ?(\d+)', script), re.findall(r'"memory": ?"(\w+)"', script)
         found.append((instance.kind, pods, memory))
     return sorted(found)

@@ -14,6 +14,7 @@ from agent.join.tokens import BootstrapToken
 from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists, KubeError
+from agent.model import names
 from agent.sim.embedded import ListedInstance
 from agent.sim.machines.hardware import node_manifest, node_status
 from agent.sim.machines.identity import (
@@ -30,6 +31,8 @@ from agent.sim.machines.world import World
 Pauses = Generator[float, None, None]
 """A machine's activity as a generator. Each yielded value is the number of seconds to wait before resuming it."""
 CERTIFICATE_POLL_SECONDS: Final = 0.2
+_TIMED: Final = {"begin": names.USER_DATA_STARTED, "join": names.JOIN_STARTED}
+"""The label that gets the time at which a phase first begins."""
 
 
 class BootFailed(Exception):  # noqa: N818 - named after what happened
@@ -51,6 +54,8 @@ class Boot:
         self._machine = machine
         self._world = world
         self._lines: list[str] = []
+        self._reports = {names.BAKED: "false"}
+        """The values of the labels in which the script reports how the machine started."""
         self.phase = "begin"
         self.joined: Joined | None = None
 
@@ -71,6 +76,8 @@ class Boot:
                 zone, dns = self._machine.zone, self._machine.private_dns
                 self.say(f"node={script.node_name} zone={zone} dns={dns}")
         api = yield from self._join(script)
+        reports = {key: value for key, value in self._reports.items() if key in script.reported}
+        script = msgspec.structs.replace(script, labels=script.labels | reports)
         yield from self._register(script, api)
         self.joined = Joined(script, api)
         yield from self._enter_phase("joined")
@@ -90,6 +97,8 @@ class Boot:
     def _enter_phase(self, phase: str) -> Pauses:
         self.phase = phase
         self.say(f"phase={phase}")
+        if phase in _TIMED:
+            self._reports.setdefault(_TIMED[phase], str(int(self._world.clock().timestamp())))
         yield self._world.pace.phase
 
     def _join(self, script: BootScript) -> Generator[float, None, KubeApi]:

@@ -31,6 +31,8 @@ class BootScript(msgspec.Struct, frozen=True):
     """Whether the machine proves its instance identity, and requests its certificate before it joins."""
     taints: tuple[Taint, ...] = ()
     labels: dict[str, str] = {}
+    reported: frozenset[str] = frozenset()
+    """The keys of further labels, whose values the script works out while it runs."""
     provider_id: str = ""
 
 
@@ -44,6 +46,7 @@ def read_script(machine: ListedInstance) -> BootScript:
     phases = _PHASE.findall(text)
     asks = next((p for p in phases if p in {"certificate", "token"}), "")
     before = phases[: phases.index(asks)] if asks else phases
+    labels = dict(label.partition("=")[::2] for flag in _LABELS.findall(text) for label in flag.split(",") if label)
     return BootScript(
         facts=facts_in(text),
         node_name=_node_name(text, machine),
@@ -51,7 +54,8 @@ def read_script(machine: ListedInstance) -> BootScript:
         patient="user-script" not in phases,
         proves=asks == "certificate",
         taints=tuple(_parse_taint(t) for t in _last_flag_value(_TAINTS, text).split(",") if t),
-        labels=dict(label.partition("=")[::2] for label in _last_flag_value(_LABELS, text).split(",") if label),
+        labels={key: value for key, value in labels.items() if not value.startswith("$")},
+        reported=frozenset(key for key, value in labels.items() if value.startswith("$")),
         provider_id=f"aws:///{machine.zone}/{machine.id}" if _PROVIDER_ID.search(text) else "",
     )
 

@@ -271,8 +271,11 @@ systemctl daemon-reload
 phase source
 minor=${release%.*}
 repository=https://pkgs.k8s.io"/core:/stable:/v$minor"
+is_baked() {
+  grep -qsxF "$minor" /var/lib/joinery/baked
+}
 has_kubeadm() {
-  command -v kubeadm && command -v kubelet && [[ $(kubeadm version -o short) == "v$minor".* ]]
+  command -v kubeadm && command -v kubelet && { is_baked || [[ $(kubeadm version -o short) == "v$minor".* ]]; }
 }
 with_patience() {
   local try
@@ -300,6 +303,7 @@ hold_packages() {
   apt-mark hold "$@"
 }
 if ! has_kubeadm && ! grep -qrsF "core:/stable:/v$minor/" /etc/apt/sources.list /etc/apt/sources.list.d; then
+  ! command -v kubeadm || apt-mark unhold kubelet kubeadm || true
   command -v curl || with_patience install_packages curl
   key=/etc/apt/keyrings/joinery-kubernetes.asc
   curl -fsSL --retry 8 --retry-all-errors --connect-timeout 10 "$repository/deb/Release.key" | put "$key"
@@ -360,7 +364,7 @@ fi
 if ! grep -qs SystemdCgroup /etc/containerd/config.toml; then
   containerd_config true "$(kubeadm config images list --kubernetes-version "v$release" 2>/dev/null | grep /pause: || true)"
 fi
-systemctl enable containerd kubelet
+is_baked || systemctl enable containerd kubelet
 systemctl restart containerd
 
 if grep -q '"clusterUid"' /etc/joinery/join-facts.json; then

@@ -72,8 +72,11 @@ phase source
 minor=1.36
 release=1.36.3
 repository=https://pkgs.k8s.io"/core:/stable:/v$minor"
+is_baked() {
+  grep -qsxF "$minor" /var/lib/joinery/baked
+}
 has_kubeadm() {
-  command -v kubeadm && command -v kubelet && [[ $(kubeadm version -o short) == "v$minor".* ]]
+  command -v kubeadm && command -v kubelet && { is_baked || [[ $(kubeadm version -o short) == "v$minor".* ]]; }
 }
 with_patience() {
   local try
@@ -101,6 +104,7 @@ hold_packages() {
   apt-mark hold "$@"
 }
 if ! has_kubeadm && ! grep -qrsF "core:/stable:/v$minor/" /etc/apt/sources.list /etc/apt/sources.list.d; then
+  ! command -v kubeadm || apt-mark unhold kubelet kubeadm || true
   command -v curl || with_patience install_packages curl
   key=/etc/apt/keyrings/joinery-kubernetes.asc
   curl -fsSL --retry 8 --retry-all-errors --connect-timeout 10 "$repository/deb/Release.key" | put "$key"
@@ -156,17 +160,69 @@ phase containerd
 if ! grep -qs SystemdCgroup /etc/containerd/config.toml; then
   containerd_config true "$(kubeadm config images list --kubernetes-version "v$release" 2>/dev/null | grep /pause: || true)"
 fi
-systemctl enable containerd kubelet
+is_baked || systemctl enable containerd kubelet
 systemctl restart containerd
 
 phase images
-for image in $(kubeadm config images list --kubernetes-version "v$release" | grep -E '/(pause|kube-proxy):') docker.io/flannel/flannel:v0.27.4; do
-  with_patience ctr --namespace k8s.io images pull "$image"
+export CONTAINERD_NAMESPACE=k8s.io
+pull=(ctr images pull --hosts-dir /etc/containerd/certs.d)
+images=$(kubeadm config images list --kubernetes-version "v$release" | grep -E '/(pause|kube-proxy):')
+for image in $images docker.io/flannel/flannel:v0.27.4; do
+  with_patience "${pull[@]}" "$image"
 done
 
+phase trim
+# An image with boot scripts of its own keeps its order.
+if [ -z "$(find /var/lib/cloud/scripts/ /var/lib/cloud/instance/scripts/runcmd -type f 2>/dev/null)" ] && [ ! -x /etc/rc.local ]; then
+  put /usr/local/lib/joinery/join-early.sh <<'END'
+# Runs userData now if all of it is Joinery's. Anything else is left to cloud-init.
+script=/var/lib/cloud/instance/scripts/part-001
+[ "$(tail -n 1 "$script" 2>/dev/null)" = '# joinery:joins-early' ] || exit 0
+mv "$script" /var/lib/joinery/bootstrap || exit
+bash /var/lib/joinery/bootstrap &
+timeout 60 tail --pid=$! -s 0.2 -f /dev/null || true
+END
+  put /etc/systemd/system/joinery-join.service <<'END'
+[Unit]
+Description=Join the cluster before the rest of the boot
+Wants=network-online.target
+After=network-online.target cloud-config.target time-sync.target
+Before=cloud-config.service cloud-final.service snapd.service snapd.seeded.service
+Before=apt-daily.service apt-daily-upgrade.service unattended-upgrades.service dnf-makecache.service
+ConditionPathExists=!/var/lib/joinery/bootstrap
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+KillMode=process
+StandardOutput=journal+console
+SyslogIdentifier=joinery-join
+ExecStart=/bin/bash /usr/local/lib/joinery/join-early.sh
+
+[Install]
+WantedBy=cloud-init.target
+END
+  systemctl enable joinery-join.service
+fi
+
 phase clean
-! command -v cloud-init || cloud-init clean --logs
-rm -rf /etc/kubernetes/*.conf /var/lib/kubelet/pki /etc/ssh/ssh_host_* /root/.ssh/authorized_keys /home/*/.ssh/authorized_keys
+apt-get clean
+systemctl stop systemd-random-seed.service syslog.socket rsyslog.service || true
+journalctl --relinquish-var || true
+rm -rf /var/lib/cloud/{instance,instances,data,sem} /etc/ssh/ssh_host_* /var/lib/dbus/machine-id \
+  /var/lib/systemd/{random-seed,credential.secret} /var/lib/NetworkManager/{secret_key,*.lease} /var/lib/{dhcp,dhcpcd}/* \
+  /var/lib/amazon/ssm/i-* /var/lib/containerd/*.introspection/uuid /etc/kubernetes/*.conf /var/lib/kubelet/pki
+rm -f /root/.ssh/authorized_keys /home/*/.ssh/authorized_keys
 : >/etc/machine-id
+# Timers that remember their last run would be overdue on every node, and all fire while it boots.
+rm -rf /var/lib/systemd/timers
+# Nodes write the proxies and mirrors that are set when they are launched.
+rm -f /etc/joinery/proxy.env /etc/systemd/system/{containerd,kubelet}.service.d/80-joinery.conf
+rm -rf /var/log/journal/* "$log"
+find /var/log/ -type f -exec truncate -s 0 {} +
+
+echo "$minor" >/var/lib/joinery/baked
+sync
 phase baked
+trap '' TERM
 poweroff

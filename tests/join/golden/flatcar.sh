@@ -9,6 +9,7 @@ log=/var/log/joinery/bootstrap.log
 shown=$log
 phase=begin
 reason=
+started=$(date +%s)
 mkdir -p "$run" /etc/joinery /var/lib/joinery /var/log/joinery
 exec 3>&1 >>"$log" 2>&1
 
@@ -145,6 +146,9 @@ systemctl restart systemd-sysctl || true
 (umask 022 && mkdir -p /etc/containerd)
 
 kubelet_args="--provider-id=aws:///$zone/$instance_id --register-with-taints=karpenter.sh/unregistered:NoExecute"
+baked=false
+[ ! -e /var/lib/joinery/baked ] || baked=true
+kubelet_args+=" --node-labels=joinery.sh/baked=$baked,joinery.sh/user-data-started=$started"
 if provider=$(command -v ecr-credential-provider); then
   put /etc/joinery/ecr-credentials.json <<'END'
 {"apiVersion":"kubelet.config.k8s.io/v1","kind":"CredentialProviderConfig","providers":[{"name":"ecr-credential-provider","apiVersion":"credentialprovider.kubelet.k8s.io/v1","matchImages":["*.dkr.ecr.*.amazonaws.com","*.dkr.ecr-fips.*.amazonaws.com","*.dkr.ecr.*.amazonaws.com.cn","*.dkr.ecr-fips.*.amazonaws.com.cn","*.dkr.ecr.*.amazonaws.eu","*.dkr.ecr-fips.*.amazonaws.eu","*.dkr.ecr.*.c2s.ic.gov","*.dkr.ecr-fips.*.c2s.ic.gov","*.dkr.ecr.*.sc2s.sgov.gov","*.dkr.ecr-fips.*.sc2s.sgov.gov","*.dkr.ecr.*.cloud.adc-e.uk","*.dkr.ecr-fips.*.cloud.adc-e.uk","*.dkr.ecr.*.csp.hci.ic.gov","*.dkr.ecr-fips.*.csp.hci.ic.gov","*.dkr-ecr.*.on.aws","*.dkr-ecr-fips.*.on.aws","*.dkr-ecr.*.on.amazonwebservices.com.cn"],"defaultCacheDuration":"12h"}]}
@@ -156,6 +160,7 @@ kubelet=$(command -v kubelet || echo /opt/bin/kubelet)
 put /etc/systemd/system/kubelet.service.d/90-joinery.conf <<END
 [Service]
 Environment="JOINERY_KUBELET_ARGS=$kubelet_args"
+EnvironmentFile=-/etc/joinery/join.env
 ExecStart=
 ExecStart=$kubelet \$KUBELET_KUBECONFIG_ARGS \$KUBELET_CONFIG_ARGS \$KUBELET_KUBEADM_ARGS \$KUBELET_EXTRA_ARGS \$JOINERY_KUBELET_ARGS
 END
@@ -165,8 +170,11 @@ systemctl daemon-reload
 phase source
 minor=1.36
 release=1.36.3
+is_baked() {
+  grep -qsxF "$minor" /var/lib/joinery/baked
+}
 has_kubeadm() {
-  command -v kubeadm && command -v kubelet && [[ $(kubeadm version -o short) == "v$minor".* ]]
+  command -v kubeadm && command -v kubelet && { is_baked || [[ $(kubeadm version -o short) == "v$minor".* ]]; }
 }
 with_patience() {
   local try
@@ -272,7 +280,7 @@ phase containerd
 if ! grep -qs SystemdCgroup /etc/containerd/config.toml; then
   containerd_config true "$(kubeadm config images list --kubernetes-version "v$release" 2>/dev/null | grep /pause: || true)"
 fi
-systemctl enable containerd kubelet
+is_baked || systemctl enable containerd kubelet
 systemctl restart containerd
 
 known() {
@@ -288,6 +296,7 @@ if [ "${minor#*.}" -lt 31 ]; then
   discovery=',"timeout":"1m0s"'
   timeouts=
 fi
+echo "JOINERY_KUBELET_ARGS=$kubelet_args --node-labels=joinery.sh/join-started=$(date +%s)" >/etc/joinery/join.env
 end=$((SECONDS + 780))
 while :; do
 phase token
