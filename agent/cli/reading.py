@@ -235,6 +235,7 @@ def _build_snapshot(
         instance_types=corrected.instance_types,
         overlays=corrected.overlays,
         buffers=read.buffers,
+        requests=read.requests,
         machines=(),
         machines_at=now,
         pdbs=read.pdbs,

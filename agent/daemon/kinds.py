@@ -1,4 +1,4 @@
-"""The kinds of objects that the daemon watches, each with its decoder."""
+"""The kinds of objects that the daemon watches, each with its decoder, and the ProvisioningRequests among them."""
 
 import msgspec
 
@@ -6,14 +6,17 @@ from agent import wire
 from agent.daemon.devices import DEVICE_KINDS
 from agent.kube import csr, paths
 from agent.kube.approvals import CONFIG_MAP, approvals
-from agent.kube.cache import Kind
+from agent.kube.cache import Cache, Kind
 from agent.manifests import ParsedNodeClass, parse_node_class, parse_node_overlay, parse_node_pool
+from agent.manifests.cluster.requests import PodTemplate, as_accepted, pod_template, provisioning_request, with_pods
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.overlays import NodeOverlay
+from agent.model.requests import ProvisioningRequest
 from agent.wire import WireFault
 from agent.wire.jobs import job
 
 POOLS, CLASSES = "nodepools", "ec2nodeclasses"
+REQUESTS, POD_TEMPLATES = "provisioningrequests", "podtemplates"
 
 
 class LiveToken(msgspec.Struct, frozen=True):
@@ -45,6 +48,14 @@ def _node_overlay(raw: bytes | msgspec.Raw) -> NodeOverlay:
 
 def _node_class(raw: bytes | msgspec.Raw) -> ParsedNodeClass:
     return parse_node_class(_decode_object(raw))
+
+
+def _request(raw: bytes | msgspec.Raw) -> ProvisioningRequest:
+    return provisioning_request(_decode_object(raw))
+
+
+def _pod_template(raw: bytes | msgspec.Raw) -> PodTemplate:
+    return pod_template(_decode_object(raw))
 
 
 def _token(raw: bytes | msgspec.Raw) -> LiveToken:
@@ -83,5 +94,27 @@ def kinds(namespace: str) -> tuple[Kind, ...]:
         Kind("certificatesigningrequests", paths.csrs(), csr.certificate_request),
         Kind("tokens", paths.secrets("kube-system"), _token, ours),
         Kind("approvals", paths.config_maps(namespace), approvals, named),
+        # An installation of an older release has neither this CRD nor the rights.
+        Kind(REQUESTS, paths.provisioning_requests(), _request, is_optional=True),
+        Kind(POD_TEMPLATES, paths.pod_templates(), _pod_template, is_optional=True, is_on_demand=True),
         *DEVICE_KINDS,
     )
+
+
+def watched_requests(cache: Cache, *, observing: bool) -> tuple[ProvisioningRequest, ...] | None:
+    """Return the ProvisioningRequests with their pods, or None if they or their templates are still being listed.
+
+    Starts to watch PodTemplates once a request needs them. With ``observing``, nobody will accept the requests, so they
+    are returned as if that had happened.
+    """
+    requests: tuple[ProvisioningRequest, ...] = cache.items(REQUESTS)
+    if cache.is_awaited(REQUESTS):
+        return None
+    if not any(request.provisioning_class and not request.is_finished for request in requests):
+        return requests
+    cache.demand(POD_TEMPLATES)
+    if cache.is_awaited(POD_TEMPLATES):
+        return None
+    unread = PodTemplate(fault=trouble) if (trouble := cache.trouble(POD_TEMPLATES)) else None
+    found = (with_pods(request, lambda key: cache.get(POD_TEMPLATES, key) or unread) for request in requests)
+    return tuple(map(as_accepted, found) if observing else found)

@@ -94,6 +94,14 @@ class Cache:
         store = self._watchers[kind].store
         return store.synced and store.age() <= max_age_seconds
 
+    def is_awaited(self, kind: str) -> bool:
+        """Return whether the first list of an optional kind is still to come. False once it seems that it will not."""
+        return self._watchers[kind].is_awaited
+
+    def trouble(self, kind: str) -> str:
+        """Return why a kind cannot be read now, or "" if it can."""
+        return self._watchers[kind].trouble
+
     def age(self, kind: str) -> float:
         """Return the seconds since the server last sent anything about a kind."""
         return self._watchers[kind].store.age()

@@ -93,8 +93,8 @@ def _refuse_deleting(present: Sequence[Manifest]) -> None:
 def _refuse_foreign(api: KubeApi, pairs: Iterable[tuple[Manifest, Manifest | None]], adopt_crds: bool) -> None:
     """Raise ``InstallError`` if an object to be installed already exists and belongs to somebody else.
 
-    ``pairs`` has each wanted manifest with the existing object, or with None. Namespaces and the CapacityBuffer CRD may
-    belong to anybody. With ``adopt_crds``, so may the other CRDs, unless Karpenter is running.
+    ``pairs`` has each wanted manifest with the existing object, or with None. Namespaces and the CRDs of SIG
+    Autoscaling may belong to anybody. With ``adopt_crds``, so may the other CRDs, unless Karpenter is running.
     """
     foreign = [wanted for wanted, present in pairs if present and not is_ours(present) and not _is_shared(wanted)]
     crds = [m["metadata"]["name"] for m in foreign if kind_of(m) is CRD]
@@ -163,7 +163,7 @@ def _write(api: KubeApi, wanted: Manifest, present: Manifest | None) -> str:
 
 
 def _is_shared(wanted: Manifest) -> bool:
-    """Return whether Joinery can use the object even if others own it. True for a namespace or CapacityBuffer's CRD."""
+    """Return whether Joinery can use the object even if others own it: a namespace, or a CRD of SIG Autoscaling."""
     return kind_of(wanted) is NAMESPACE or (kind_of(wanted) is CRD and wanted["spec"]["group"] == BUFFERS_GROUP)
 
 

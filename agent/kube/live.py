@@ -33,6 +33,7 @@ _READ: Final = (
     ("karpenter.k8s.aws/v1", "EC2NodeClass", paths.node_classes()),
 )
 """apiVersion, kind and collection of everything that a plan is made from."""
+_REQUESTS: Final = "autoscaling.x-k8s.io/v1"
 
 
 class _Meta(msgspec.Struct):
@@ -49,8 +50,8 @@ _head: Final = msgspec.json.Decoder(_Head)
 def live_documents(api: "KubeApi") -> tuple[Document, ...]:
     """Read from the cluster all objects that a plan needs, and return them as documents.
 
-    Kinds that the server does not know are skipped. So are Jobs, device kinds (DRA) and ResourceQuotas if access to
-    them is denied; the result is then incomplete.
+    Kinds that the server does not know are skipped. So are Jobs, device kinds (DRA), ProvisioningRequests and
+    ResourceQuotas if access to them is denied; the result is then incomplete.
 
     Raises:
         KubeError: the server cannot be read.
@@ -65,8 +66,15 @@ def live_documents(api: "KubeApi") -> tuple[Document, ...]:
     with suppress(Denied):
         paged = [(kind, raw_items(api, paths.path_of(DEVICE_API, plural))) for kind, plural, _ in DEVICE_KINDS]
         documents += [_document(item, kind, DEVICE_API) for kind, items in paged for item in items]
-    # A Job that a buffer refers to is among those listed above.
-    return (*documents, *(document for document in buffer_documents(api) if document.kind != "Job"))
+    with suppress(Denied):
+        requests = [
+            _document(r, "ProvisioningRequest", _REQUESTS) for r in raw_items(api, paths.provisioning_requests())
+        ]
+        templates = raw_items(api, paths.pod_templates()) if requests else ()
+        documents += [*requests, *(_document(item, "PodTemplate", "v1") for item in templates)]
+    # A Job or PodTemplate that a buffer refers to may be among those listed above.
+    listed = {"Job", "PodTemplate"} & {document.kind for document in documents}
+    return (*documents, *(document for document in buffer_documents(api) if document.kind not in listed))
 
 
 def _document(item: msgspec.Raw, kind: str, version: str) -> Document:

@@ -71,6 +71,16 @@ def node_overlays(name: str | None = None) -> str:
     return path_of(f"{KARPENTER_GROUP}/v1alpha1", "nodeoverlays", None, name)
 
 
+def provisioning_requests(namespace: str | None = None, name: str | None = None) -> str:
+    """``autoscaling.x-k8s.io/v1`` ProvisioningRequests."""
+    return path_of(f"{BUFFERS_GROUP}/v1", "provisioningrequests", namespace, name)
+
+
+def pod_templates(namespace: str | None = None, name: str | None = None) -> str:
+    """PodTemplates."""
+    return path_of("v1", "podtemplates", namespace, name)
+
+
 def capacity_buffers(namespace: str | None = None, name: str | None = None, version: str = "v1beta1") -> str:
     """``autoscaling.x-k8s.io`` CapacityBuffers."""
     return path_of(f"{BUFFERS_GROUP}/{version}", "capacitybuffers", namespace, name)

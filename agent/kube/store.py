@@ -66,6 +66,11 @@ class Store(Generic[T]):
         """Whether the kind has been listed, and no events can have been missed since."""
         return self._doubts_settled >= self._doubts
 
+    @property
+    def is_listed(self) -> bool:
+        """Whether the kind has been listed at least once."""
+        return self._doubts_settled > 0
+
     def doubt(self) -> None:
         """Mark the store as out of sync, because events may have been missed.
 

@@ -8,7 +8,7 @@ import msgspec
 
 from agent.kube import errors
 from agent.kube.api import KubeApi
-from agent.kube.errors import Expired, KubeError, Retryable
+from agent.kube.errors import Denied, Expired, KubeError, NotFound, Retryable
 from agent.kube.store import BELIEVED_SECONDS, Entry, OlderHistory, Store
 from agent.kube.times import Clock
 from agent.kube.transport import Watch
@@ -20,6 +20,8 @@ EARLY_SECONDS = 5.0
 FIRST_PAUSE_SECONDS = 0.5
 LONGEST_PAUSE_SECONDS = 30.0
 PAGE_SIZE = 500
+PATIENCE = 6
+"""How often the first list of an optional kind may fail before decisions go on without it."""
 HISTORY_SECONDS = 120.0
 """How long the server may stay behind the cache. After that, etcd was probably restored; the process must restart."""
 
@@ -123,6 +125,8 @@ class Watcher:
         self.failed: BaseException | None = None
         self.trouble = ""
         """The latest error in reading from the API server; empty once reading works again."""
+        self.is_refused = False
+        """Whether the API server does not serve this kind, or denies reading it."""
         self.unreadable: dict[str, str] = {}
         """Objects that are left out, by key, and why."""
         self._api = api
@@ -137,6 +141,11 @@ class Watcher:
         """Whether the last watch was cut off or silent. If so, the version of the server is checked again."""
         self._page_size = PAGE_SIZE
         self._thread = threading.Thread(target=self._run, name=f"watch-{kind.name}", daemon=True)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the first list may still come soon: it was not refused, and has not failed ``PATIENCE`` times."""
+        return not self.store.is_listed and not self.is_refused and self._failures < PATIENCE
 
     def start(self) -> None:
         """Start the thread, unless it has been started."""
@@ -202,6 +211,7 @@ class Watcher:
         if isinstance(error, Expired | OlderHistory):
             self.store.doubt()
         self._raise_if_long_behind(error)
+        self.is_refused = isinstance(error, Denied | NotFound)
         # Expired history is normal after a long disconnection. It is a fault only if it follows another failure.
         ordinary = isinstance(error, Expired) and self._failures == 0
         if not ordinary:

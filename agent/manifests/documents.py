@@ -25,9 +25,11 @@ from agent.manifests.nodeclass import EC2NodeClassManifest
 from agent.manifests.nodeoverlay import NodeOverlayManifest
 from agent.manifests.nodepool import NodePoolManifest
 from agent.manifests.notes import class_notes, pool_notes
+from agent.manifests.provisioningrequest import ProvisioningRequestManifest
 from agent.manifests.text import TextError, parsed, value
 from agent.manifests.written import Written
 from agent.model.names import AWS_GROUP, BUFFERS_GROUP, CLOSED, HEADROOM, KARPENTER_GROUP
+from agent.model.requests import ATOMIC, CHECK_CAPACITY
 
 KINDS: Final[dict[tuple[str, str], type[Written]]] = {
     ("karpenter.sh", "NodePool"): NodePoolManifest,
@@ -35,6 +37,7 @@ KINDS: Final[dict[tuple[str, str], type[Written]]] = {
     ("karpenter.k8s.aws", "EC2NodeClass"): EC2NodeClassManifest,
     ("karpenter.sh", "NodeOverlay"): NodeOverlayManifest,
     (BUFFERS_GROUP, "CapacityBuffer"): CapacityBufferManifest,
+    (BUFFERS_GROUP, "ProvisioningRequest"): ProvisioningRequestManifest,
 }
 """The model for each API group and kind."""
 _GROUPS: Final = {kind: group for group, kind in KINDS}
@@ -208,7 +211,10 @@ def _kind_faults(document: Document) -> Iterator[tuple[str, str]]:
 
 
 def _notes(value: Written | None) -> tuple[str, ...]:
-    """Return the notes on a CapacityBuffer, NodePool or EC2NodeClass as ``path: sentence``; none for other kinds."""
+    """Return the notes on a parsed object, each as ``path: sentence``."""
+    if isinstance(value, ProvisioningRequestManifest):
+        is_known = value.spec.provisioning_class_name in {ATOMIC, CHECK_CAPACITY}
+        return () if is_known else (f"spec.provisioningClassName: Joinery answers only {ATOMIC} and {CHECK_CAPACITY}",)
     if isinstance(value, CapacityBufferManifest):
         strategy = value.spec.provisioning_strategy
         return (

@@ -27,7 +27,7 @@ class ObjectMeta(Written):
     annotations: dict[str, str] = Field(default_factory=dict)
     """Annotations of the object itself."""
     namespace: str | None = None
-    """Only of a CapacityBuffer: the other kinds belong to the cluster."""
+    """Only of a CapacityBuffer or a ProvisioningRequest: the other kinds belong to the cluster."""
     generate_name: str | None = None
     """Prefix of a name that the API server makes."""
     uid: str | None = None

@@ -13,6 +13,7 @@ from agent.manifests.nodeclaim import NodeClaimManifest
 from agent.manifests.nodeclass import EC2NodeClassManifest
 from agent.manifests.nodeoverlay import NodeOverlayManifest
 from agent.manifests.nodepool import NodePoolManifest
+from agent.manifests.provisioningrequest import ProvisioningRequestManifest
 from agent.manifests.written import Written
 
 Schema = dict[str, Any]
@@ -109,6 +110,23 @@ CRDS: Final = (
         ),
         short_names=("cb",),
         version="v1beta1",
+        scope="Namespaced",
+        category="autoscaling",
+    ),
+    Crd(
+        "autoscaling.x-k8s.io",
+        "ProvisioningRequest",
+        "provisioningrequests",
+        ProvisioningRequestManifest,
+        (
+            ("Provisioned", "string", '.status.conditions[?(@.type=="Provisioned")].status', 0),
+            ("Reason", "string", '.status.conditions[?(@.type=="Provisioned")].reason', 0),
+            ("Failed", "string", '.status.conditions[?(@.type=="Failed")].status', 0),
+            _AGE,
+            ("Class", "string", ".spec.provisioningClassName", 1),
+            ("Message", "string", '.status.conditions[?(@.type=="Provisioned")].message', 1),
+        ),
+        short_names=("provreq", "provreqs"),
         scope="Namespaced",
         category="autoscaling",
     ),

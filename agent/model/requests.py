@@ -16,6 +16,7 @@ ACCEPTED: Final = Condition("Accepted", "True", "AcceptedByJoinery", "Joinery an
 """Joinery's Accepted condition. Its reason tells it from that of another autoscaler."""
 BOOKING: Final = timedelta(minutes=10)
 """How long the room of a provisioned request is kept for its pods, as in Cluster Autoscaler."""
+_PLACEHOLDER: Final = "provisioning-request:"
 
 
 class PodSet(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -84,3 +85,13 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
     def is_true(self, kind: str) -> bool:
         """Return whether the condition of this type is True."""
         return (found := self.condition(kind)) is not None and found.status == "True"
+
+    def placeholder_name(self, number: int) -> str:
+        """Return the name of the placeholder that stands for one of its pods in plans. No real pod has such a name."""
+        return f"{_PLACEHOLDER}{self.meta.name}:{number}"
+
+
+def request_of(pod: str) -> str:
+    """Return ``namespace/name`` of the request that the placeholder with this key stands for; "" for any other pod."""
+    namespace, _, name = pod.partition(f"/{_PLACEHOLDER}")
+    return f"{namespace}/{name.rpartition(':')[0]}" if name else ""

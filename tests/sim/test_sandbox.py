@@ -106,7 +106,8 @@ def test_it_serves_until_ctrl_c_survives_its_daemon_and_leaves_nothing(
         secrets = {"labelSelector": "app.kubernetes.io/managed-by=joinery"}
         wait_until("a token", lambda: bool(items(api, paths.secrets("kube-system"), secrets)))
     ours = {f"{kind}.karpenter.sh" for kind in ("nodepools", "nodeclaims", "nodeoverlays")}
-    assert crds == ours | {"ec2nodeclasses.karpenter.k8s.aws", "capacitybuffers.autoscaling.x-k8s.io"}
+    shared = {"capacitybuffers.autoscaling.x-k8s.io", "provisioningrequests.autoscaling.x-k8s.io"}
+    assert crds == ours | shared | {"ec2nodeclasses.karpenter.k8s.aws"}
     assert AdminClient(environment["AWS_ENDPOINT_URL"]).instances() == []
     assert environment["AWS_DEFAULT_REGION"] == "ap-northeast-2"
     (tmp_path / "aws").write_text('#!/bin/sh\necho "$@"\n')

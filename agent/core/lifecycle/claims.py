@@ -321,6 +321,7 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
         taints=(*kept, *given),
         synced=node.meta.labels.get(names.REGISTERED) == "true" and not node.has_taint(names.UNREGISTERED_TAINT),
         pods=tuple(target(pod.meta) for pod in cluster.unbound if pod.key in promised and is_pending(pod)),
+        cordon=names.BOOKED_FOR in claim.meta.annotations,
     )
 
 

@@ -158,6 +158,8 @@ def _takes_pods_since(node: Node, claim: NodeClaim | None, now: datetime) -> dat
     """Return since when the scheduler can bind pods to the node, or None if it cannot."""
     if node.ready != "True" or awaits_agent(node, now) or (claim is not None and not claim.is_true("Initialized")):
         return None
+    if claim is not None and names.BOOKED_FOR in claim.meta.annotations:
+        return None
     times = (node.meta.created_at, node.ready_since, claim.changed_at("Initialized") if claim is not None else None)
     return max((time for time in times if time is not None), default=None)
 

@@ -11,6 +11,7 @@ from agent.core.provisioning.offerings import OfferingIndex, lowest
 from agent.core.scheduling.input import SchedulingInput
 from agent.core.scheduling.offerings import is_allowed
 from agent.core.scheduling.requirements import Requirements, ValueSet, type_labels
+from agent.core.scheduling.taints import booking_of
 from agent.core.scheduling.volumes import reportable
 from agent.model import names
 from agent.model.actions import ClaimDraft, Launch
@@ -32,6 +33,7 @@ class ClaimWriter(msgspec.Struct):
 
     inputs: SchedulingInput
     _drafts: dict[tuple[int, int, Requirements], ClaimDraft] = {}
+    _bookings: dict[PodKey, str] | None = None
 
     def launch(
         self,
@@ -60,8 +62,11 @@ class ClaimWriter(msgspec.Struct):
         daemons = zip(offerings.daemons, offerings.running, strict=True)
         load = Resources.total(daemon.requests for daemon, on in daemons if on & mask)
         promised = {names.PODS: msgspec.json.encode(pods).decode()}
+        what = count(len(pods), "pending pod")
+        if pods and (request := self._request_of(pods[0])):
+            promised[names.BOOKED_FOR], what = request, f"{count(len(pods), 'pod')} of ProvisioningRequest {request}"
         return Launch(
-            reason=Reason("Provisioned", f"room for {count(len(pods), 'pending pod')}"),
+            reason=Reason("Provisioned", f"room for {what}"),
             id=number,
             draft=msgspec.structs.replace(
                 draft,
@@ -78,6 +83,12 @@ class ClaimWriter(msgspec.Struct):
             capacity=first.type.capacity,
             allocatable=first.type.allocatable,
         )
+
+    def _request_of(self, pod: PodKey) -> str:
+        """Return the ProvisioningRequest for which the pod's new node is booked, or "" if there is none."""
+        if self._bookings is None:
+            self._bookings = {one.key: booking_of(one.tolerations) for one in self.inputs.pods if one.gang}
+        return self._bookings.get(pod, "")
 
     def _draft(self, mask: int, required: Requirements, offerings: OfferingIndex) -> ClaimDraft:
         """Return a draft NodeClaim for a node that may become any offering in the bit mask ``mask``.

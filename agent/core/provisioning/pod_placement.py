@@ -141,13 +141,13 @@ class PodPlacement(msgspec.Struct):
                 self.waiting[number] = [key for key in keys if key not in places]
 
     def keep_promises(self) -> None:
-        """Put waiting pods on the nodes that were bought for them and are not initialized yet.
+        """Put waiting pods on the nodes that were bought for them and are booked or not initialized yet.
 
         Room, labels and taints are checked, but rules about other pods are not. Without this step, a different order
         of placement could leave a pod without a place, and a second node would be bought for it.
         """
         number_of = {key: number for number, keys in self.waiting.items() for key in keys}
-        for node in (node for node in self.nodes if not node.initialized):
+        for node in (node for node in self.nodes if not node.initialized or node.is_booked):
             for key in (key for key in node.promised if key in number_of and key not in self.placed):
                 number = number_of[key]
                 level = len(self.groups[number].levels) - 1

@@ -11,6 +11,7 @@ from agent.core.lifecycle.orphans import homeless
 from agent.core.lifecycle.unbound import Retry, retries
 from agent.core.provisioning.gangs import schedule_gangs
 from agent.core.provisioning.headroom import headroom, next_change
+from agent.core.provisioning.requests import active_requests, place_on_ready_nodes, with_bookings
 from agent.core.provisioning.runaway import blocked_pods, undeclared_taints
 from agent.core.provisioning.static_pools import as_written, missing_replicas
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
@@ -43,22 +44,29 @@ class Provisioned(msgspec.Struct, frozen=True):
 def provision(cluster: ClusterState) -> Provisioned:
     """Decide where pods go, and which nodes to launch for them.
 
-    This covers pending pods, pods on nodes that are being removed, and the placeholder pods for headroom. The missing
-    nodes of static pools are planned first, so that pods fill them before more nodes are bought.
+    This covers pending pods, pods on nodes that are being removed, and the placeholder pods of ProvisioningRequests
+    and headroom. The missing nodes of static pools are planned first, so that pods fill them before more are bought.
     """
-    pods = [*pending(cluster.snapshot), *displaced(cluster), *headroom(cluster)]
+    requests = active_requests(cluster)
+    placeholders = (pod for request in requests for pod in request.placeholders)
+    pods = [*pending(cluster.snapshot), *displaced(cluster), *placeholders, *headroom(cluster)]
     tainted, records = undeclared_taints(cluster, pods)
     if not pods and all(pool.replicas is None for pool in cluster.snapshot.pools):
         return Provisioned((), SchedulingResult(next_at=next_change(cluster)), tuple(tainted))
     inputs = scheduling_input(cluster, pods, launch=may_launch(cluster.snapshot))
     # Pods that need a node anyway wait for one whose agents are starting. Only running pods are not moved there.
     inputs = msgspec.structs.replace(inputs, closed=frozenset())
+    first = place_on_ready_nodes(cluster, inputs, requests)
+    if left_out := {*first.waiting, *(refusal.pod for refusal in first.refusals)}:
+        inputs = msgspec.structs.replace(inputs, pods=tuple(pod for pod in inputs.pods if pod.key not in left_out))
+        pods = [pod for pod in pods if pod.key not in left_out]
     static, notices = missing_replicas(inputs)
-    decided = SchedulingResult(launches=tuple(static))
+    decided = SchedulingResult(launches=tuple(static), placements=first.placements)
     result, pauses = schedule_gangs(cluster, msgspec.structs.replace(inputs, decided=decided))
     launches = tuple(as_written(launch, cluster.pool[launch.draft.pool]) for launch in result.launches)
     times = [time for time in (result.next_at, next_change(cluster)) if time is not None]
-    result = msgspec.structs.replace(result, launches=launches, next_at=min(times, default=None))
+    refusals = (*result.refusals, *first.refusals)
+    result = msgspec.structs.replace(result, launches=launches, refusals=refusals, next_at=min(times, default=None))
     return Provisioned(tuple(pods), result, (*notices, *tainted), records | pauses)
 
 
@@ -113,7 +121,7 @@ def scheduling_input(
     limits = VolumeLimits.of(snapshot, storage, wanted)
     starting = frozenset(node.name for node in snapshot.nodes if awaits_agent(node, snapshot.now))
     nodes = (_without_startup_taints(pair, starting) for pair in cluster.state_nodes())
-    return SchedulingInput(
+    inputs = SchedulingInput(
         now=snapshot.now,
         pods=wanted,
         bound=staying,
@@ -137,6 +145,7 @@ def scheduling_input(
         | blocked_pods(cluster, wanted, (retry.pause for retry in retried.values()))
         | _expendable_refusals(snapshot, wanted),
     )
+    return with_bookings(cluster, inputs)
 
 
 def _avoiding_refused_nodes(pod: Pod, retry: Retry) -> Pod:

@@ -16,7 +16,7 @@ from agent.core.scheduling.pod_groups import PodGroup, PodRules
 from agent.core.scheduling.pods import promised_pods
 from agent.core.scheduling.preferences import Level
 from agent.core.scheduling.requirements import Requirements, ValueSet, normalized_labels, type_labels
-from agent.core.scheduling.taints import UNSCHEDULABLE, lasting_taints
+from agent.core.scheduling.taints import UNSCHEDULABLE, booking_of, booking_taint, lasting_taints
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.ec2 import InstanceType
@@ -50,6 +50,11 @@ class ExistingNode(msgspec.Struct, gc=False, eq=False):
     """The ID of its launch, if the current plan launches it."""
     host: HostState = EMPTY
     """The pod counts and caps that restrict further pods on this node."""
+
+    @property
+    def is_booked(self) -> bool:
+        """Whether the node is kept for the pods of one ProvisioningRequest."""
+        return bool(self.taints and booking_of(self.taints))
 
     def value(self, key: str) -> str | None:
         """Return the node's domain for a topology key, or None if it has none or it is not known yet."""
@@ -141,9 +146,9 @@ def existing_nodes(
 ) -> tuple[ExistingNode, ...]:
     """Return all nodes, in the order in which pods fill them.
 
-    Initialised nodes come first, then starting nodes, then claims and planned launches. Ties are sorted by name.
-    Nodes that are being removed are included, because their pods count until they are gone. Nodes named in
-    ``inputs.without`` are left out.
+    Initialised nodes come first, then starting nodes, then claims and planned launches. Among equals, booked nodes come
+    first, and then the order is by name. Nodes that are being removed are included, because their pods count until
+    they are gone. Nodes named in ``inputs.without`` are left out.
 
     Args:
         inputs: Nodes and claims.
@@ -166,7 +171,7 @@ def existing_nodes(
     for launch in inputs.decided.launches:
         types = inputs.instance_types.get(launch.draft.node_class, ())
         existing.append(_from_launch(launch, inputs.now, types, daemons))
-    return tuple(sorted(existing, key=lambda n: (not n.initialized, not n.is_node, n.name)))
+    return tuple(sorted(existing, key=lambda n: (not n.initialized, not n.is_node, not n.is_booked, n.name)))
 
 
 def _from_node(node: Node, claim: NodeClaim | None, pods: Sequence[Pod], daemons: Sequence[_Daemon]) -> ExistingNode:
@@ -221,6 +226,8 @@ def _from_launch(
     room = Resources.of({name: min(room.amount(name) for room in rooms) for name, _ in rooms[0].items()})
     node = _from_claim(msgspec.structs.replace(launch.draft.claim(now), requests=room), types, daemons)
     node.launch = launch.id
+    if request := launch.draft.annotations.get(names.BOOKED_FOR):
+        node.taints = (*node.taints, booking_taint(request))
     return node
 
 

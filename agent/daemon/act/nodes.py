@@ -3,17 +3,22 @@
 from collections.abc import Iterator
 from contextlib import suppress
 
+import msgspec
+
 from agent import wire
 from agent.core.lifecycle.conditions import with_ready
 from agent.core.scheduling.pods import is_reschedulable
+from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.daemon.act.registry import EffectContext, effect
 from agent.kube import errors as kube
 from agent.kube import paths
 from agent.model import names
 from agent.model.actions import (
+    BookedNode,
     DeleteClaim,
     DisruptNode,
     InitializeNode,
+    OpenNodes,
     RecordPodEvent,
     RegisterNode,
     RelabelNode,
@@ -36,7 +41,7 @@ TRIES = 5
 def sync_node(context: EffectContext, action: RegisterNode) -> Target:
     """Give the node its labels, annotations, finalizer and taints, and return a reference to the updated node.
 
-    The node keeps the unregistered taint.
+    The node keeps the unregistered taint. A booked node is also cordoned.
     """
     metadata = {
         "resourceVersion": action.node.resource_version,
@@ -44,8 +49,10 @@ def sync_node(context: EffectContext, action: RegisterNode) -> Target:
         "annotations": action.annotations,
         "finalizers": sorted({names.TERMINATION_FINALIZER, *_node_finalizers(context, action.node.name)}),
     }
-    body = {"metadata": metadata, "spec": {"taints": wire.taints((*action.taints, UNREGISTERED))}}
-    return _patch_node(context, action.node.name, body)
+    spec: dict[str, object] = {"taints": wire.taints((*action.taints, UNREGISTERED))}
+    if action.cordon:
+        spec["unschedulable"] = True
+    return _patch_node(context, action.node.name, {"metadata": metadata, "spec": spec})
 
 
 @effect
@@ -67,6 +74,28 @@ def lift_unregistered_taint(context: EffectContext, node: Target, action: Regist
     """Remove the unregistered taint, so that pods can be scheduled on the node."""
     body = {"metadata": {"resourceVersion": node.resource_version}, "spec": {"taints": wire.taints(action.taints)}}
     _patch_node(context, node.name, body)
+
+
+@effect
+def uncordon(context: EffectContext, node: Target) -> None:
+    """Let the scheduler bind pods to a booked node.
+
+    The cordon's taint goes in the same write. Otherwise the scheduler could try the nominated pods before
+    kube-controller-manager has removed it, and would drop their nominations.
+    """
+    held = context.cache.get(NODES, node.name)
+    if isinstance(held, Node) and held.meta.uid == node.uid:
+        kept = tuple(taint for taint in held.taints if taint.key != UNSCHEDULABLE.key)
+        spec = {"unschedulable": None, "taints": wire.taints(kept)}
+        _patch_node(context, node.name, {"metadata": {"resourceVersion": held.meta.resource_version}, "spec": spec})
+
+
+@effect
+def end_booking(context: EffectContext, booked: BookedNode) -> None:
+    """Remove the booking from the claim, and record which pods were nominated to its node."""
+    pods = msgspec.json.encode([f"{pod.namespace}/{pod.name}" for pod in booked.pods]).decode()
+    body = {"metadata": {"uid": booked.claim.uid, "annotations": {names.BOOKED_FOR: None, names.PODS: pods}}}
+    context.cache.wrote(CLAIMS, context.api.merge_patch(paths.node_claims(booked.claim.name), body))
 
 
 @effect
@@ -183,6 +212,16 @@ def register(context: EffectContext, action: RegisterNode) -> None:
         lift_unregistered_taint(context, node, action)
     condition = Condition("Registered", "True", "Registered", str(action.reason))
     set_condition(context, action.claim, condition, node_name=action.node.name)
+
+
+def open_nodes(context: EffectContext, action: OpenNodes) -> None:
+    """Open each booked node: nominate its pods, uncordon it, and end the booking on its claim."""
+    for booked in action.nodes:
+        for pod in booked.pods:
+            with suppress(kube.KubeError):  # as in ``register``
+                nominate(context, pod, booked.node)
+        uncordon(context, booked.node)
+        end_booking(context, booked)
 
 
 def initialize(context: EffectContext, action: InitializeNode) -> None:

@@ -5,6 +5,7 @@ import msgspec
 from agent import wire
 from agent.core.lifecycle.conditions import INFORMING
 from agent.daemon.act.registry import EffectContext, effect
+from agent.daemon.kinds import REQUESTS
 from agent.kube import approvals, paths
 from agent.kube import errors as kube
 from agent.manifests.capacitybuffer import ACTIVE
@@ -19,10 +20,12 @@ from agent.model.actions import (
     WriteHolds,
     WriteOverlayStatus,
     WritePoolStatus,
+    WriteRequestStatus,
 )
 from agent.model.kubernetes import CertificateRequest, NodeClaim, NodePool
 from agent.model.overlays import NodeOverlay
 from agent.model.reasons import Reason
+from agent.model.requests import ProvisioningRequest
 from agent.model.resources import CPU, EPHEMERAL_STORAGE, MEMORY, PODS
 
 POOLS = "nodepools"
@@ -121,6 +124,26 @@ def write_buffer_status(context: EffectContext, action: WriteBufferStatus) -> No
     path = paths.capacity_buffers(action.buffer.namespace, action.buffer.name, buffer.version)
     context.api.merge_patch(paths.status(path), {"metadata": {"uid": action.buffer.uid}, "status": body})
     context.buffers.wrote(action.buffer.uid, msgspec.structs.replace(status, conditions=conditions))
+
+
+@effect
+def write_request_status(context: EffectContext, action: WriteRequestStatus) -> None:
+    """Set conditions of a ProvisioningRequest.
+
+    Raises ``Conflict`` if the request has changed since the decision, for example because another autoscaler answered.
+    """
+    request = context.cache.get(REQUESTS, f"{action.request.namespace}/{action.request.name}")
+    if not isinstance(request, ProvisioningRequest):
+        return
+    conditions = request.conditions
+    for condition in action.conditions:
+        conditions = wire.with_condition(conditions, condition, context.clock())
+    body = {
+        "metadata": {"resourceVersion": action.request.resource_version},
+        "status": {"conditions": wire.conditions(conditions)},
+    }
+    path = paths.status(paths.provisioning_requests(action.request.namespace, action.request.name))
+    context.cache.wrote(REQUESTS, context.api.merge_patch(path, body))
 
 
 @effect

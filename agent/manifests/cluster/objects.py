@@ -30,6 +30,7 @@ from agent.manifests.cluster.filled import (
 from agent.manifests.cluster.linked import linked
 from agent.manifests.cluster.newest import newest
 from agent.manifests.cluster.readers import READERS, Value, value_of
+from agent.manifests.cluster.requests import PROVISIONING_REQUEST, provisioning_requests
 from agent.manifests.cluster.selections import selections
 from agent.manifests.cluster.slips import misplaced, refused
 from agent.manifests.cluster.storage import Assumed, assumed
@@ -73,6 +74,7 @@ from agent.model.kubernetes import (
 )
 from agent.model.overlays import NodeOverlay
 from agent.model.reasons import count
+from agent.model.requests import ProvisioningRequest
 from agent.model.times import COUNTABLE_YEAR
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
 from agent.wire import WireFault
@@ -106,6 +108,7 @@ class Objects(msgspec.Struct, frozen=True):
     classes: tuple[NodeClass, ...] = ()
     overlays: tuple[NodeOverlay, ...] = ()
     buffers: tuple[CapacityBuffer, ...] = ()
+    requests: tuple[ProvisioningRequest, ...] = ()
     pdbs: tuple[PodDisruptionBudget, ...] = ()
     daemonsets: tuple[DaemonSet, ...] = ()
     jobs: tuple[Job, ...] = ()
@@ -152,6 +155,7 @@ def objects(documents: Iterable[Document]) -> Objects:
         classes=reading.all_of(NodeClass),
         overlays=reading.all_of(NodeOverlay),
         buffers=tuple(capacity_buffers(listed)),
+        requests=tuple(provisioning_requests(listed)),
         pdbs=tuple(counted(reading.all_of(PodDisruptionBudget), reading.all_of(Pod))),
         daemonsets=reading.all_of(DaemonSet),
         jobs=reading.all_of(Job),
@@ -224,7 +228,7 @@ class _Reading(msgspec.Struct):
                 if document.kind == "Job":
                     self._values[Job].append(job(encoded(document.obj)))
             elif (
-                kind not in BUFFERED
+                kind not in {*BUFFERED, PROVISIONING_REQUEST}
                 and document.obj.get("kind")
                 and (document.source, document.kind, document.name) not in self.faulty
             ):

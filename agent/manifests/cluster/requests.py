@@ -1,0 +1,115 @@
+"""Reads ProvisioningRequests, and the PodTemplates that describe their pods."""
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from agent import wire
+from agent.manifests import Document
+from agent.manifests.cluster.buffers import MOST_PODS
+from agent.manifests.cluster.filled import encoded, inside_namespace
+from agent.manifests.cluster.workloads import mapping
+from agent.manifests.examine import examine, read
+from agent.manifests.parsing import conditions_of, fault_lines, meta_of
+from agent.manifests.provisioningrequest import ProvisioningRequestManifest, ProvisioningRequestStatus
+from agent.model.kubernetes import Pod
+from agent.model.names import BUFFERS_GROUP
+from agent.model.reasons import Reason
+from agent.model.requests import ACCEPTED, ATOMIC, CHECK_CAPACITY, PodSet, ProvisioningRequest
+from agent.wire import WireFault
+
+PROVISIONING_REQUEST: Final = (BUFFERS_GROUP, "ProvisioningRequest")
+UNKNOWN_PODS: Final = "FailedToCreatePods"
+"""Cluster Autoscaler's reason for a request whose pods cannot be determined."""
+_SAMPLE: Final = "provisioning-request:sample"
+_SECONDS: Final = re.compile(r"[0-9]{1,9}")
+
+
+class PodTemplate(msgspec.Struct, frozen=True):
+    """A PodTemplate: a sample of its pods, or why there is none."""
+
+    pod: Pod | None = None
+    fault: str = ""
+
+
+def pod_template(obj: Mapping[str, Any]) -> PodTemplate:
+    """Parse a PodTemplate. The sample lacks the claims of ephemeral volumes, which exist only for real pods."""
+    template = mapping(obj, "template")
+    labels = mapping(template, "metadata").get("labels")
+    about = {"name": _SAMPLE, "namespace": meta_of(obj).namespace, "labels": labels}
+    try:
+        pod = wire.pod(encoded({"metadata": about, "spec": template.get("spec")}))
+    except WireFault as error:
+        return PodTemplate(fault=str(error))
+    return PodTemplate(replace(pod, claims=tuple(c for c in pod.claims if not c.startswith(_SAMPLE)), node_name=None))
+
+
+def provisioning_request(obj: Mapping[str, Any]) -> ProvisioningRequest:
+    """Parse a ProvisioningRequest, without looking up its templates. An invalid one has its ``fault`` set."""
+    status = examine(ProvisioningRequestStatus, mapping(obj, "status")).value
+    request = ProvisioningRequest(meta_of(obj), conditions=conditions_of(status.conditions) if status else ())
+    named = mapping(obj, "spec").get("provisioningClassName")
+    if named not in (ATOMIC, CHECK_CAPACITY) or mapping(mapping(obj, "spec"), "parameters").get("processorInstance"):
+        return replace(request, provisioning_class="")
+    examined = read(ProvisioningRequestManifest, obj)
+    if examined.value is None or examined.faults:
+        return _with_fault(request, "; ".join(fault_lines(examined.faults)) or "it cannot be read")
+    spec = examined.value.spec
+    request = replace(
+        request,
+        provisioning_class=spec.provisioning_class_name,
+        pod_sets=tuple(PodSet(pod_set.pod_template_ref.name, pod_set.count) for pod_set in spec.pod_sets),
+        no_retry=named == CHECK_CAPACITY and spec.parameters.get("noRetry") == "true",
+    )
+    if (seconds := spec.parameters.get("ValidUntilSeconds")) is not None:
+        if not _SECONDS.fullmatch(seconds):
+            return _with_fault(request, f'the parameter ValidUntilSeconds must be a number of seconds, not "{seconds}"')
+        request = replace(request, valid_seconds=int(seconds))
+    if request.count > MOST_PODS:
+        return _with_fault(request, f"it asks for {request.count:,} pods, and at most {MOST_PODS:,} are possible")
+    return request
+
+
+def with_pods(request: ProvisioningRequest, find: Callable[[str], PodTemplate | None]) -> ProvisioningRequest:
+    """Return the request with a sample pod in each pod set, or with the fault that prevents it.
+
+    ``find`` returns the PodTemplate with the given ``namespace/name``, or None if there is none.
+    """
+    if request.fault is not None or request.is_finished:
+        return request
+    pod_sets = []
+    for pod_set in request.pod_sets:
+        key = f"{request.meta.namespace}/{pod_set.template}"
+        if (found := find(key)) is None:
+            return _with_fault(request, f"there is no PodTemplate {key}")
+        if found.pod is None:
+            return _with_fault(request, f"PodTemplate {key} cannot be read: {found.fault}")
+        pod_sets.append(replace(pod_set, pod=found.pod))
+    return replace(request, pod_sets=tuple(pod_sets))
+
+
+def as_accepted(request: ProvisioningRequest) -> ProvisioningRequest:
+    """Return a new request as it is once the daemon has accepted it. This is for plans that nobody carries out."""
+    return (
+        replace(request, conditions=(ACCEPTED,)) if request.provisioning_class and not request.conditions else request
+    )
+
+
+def provisioning_requests(documents: Iterable[Document]) -> Iterator[ProvisioningRequest]:
+    """Yield the requests among the documents, with their pods from the PodTemplates in the same documents."""
+    templates, requests = dict[str, Mapping[str, Any]](), list[ProvisioningRequest]()
+    for document in documents:
+        if (document.group, document.kind) == ("", "PodTemplate"):
+            obj = inside_namespace(document.obj)
+            templates[f"{meta_of(obj).namespace}/{document.name}"] = obj
+        elif (document.group, document.kind) == PROVISIONING_REQUEST:
+            requests.append(provisioning_request(inside_namespace(document.obj)))
+    for request in requests:
+        yield as_accepted(with_pods(request, lambda key: pod_template(templates[key]) if key in templates else None))
+
+
+def _with_fault(request: ProvisioningRequest, sentence: str) -> ProvisioningRequest:
+    return replace(request, fault=Reason(UNKNOWN_PODS, sentence))
