@@ -21,7 +21,7 @@ from agent.model.kubernetes import NodePool
 from agent.model.labels import DECIDED
 from agent.model.names import ClaimName, ClassName, InstanceTypeName, PodKey, PoolName
 from agent.model.reasons import Reason, count
-from agent.model.resources import ZERO, Resources
+from agent.model.resources import DEVICES, ZERO, Resources
 
 MIN_VALUES_RELAXED: Final = "karpenter.sh/nodeclaim-min-values-relaxed"
 _INSTANCE_KEYS: Final = SIMULATED | {names.INSTANCE_TYPE, names.ZONE, names.ZONE_ID, names.CAPACITY_TYPE}
@@ -71,7 +71,7 @@ class ClaimWriter(msgspec.Struct):
             draft=msgspec.structs.replace(
                 draft,
                 name=_claim_name(self.inputs.seed, draft.pool, number),
-                requests=reportable(load + requests),
+                requests=_with_all_adapters(reportable(load + requests), kinds),
                 annotations=draft.annotations | promised,
             ),
             pods=tuple(pods),
@@ -132,6 +132,14 @@ class ClaimWriter(msgspec.Struct):
                 names.NODECLASS_HASH_VERSION: node_class.hash_version,
             }
         return annotations
+
+
+def _with_all_adapters(requests: Resources, kinds: Sequence[InstanceType]) -> Resources:
+    """Return the requests with any claim for EFA adapters raised to as many as each of the instance types can have."""
+    name = DEVICES + names.EFA_DRIVER
+    if not requests.extended or not requests.amount(name):
+        return requests
+    return requests.largest(Resources.of({name: min(kind.capacity.amount(names.EFA) for kind in kinds)}))
 
 
 def with_pods(launch: Launch, pods: Collection[PodKey], requests: dict[PodKey, Resources]) -> Launch:
