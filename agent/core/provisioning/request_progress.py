@@ -15,6 +15,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState, target
 from agent.core.provisioning.requests import NOT_FOUND, RequestPods, active_requests, booked_for, ready_nodes
+from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.pods import pending
 from agent.model.actions import BookedNode, OpenNodes, WriteRequestStatus
 from agent.model.kubernetes import Condition, Node, NodeClaim, Pod
@@ -51,13 +52,13 @@ class Answers(msgspec.Struct, frozen=True):
     next_at: datetime | None = None
 
 
-def answer_requests(cluster: ClusterState, placements: Sequence[Placement], refusals: Iterable[Refusal]) -> Answers:
+def answer_requests(cluster: ClusterState, scheduled: SchedulingResult) -> Answers:
     """Return the writes of conditions and the openings of booked nodes that are due after this scheduling result."""
     snapshot = cluster.snapshot
     if not snapshot.requests and not any(map(booked_for, snapshot.claims)):
         return Answers()
-    writes = (_status_write(one) for one in request_progress(cluster, placements, refusals))
-    openings, times = _openings(cluster, placements)
+    writes = (_status_write(one) for one in request_progress(cluster, scheduled.placements, scheduled.refusals))
+    openings, times = _openings(cluster, scheduled.placements)
     for request in snapshot.requests:
         pause = snapshot.approvals.holds.backoffs.get(f"gang/{request.key}")
         times += [] if request.is_finished else filter(None, (request.deadline, pause and pause.until))
