@@ -382,6 +382,8 @@ def initialization_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) 
         if wanted > 0 and not node.allocatable.amount(name) and not any(pod.requests.amount(name) for pod in pods):
             if name.startswith(DEVICES):
                 return Reason("DRADriverPoolsNotPublished", f"has no ResourceSlice of {name.removeprefix(DEVICES)}")
+            if name.startswith(ALLOCATIONS):
+                return Reason("DevicesMissing", "has other devices than the pods claim for which it was bought")
             return Reason("ResourceNotRegistered", f"reports no {name}")
     return None
 
