@@ -50,8 +50,8 @@ check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 test: $(STAMP)  ## Run all tests that need only Python
 	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(APART:%=--ignore=tests/%) tests
 
-test-cluster: $(STAMP)  ## Test with a real control plane (the first build takes about eight minutes)
-	$(BIN)/python tests/cluster/build.py
+test-cluster: $(STAMP)  ## Test with a real control plane and Kueue (the first build takes about twelve minutes)
+	$(BIN)/python tests/cluster/build.py kueue
 	$(PYTEST) -n $(WORKERS) --dist loadfile --durations 15 tests/cluster
 
 test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's tools

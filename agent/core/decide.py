@@ -22,6 +22,7 @@ from agent.core.lifecycle.unbound import Unbound, unbound
 from agent.core.parts import FaultBarrier
 from agent.core.provisioning import capacity_buffers, node_overlays
 from agent.core.provisioning.provisioner import Provisioned, provision, with_overrides
+from agent.core.provisioning.request_progress import Answers, answer_requests
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.offerings import price_of
 from agent.core.verification import PlanInvalid
@@ -73,6 +74,7 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     paused = provisioned.backoffs | disrupted.backoffs | waiting.refused
     held = msgspec.structs.replace(held, backoffs=held.backoffs | paused)
     held = msgspec.structs.replace(held, moved=parts.of("pods that have moved", held.moved, recent_moves, cluster))
+    answers = parts.of("ProvisioningRequests", Answers(), answer_requests, left, scheduled)
     past = (disrupted.failed, disrupted.unconsolidatable)
     memory = parts.of("the memory", snapshot.memory, next_memory, cluster, steps, swept, pods_seen, *past)
     unwritten = holds.unwritten(seen.approvals.holds, held)
@@ -88,6 +90,7 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
         *parts.of("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
         *parts.of("statuses of NodeOverlays", (), node_overlays.statuses, cluster),
         *parts.of("statuses of CapacityBuffers", (), capacity_buffers.statuses, cluster, scheduled),
+        *answers.actions,
     )
     notices = (
         *_pause_notices(snapshot),
@@ -100,7 +103,7 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     )
     prices = (scheduled.price_nano_usd, scheduled.lower_bound_nano_usd)
     price = parts.of("the price", Price(), _plan_price, cluster, actions, *prices)
-    times = (*(step.next_at for step in steps.values()), scheduled.next_at, disrupted.next_at, waiting.next_at)
+    times = [part.next_at for part in (*steps.values(), scheduled, disrupted, waiting, answers)]
     return Plan(
         now=snapshot.now,
         actions=actions,

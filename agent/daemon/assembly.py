@@ -146,6 +146,7 @@ class Daemon:
                 default_spread=spread,
                 busy=actor.busy if actor is not None else tuple,
                 drafts=actor.drafts if actor is not None else tuple,
+                dry_run=options.dry_run,
             ),
             actor=actor,
             machines=self.machines,

@@ -10,6 +10,7 @@ from agent.daemon.buffers import CapacityBuffers
 from agent.daemon.classes import Classes
 from agent.daemon.default_spread import spread_pods
 from agent.daemon.devices import counted_devices
+from agent.daemon.kinds import watched_requests
 from agent.daemon.machines import Machines
 from agent.daemon.market import Market
 from agent.kube.cache import Cache
@@ -39,6 +40,7 @@ class Observer:
     busy: Callable[[], tuple[str, ...]]
     drafts: Callable[[], tuple[ClaimDraft, ...]]
     default_spread: DefaultSpread = field(default_factory=dict)
+    dry_run: bool = False
 
     def snapshot(self, now: datetime, seed: str, memory: Memory) -> Snapshot:
         """Return the current snapshot. Its ``provision`` is set only if enough is known to buy nodes.
@@ -47,6 +49,8 @@ class Observer:
             NotYet: something has not been read, or is stale; deciding from half a view would do harm.
         """
         self._require_complete_view()
+        if (requests := watched_requests(self.cache, observing=self.dry_run)) is None:
+            raise NotYet("the ProvisioningRequests have not been read yet")
         classes, pools = self.classes.models(), self.cache.items("nodepools")
         known = overlaid(self.market.instance_types(classes), pools, self.cache.items("nodeoverlays"))
         look = self.machines.view()
@@ -64,6 +68,7 @@ class Observer:
             instance_types=known.instance_types,
             overlays=known.overlays,
             buffers=self.buffers.models(),
+            requests=requests,
             machines=look.machines,
             machines_at=look.at,
             reservations_at=self.classes.reservations_at(),

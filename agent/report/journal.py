@@ -20,6 +20,7 @@ from agent.model.actions import Action
 from agent.model.names import ClaimName
 from agent.model.plan import Notice, Placement, Plan, Snapshot
 from agent.model.reasons import Blocked, Reason, ReasonCode, Refusal
+from agent.model.requests import request_of
 from agent.report.pending_pods import refused_because
 from agent.report.plan_text import describe_launch
 
@@ -34,6 +35,8 @@ LOGGED_AT_INFO = (
     a.RecordLaunch,
     a.RegisterNode,
     a.InitializeNode,
+    a.WriteRequestStatus,
+    a.OpenNodes,
 )
 """Actions that are logged at level info. The others are steps of these."""
 REPEAT_BLOCKED_AFTER: Final = timedelta(minutes=45)
@@ -100,7 +103,8 @@ class Journal:
             self._publish_action(action, uids)
         for placement in plan.placements:
             self._publish_placement(placement, uids)
-        for refusal in plan.refusals:
+        # A ProvisioningRequest has its reason in a condition, and its placeholders are no objects.
+        for refusal in (refusal for refusal in plan.refusals if not request_of(refusal.pod)):
             self._publish_refusal(refusal, uids)
         for notice in plan.notices:
             if self._note_if_changed(_notice_key(notice), notice.reason.message):
@@ -185,7 +189,7 @@ class Journal:
 
         ``where`` names the node or NodeClaim for the pod. Does nothing if the pod's last nomination had the same one.
         """
-        if self._note_if_changed(f"nominated/{pod}", where):
+        if not request_of(pod) and self._note_if_changed(f"nominated/{pod}", where):
             namespace, _, name = pod.partition("/")
             # Karpenter's word for it, which people look for in `kubectl describe pod`.
             uid = uids.pending.get(pod, "")

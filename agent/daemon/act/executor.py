@@ -51,6 +51,8 @@ CARRIERS: dict[type, Callable[..., None]] = {
     a.WritePoolStatus: status.pool_status,
     a.WriteOverlayStatus: status.write_overlay_status,
     a.WriteBufferStatus: status.write_buffer_status,
+    a.WriteRequestStatus: status.write_request_status,
+    a.OpenNodes: nodes.open_nodes,
     a.WriteClassStatus: status.class_status,
     a.DeleteTemplate: status.delete_template,
     a.SetProtectedMode: status.protect_pool,
@@ -67,6 +69,8 @@ LONGEST_REST = timedelta(minutes=1)
 DENIED_REST = timedelta(minutes=1)
 LEAVING_REST = timedelta(seconds=2)
 """How long an evicted or deleted pod is left alone, so that it is not evicted again before the watch shows it going."""
+OPENING_REST = timedelta(seconds=0.5)
+"""The pause between two booked nodes of one request, in which kube-scheduler retries the pending pods."""
 RETRYABLE = (kube.Retryable, aws.Retryable, aws.Throttled)
 HOPELESS = (kube.Denied, kube.Invalid, aws.Denied, aws.Invalid, aws.Gone, aws.CapacityUnavailable)
 OVERTAKEN = (kube.Conflict, kube.AlreadyExists, kube.NotFound, kube.Expired)
@@ -230,6 +234,8 @@ class Actor:
         else:
             if isinstance(action, a.EvictPod | a.DeletePod):
                 self._back_off(rests, LEAVING_REST)
+            elif isinstance(action, a.OpenNodes):
+                self._back_off(rests, OPENING_REST)
             else:
                 with self._lock:
                     self._rests.pop(rests, None)
@@ -289,6 +295,10 @@ def object_of(action: Action) -> str:
             return f"nodeclaim/{action.claim.name}/status"
         case a.WriteBufferStatus():
             return f"capacitybuffer/{action.buffer.namespace}/{action.buffer.name}"
+        case a.WriteRequestStatus():
+            return f"provisioningrequest/{action.request.namespace}/{action.request.name}"
+        case a.OpenNodes():
+            return f"provisioningrequest/{action.request}/nodes"
         case a.DeleteTemplate():
             return action.template_id
         case a.WriteHolds():
@@ -333,7 +343,7 @@ def event_object(action: Action) -> tuple[str, str]:
             return "", ""
         case a.WriteHolds() | a.WriteBufferStatus() | a.WriteClaimStatus():
             return "", ""
-        case a.EvictPod() | a.DeletePod() | a.DeleteNode():
+        case a.EvictPod() | a.DeletePod() | a.DeleteNode() | a.WriteRequestStatus() | a.OpenNodes():
             return "", ""
         case _:
             return ("NodeClaim", action.claim.name) if action.claim is not None else ("", "")
