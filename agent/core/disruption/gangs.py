@@ -60,9 +60,10 @@ def held_by_other_node(cluster: ClusterState, group: Iterable[Candidate], known:
     """
     others = {node: name for c in group for name, nodes in c.gangs.items() for node in nodes if node not in known}
     for claim in cluster.snapshot.claims if others else ():
-        if claim.node_name in others and claim.pool in cluster.pool and not claim.is_leaving:
-            sentence = f"gang {others[claim.node_name]} also runs on node {claim.node_name}, which cannot go just now"
-            return Hold(f"Node {claim.node_name}", sentence)
+        node = cluster.node_of(claim)
+        if node is not None and node.name in others and claim.pool in cluster.pool and not claim.is_leaving:
+            sentence = f"gang {others[node.name]} also runs on node {node.name}, which cannot go just now"
+            return Hold(f"Node {node.name}", sentence)
     return None
 
 

@@ -50,12 +50,12 @@ class GangIncomplete(Method):
         moving = moving_pods(cluster)
         kept = {place.node or place.claim for place in planning.result.placements} | {*cluster.snapshot.busy}
         for claim in unused_claims(cluster):
-            pods = promised_pods(claim)
+            pods, node = promised_pods(claim), cluster.node_of(claim)
+            names = {claim.name, node.name if node is not None else claim.name}
             gang = next((paused[key] for key in pods if key in paused), None)
-            if gang is not None and kept.isdisjoint({claim.name, claim.node_name or ""}) and moving.isdisjoint(pods):
-                action = _give_back(cluster, claim, gang)
-                planning.actions.append(action)
-                planning.gone |= {one.name for one in (action.claim, action.node) if one is not None}
+            if gang is not None and kept.isdisjoint(names) and moving.isdisjoint(pods):
+                planning.actions.append(_give_back(cluster, claim, gang))
+                planning.gone |= names
 
 
 def _paused_pods(planning: Planning) -> dict[PodKey, str]:

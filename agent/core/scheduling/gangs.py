@@ -13,7 +13,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState
 from agent.core.scheduling.marks import KEEPS_NODE, kept_by
-from agent.core.scheduling.pods import is_active, is_expendable, is_reschedulable, promised_pods
+from agent.core.scheduling.pods import is_active, is_expendable, is_reschedulable, preempting, promised_pods
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Backoff, Snapshot
@@ -73,8 +73,10 @@ def pending_gangs(cluster: ClusterState, pods: Iterable[Pod]) -> list[Gang]:
     if not members:
         return []
     running = {gang_name(pod) for pod in cluster.bound if pod.gang and is_active(pod)}
-    # Volcano counts pods that have succeeded towards the minimum.
-    succeeded = Counter(gang_name(pod) for pod in cluster.bound if pod.gang and pod.phase == "Succeeded")
+    # Pods count towards the minimum if they have succeeded, or if the scheduler makes room for them by preemption.
+    served = Counter(gang_name(pod) for pod in cluster.bound if pod.gang and pod.phase == "Succeeded")
+    preempted = preempting(cluster.snapshot, cluster.unbound)
+    served.update(gang_name(pod) for pod in cluster.unbound if preempted and pod.key in preempted)
     bought = defaultdict[PodKey, list[NodeClaim]](list)
     for claim in unused_claims(cluster):
         for key in promised_pods(claim):
@@ -82,7 +84,7 @@ def pending_gangs(cluster: ClusterState, pods: Iterable[Pod]) -> list[Gang]:
     gangs = []
     for name, listed in sorted(members.items()):
         minimum = _min_count(cluster.snapshot, name, listed)
-        needed = len(listed) if minimum is None else minimum - succeeded[name]
+        needed = len(listed) if minimum is None else minimum - served[name]
         if name not in running and needed > 1:
             by_key = dict(sorted((pod.key, pod) for pod in listed))
             claims = {c.name: c for key, pod in by_key.items() for c in bought.get(key, ()) if not _is_older(c, pod)}
