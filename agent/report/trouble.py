@@ -33,6 +33,7 @@ WORST_FIRST: Final = (
     "JoinFailed",
     "BackOff",
     "SchedulerRefuses",
+    "DevicesMissing",
     "PlanFault",
     "NodeImpersonation",
     "SweepBrake",
@@ -65,6 +66,7 @@ _TITLES: Final = {
     "NodeClassNotReady": "{kind} {name} launches nothing",
     "BackOff": "nodes for pod {name} end before they serve it",
     "SchedulerRefuses": "kube-scheduler refuses pod {name}",
+    "DevicesMissing": "nodes of {kind} {name} do not get their devices",
     "GangIncomplete": "nodes for the gang of pod {name} are given back",
     "UndeclaredTaint": "new nodes of {kind} {name} have a taint that it does not declare",
     "PlanFault": "a part of the last decision failed",
@@ -195,9 +197,9 @@ def _backoff_troubles(plan: Plan) -> Iterator[Trouble]:
         kind, name = ("Pod", str(backoff.pod)) if backoff.pod else ("NodePool", str(backoff.pool))
         if backoff.reason.code == "UndeclaredTaint":
             continue  # already reported by a notice
-        if backoff.reason.code == "GangIncomplete" and backoff.until <= plan.now:
-            continue  # the gang is being tried again, or runs by now
-        if backoff.reason.code in {"SchedulerRefuses", "GangIncomplete"}:
+        if backoff.reason.code in {"GangIncomplete", "DevicesMissing"} and backoff.until <= plan.now:
+            continue  # it is being tried again, or works by now
+        if backoff.reason.code in {"SchedulerRefuses", "GangIncomplete", "DevicesMissing"}:
             yield _titled_trouble(kind, name, backoff.reason.code, backoff.reason.message)
         elif backoff.tries >= TOO_MANY_BACKOFFS and not plan.memory.join_failures.get(backoff.pool):
             message = (
