@@ -27,9 +27,8 @@ from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.offerings import price_of
 from agent.core.verification import PlanInvalid
 from agent.model import names
-from agent.model.actions import Action, DisruptNode, RecordPodEvent
+from agent.model.actions import Action, DeleteClaim, DisruptNode, RecordPodEvent
 from agent.model.kubernetes import NodeClaim
-from agent.model.names import ClaimName
 from agent.model.plan import Notice, Plan, Price, Snapshot
 from agent.model.reasons import Reason, Refusal
 
@@ -187,7 +186,7 @@ def _plan_price(cluster: ClusterState, actions: Iterable[Action], launched: int,
     ``launched`` is the price of the plan's launches, and ``least`` is a lower bound for that price. All prices are in
     nano-dollars.
     """
-    before = sum(price_of(cluster, claim) for claim in cluster.snapshot.claims if claim.meta.deleted_at is None)
-    going = (action.claim.name for action in actions if isinstance(action, DisruptNode))
-    kept = before - sum(price_of(cluster, cluster.claim[ClaimName(name)]) for name in going)
-    return Price(before, kept + launched, kept + least)
+    prices = {c.name: price_of(cluster, c) for c in cluster.snapshot.claims if c.meta.deleted_at is None}
+    going = {action.claim.name for action in actions if isinstance(action, DisruptNode | DeleteClaim)}
+    kept = sum(price for name, price in prices.items() if name not in going)
+    return Price(sum(prices.values()), kept + launched, kept + least)
