@@ -16,8 +16,9 @@ from agent.model import names
 from agent.model.actions import DisruptNode, UndisruptNode
 from agent.model.kubernetes import DISRUPTED, Budget, Condition, Pod
 from agent.model.plan import Approvals, DecisionSettings, Plan, Snapshot
-from tests.build import NOW, meta, pod
+from tests.build import NOW, meta
 from tests.core.test_rules_disruption import ANY, Own, going, kept, own, running, small, world
+from tests.disruption.test_terminate_first import REASONS, first, static
 
 DRIFTED = {names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"}
 HOURS = 3600
@@ -173,8 +174,7 @@ def test_half_of_the_replacements_are_given_back_and_the_gang_rests_longer_each_
         asked = replace(asked, now=asked.now + timedelta(minutes=minutes))
 
 
-def test_a_static_pool_at_its_limit_does_not_replace_a_gang_one_node_after_the_other() -> None:
-    full = {"pools": (replace(ANY, replicas=2, limits={"nodes": 2}),)}
-    plain = [own(n, pod(f"web-{n}", cpu="3"), kind="t3.xlarge", annotations=DRIFTED) for n in (1, 2)]
-    assert len(going(decide(world(*plain, **full)))) > 0
-    assert len(going(decide(world(*workers(2, annotations=DRIFTED), **full)))) in {0, 2}
+@pytest.mark.parametrize(("reason", "goes"), [("Drifted", False), ("Expired", False), ("Unhealthy", True)])
+def test_a_node_of_a_gang_goes_before_its_replacement_only_if_it_is_unhealthy(reason: str, goes: bool) -> None:
+    nodes = own(1, worker(1), kind="t3.xlarge", **REASONS[reason]), own(2, worker(2), kind="t3.xlarge")
+    assert first(static(*nodes)) == ([reason] if goes else [])
