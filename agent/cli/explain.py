@@ -1,4 +1,4 @@
-"""`joinery explain`: why a pod has no node, why a node stays, what a NodePool may launch and remove."""
+"""`joinery explain`: why a pod or a request has no node, why a node stays, what a NodePool may launch and remove."""
 
 from collections.abc import Sequence
 
@@ -6,8 +6,10 @@ import click
 
 from agent.cli import whatif
 from agent.cli.whatif import Question
+from agent.core.cluster import ClusterState
 from agent.core.explain import explain_pod, explain_pool
 from agent.core.explain_node import explain_node
+from agent.core.provisioning.request_progress import request_progress
 from agent.model.names import PodKey
 from agent.report import explain as rendered
 from agent.report.explain_node import node_json, node_text
@@ -17,6 +19,7 @@ Examples:
   joinery explain pod/shop/cart-7d4b9
   joinery explain node/i-0123456789abcdef0
   joinery explain nodepool/worker-scalable
+  joinery explain provreq/ml/train-1
   joinery explain pod/scan-worker-0 -f examples/worker-scalable.yaml -f examples/five-scan-workers.yaml
 """
 KINDS = {
@@ -34,44 +37,52 @@ KINDS = {
     "nodepools": "nodepool",
     "nodepool.karpenter.sh": "nodepool",
     "nodepools.karpenter.sh": "nodepool",
+    "provreq": "request",
+    "provreqs": "request",
+    "provisioningrequest": "request",
+    "provisioningrequests": "request",
+    "provisioningrequest.autoscaling.x-k8s.io": "request",
+    "provisioningrequests.autoscaling.x-k8s.io": "request",
 }
-"""The spellings that kubectl accepts for the three kinds, in lower case. A NodeClaim stands for its node."""
+"""The spellings that kubectl accepts for the kinds, in lower case. A NodeClaim stands for its node."""
+NAMESPACED = frozenset({"pod", "request"})
+FORMS = "pod/NAME, pod/NAMESPACE/NAME, node/NAME, nodepool/NAME or provreq/NAME"
 SHOWN = 5
 """The most names that a "did you mean" hint lists."""
 
 
 class Target(click.ParamType[tuple[str, str]]):
-    """An argument of the form ``pod/NAME``, ``pod/NAMESPACE/NAME``, ``node/NAME`` or ``nodepool/NAME``."""
+    """An argument of the form ``KIND/NAME``, or ``KIND/NAMESPACE/NAME`` for a namespaced kind."""
 
     name = "target"
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, str]:
-        """Split the argument into (kind, name), where a pod's name may include its namespace.
+        """Split the argument into (kind, name), where the name may include its namespace.
 
         Fails with a usage error if the argument is malformed.
         """
         written, *parts = value.split("/")
         kind = written.lower()
-        if not all(parts) or kind not in KINDS or len(parts) not in ({1, 2} if KINDS[kind] == "pod" else {1}):
-            self.fail(f'"{value}" is not pod/NAME, pod/NAMESPACE/NAME, node/NAME or nodepool/NAME', param, ctx)
+        if not all(parts) or kind not in KINDS or len(parts) not in ({1, 2} if KINDS[kind] in NAMESPACED else {1}):
+            self.fail(f'"{value}" is not {FORMS}', param, ctx)
         return KINDS[kind], "/".join(parts)
 
 
 @click.command(name="explain", epilog=EXAMPLES)
 @click.argument("target", type=Target(), metavar="TARGET")
 @whatif.options
-@click.option("-n", "--namespace", metavar="NAME", help="Namespace of the pod.  [default: default]")
+@click.option("-n", "--namespace", metavar="NAME", help="Namespace of the pod or request.  [default: default]")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def explain(*, target: tuple[str, str], question: Question, namespace: str | None, output: str) -> None:
     """Explain why a pod has no node, why a node stays, or what a NodePool buys and removes.
 
-    TARGET is pod/NAME, pod/NAMESPACE/NAME, node/NAME or nodepool/NAME.
+    TARGET is pod/NAME, pod/NAMESPACE/NAME, node/NAME, nodepool/NAME, or provreq/NAME for a ProvisioningRequest.
 
     Exit codes: 0 explained, 1 faults in the input or no such object, 64 wrong usage.
     """
     kind, name = target
-    if kind == "pod":
-        name = _qualified_pod_name(name, namespace)
+    if kind in NAMESPACED:
+        name = _qualified_name(name, namespace)
     answer = whatif.plan_options(question)
     whatif.notes(question, answer)
     if kind == "pod":
@@ -79,6 +90,12 @@ def explain(*, target: tuple[str, str], question: Question, namespace: str | Non
         if pod is None:
             raise _not_found_error("pod", name, [p.key for p in answer.snapshot.pods])
         text, body = rendered.pod_text(pod), rendered.pod_json(pod)
+    elif kind == "request":
+        every = request_progress(ClusterState.of(answer.snapshot), answer.plan.placements, answer.plan.refusals)
+        if (progress := next((one for one in every if one.request.key == name), None)) is None:
+            raise _not_found_error("ProvisioningRequest", name, [one.request.key for one in every])
+        asked = (progress, answer.snapshot, answer.plan)
+        text, body = rendered.request_text(*asked), rendered.request_json(*asked)
     elif kind == "node":
         node = explain_node(answer.snapshot, answer.plan, name)
         if node is None:
@@ -93,16 +110,16 @@ def explain(*, target: tuple[str, str], question: Question, namespace: str | Non
     click.echo(body.decode() if output == "json" else text, nl=output == "json")
 
 
-def _qualified_pod_name(name: str, namespace: str | None) -> str:
-    """Return a pod's name as ``NAMESPACE/NAME``.
+def _qualified_name(name: str, namespace: str | None) -> str:
+    """Return a name as ``NAMESPACE/NAME``.
 
     If ``name`` has no namespace, ``namespace`` is used, or "default" if that is None. Raises ``UsageError`` if both
     give a namespace and they differ.
     """
-    said, slash, pod = name.rpartition("/")
+    said, slash, own = name.rpartition("/")
     if slash and namespace not in (None, said):
         raise click.UsageError(f"{name} names the namespace {said}, but --namespace says {namespace}")
-    return name if slash else f"{namespace or 'default'}/{pod}"
+    return name if slash else f"{namespace or 'default'}/{own}"
 
 
 def _not_found_error(kind: str, name: str, known: Sequence[str]) -> click.ClickException:

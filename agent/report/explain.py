@@ -1,14 +1,19 @@
-"""Formats the explanations of pods and NodePools for `joinery explain`, as text and as JSON."""
+"""Formats the explanations of pods, NodePools and ProvisioningRequests for `joinery explain`, as text and as JSON."""
 
+from collections import Counter
 from datetime import datetime
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from agent.core.disruption.budgets import UNLIMITED
 from agent.core.explain import BudgetExplained, PodExplained, PoolAnswer, PoolExplained
+from agent.core.provisioning.request_progress import Progress
+from agent.core.scheduling.gangs import gang_name
 from agent.core.windows import Window
+from agent.model.plan import Plan, Snapshot
 from agent.model.quantity import format_amount, format_rounded
 from agent.model.reasons import count
+from agent.model.requests import request_of
 from agent.model.times import rfc3339
 from agent.report.json_text import API_VERSION, Json, dollars, pretty
 from agent.report.plan_text import describe_launch
@@ -123,6 +128,46 @@ def pool_json(explained: PoolExplained) -> bytes:
         ],
     }
     return pretty(body)
+
+
+def request_text(progress: Progress, snapshot: Snapshot, plan: Plan) -> str:
+    """Return a ProvisioningRequest's explanation as text: its state, its pods, and where the plan has room for them."""
+    request = progress.request
+    lines = [f"provisioningrequest {request.key}: {progress.state}, {progress.reason}"]
+    lines += [f"  class {request.provisioning_class}"] if request.provisioning_class else []
+    lines += [f"  {count(one.count, 'pod')} of PodTemplate {one.template}" for one in request.pod_sets]
+    if room := _room_of(request.key, snapshot, plan):
+        lines += ["", "Room for the pods that have no node yet:"]
+        lines += [f"  {count(pods, 'pod')} on {where}" for where, pods in room]
+    return "\n".join(lines) + "\n"
+
+
+def request_json(progress: Progress, snapshot: Snapshot, plan: Plan) -> bytes:
+    """Return a ProvisioningRequest's explanation as JSON."""
+    request = progress.request
+    body: Json = {
+        "apiVersion": API_VERSION,
+        "kind": _KIND,
+        "provisioningRequest": request.key,
+        "state": progress.state,
+        "code": progress.reason.code,
+        "message": progress.reason.message,
+        "podSets": [{"podTemplate": one.template, "count": one.count} for one in request.pod_sets],
+        "room": [{"on": where, "pods": pods} for where, pods in _room_of(request.key, snapshot, plan)],
+    }
+    return pretty(body)
+
+
+def _room_of(request: str, snapshot: Snapshot, plan: Plan) -> list[tuple[str, int]]:
+    """Return (place, number of pods) for each node, NodeClaim or kind of new node that has room for the request."""
+    real = {pod.key for pod in snapshot.pods if gang_name(pod) == request}
+    launches = {launch.id: f"new nodes: {describe_launch(launch)}" for launch in plan.launches}
+    places = Counter(
+        launches[p.launch] if p.launch is not None else f"node {p.node}" if p.node else f"NodeClaim {p.claim}"
+        for p in plan.placements
+        if p.pod in real or request_of(p.pod) == request
+    )
+    return sorted(places.items())
 
 
 def _verdict(explained: PodExplained) -> str:

@@ -10,7 +10,9 @@ from typing import Final
 
 import msgspec
 
+from agent.core.cluster import ClusterState
 from agent.core.decide import decide
+from agent.core.provisioning.request_progress import request_progress
 from agent.core.scheduling.pods import pending
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch
@@ -18,6 +20,7 @@ from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import Blocked, Refusal, count
+from agent.model.requests import request_of
 from agent.report.amounts import first_and_count
 from agent.report.json_text import dollars
 from agent.report.plan_json import disruptions
@@ -30,6 +33,16 @@ _DECIMALS: Final = 9
 Row = tuple[str, str, str, str, str, str]
 """The cells of a row: sign, verb, object, price, pool, reason."""
 _REASON: Final = 5
+_REQUEST_VERBS: Final = {
+    "Waiting": ("!", "wait"),
+    "Refused": ("x", "refuse"),
+    "Provisioning": ("=", "book"),
+    "Provisioned": ("=", "book"),
+    "BookingExpired": ("=", "release"),
+    "Failed": ("x", "fail"),
+    "Ignored": ("!", "ignore"),
+}
+"""The sign and verb of a ProvisioningRequest's row, by its state."""
 NAMED: Final = 10
 """Well-packed nodes get a row each up to this number, and share one row above it."""
 
@@ -49,7 +62,8 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
     rows += [("-", "delete", f"NodeClaim {a.claim.name}", "", "", a.reason.message) for a in given_up]
     rows += _placement_rows(plan)
     rows += _kept_rows(snapshot, plan)
-    rows += refusal_rows(plan.refusals)
+    rows += refusal_rows(refusal for refusal in plan.refusals if not request_of(refusal.pod))
+    rows += _request_rows(snapshot, plan)
     more = cost_of_preferences(snapshot, plan)
     preferences = [f"keeping preferences costs {money(more)} more than ignoring them"] if more is not None else []
     return "\n".join([*table(rows, colour=colour), _summary(plan), *preferences]) + "\n"
@@ -88,7 +102,7 @@ def launch_row(launch: Launch) -> Row:
     # A static pool launches nodes without pods, and the pods of a node that is being replaced are not pending.
     pods = (
         f"{count(len(launch.pods), 'pending pod')}: {first_and_count(launch.pods)}"
-        if launch.pods
+        if launch.pods and names.BOOKED_FOR not in launch.draft.annotations
         else launch.reason.message
     )
     if launch.reason.code not in {"Provisioned", "Static"} and launch.pods:
@@ -113,8 +127,23 @@ def _placement_rows(plan: Plan) -> list[Row]:
         elif placement.claim is not None:
             onto[f"NodeClaim {placement.claim}"].append(placement.pod)
     return [
-        ("=", "use", where, "", "", f"has room for {count(len(pods), 'pod')}: {first_and_count(pods)}")
+        ("=", "use", where, "", "", f"has room for {count(len(pods), 'pod')}: {_pods_text(pods)}")
         for where, pods in sorted(onto.items())
+    ]
+
+
+def _pods_text(pods: Iterable[PodKey]) -> str:
+    """Return the first pod and the number of others. Placeholders are named by their ProvisioningRequest."""
+    return first_and_count({f"ProvisioningRequest {key}" if (key := request_of(pod)) else pod for pod in pods})
+
+
+def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
+    """Return a row for each ProvisioningRequest that is not over, or that this plan ends."""
+    every = request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals) if snapshot.requests else ()
+    return [
+        (*_REQUEST_VERBS[one.state], f"ProvisioningRequest {one.request.key}", "", "", one.reason.message)
+        for one in every
+        if one.is_decided or not one.is_over
     ]
 
 
@@ -150,7 +179,7 @@ def refusal_rows(refusals: Iterable[Refusal]) -> list[Row]:
     for refusal in refusals:
         alike[tuple((pool, reason.message) for pool, reason in refusal.reasons)].append(refusal.pod)
     return [
-        ("x", "refuse", first_and_count(pods), "", f"pool {pool}" if pool else "", sentence)
+        ("x", "refuse", _pods_text(pods), "", f"pool {pool}" if pool else "", sentence)
         for reasons, pods in alike.items()
         for pool, sentence in reasons
     ]

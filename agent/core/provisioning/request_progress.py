@@ -15,6 +15,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState, target
 from agent.core.provisioning.requests import NOT_FOUND, RequestPods, active_requests, booked_for, ready_nodes
+from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.pods import pending
 from agent.model.actions import BookedNode, OpenNodes, WriteRequestStatus
@@ -26,8 +27,11 @@ from agent.model.requests import ACCEPTED, ATOMIC, BOOKING, ProvisioningRequest
 
 GATHERING: Final = timedelta(seconds=10)
 """How long a pod waits for the other pods of its node before the node is opened. Some jobs create pods in stages."""
-_GANG_PREFIX: Final = re.compile(r"^waits with .*? of gang \S+: ")
-State = Literal["Waiting", "Provisioning", "Provisioned", "BookingExpired", "Failed", "Ignored"]
+_STARTING: Final = "NodesStarting"
+_ABOUT_GANG: Final = re.compile(r"^waits with [^:]*: |; gang \S+ starts as one$")
+"""Matches what a pod's refusal says about the other pods of its gang. A request's message does without it."""
+State = Literal["Waiting", "Refused", "Provisioning", "Provisioned", "BookingExpired", "Failed", "Ignored"]
+"""Refused: its nodes cannot be bought at present. Waiting: it waits for something that needs nobody's attention."""
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -59,9 +63,7 @@ def answer_requests(cluster: ClusterState, scheduled: SchedulingResult) -> Answe
         return Answers()
     writes = (_status_write(one) for one in request_progress(cluster, scheduled.placements, scheduled.refusals))
     openings, times = _openings(cluster, scheduled.placements)
-    for request in snapshot.requests:
-        pause = snapshot.approvals.holds.backoffs.get(f"gang/{request.key}")
-        times += [] if request.is_finished else filter(None, (request.deadline, pause and pause.until))
+    times += filter(None, (request.deadline for request in snapshot.requests if not request.is_finished))
     next_at = min((time for time in times if time > snapshot.now), default=None)
     return Answers((*filter(None, writes), *openings), next_at)
 
@@ -100,7 +102,7 @@ def _inactive_progress(request: ProvisioningRequest, now: datetime) -> Progress:
     if request.fault is not None and (request.deadline is None or now < request.deadline):
         # Provisioned is never taken back, because the job may have started.
         is_provisioned = request.is_true("Provisioned")
-        return Progress(request, "Provisioned" if is_provisioned else "Waiting", request.fault, not is_provisioned)
+        return Progress(request, "Provisioned" if is_provisioned else "Refused", request.fault, not is_provisioned)
     if request.is_true("Provisioned"):
         sentence = f"not all of its pods came within {duration(BOOKING.total_seconds())}, so the room is no longer kept"
         return Progress(request, "BookingExpired", Reason("CapacityReservationTimeExpired", sentence))
@@ -128,17 +130,20 @@ def _active_progress(
         code = "CapacityIsProvisioned" if is_atomic else "CapacityIsFound"
         return Progress(request, "Provisioned", Reason(code, f"ready nodes have room for its {pods}"))
     if refusal := next((refused[key] for key in missing if key in refused), None):
-        sentence = "; ".join(dict.fromkeys(_GANG_PREFIX.sub("", why.message) for _, why in refusal.reasons))
-        return Progress(request, "Failed" if request.no_retry else "Waiting", Reason(NOT_FOUND, sentence))
+        sentence = "; ".join(dict.fromkeys(_ABOUT_GANG.sub("", why.message) for _, why in refusal.reasons))
+        if any(why.code == "LaunchRate" for _, why in refusal.reasons):
+            return Progress(request, "Provisioning", Reason(_STARTING, sentence))
+        unmet: State = "Failed" if request.no_retry else "Refused" if is_atomic else "Waiting"
+        return Progress(request, unmet, Reason(NOT_FOUND, sentence))
     if all(key in places for key in missing):
         nodes = count(len({(p.node, p.claim, p.launch) for p in map(places.__getitem__, missing)}), "node")
         sentence = f"there is room for {request.count - len(missing)} of {pods}; waiting for {nodes} to start"
-        return Progress(request, "Provisioning", Reason("NodesStarting", sentence))
+        return Progress(request, "Provisioning", Reason(_STARTING, sentence))
     if cluster.snapshot.approvals.paused:
         return Progress(request, "Waiting", Reason("Paused", "no nodes are launched until `joinery resume`"))
     last = request.condition("Provisioned") or Condition("", "False", "Undecided", "it waits for its turn")
-    state: State = "Provisioning" if last.reason == "NodesStarting" else "Waiting"
-    return Progress(request, state, Reason(last.reason, last.message), False)
+    states: dict[str, State] = {_STARTING: "Provisioning", NOT_FOUND: "Refused" if is_atomic else "Waiting"}
+    return Progress(request, states.get(last.reason, "Waiting"), Reason(last.reason, last.message), False)
 
 
 def _status_write(progress: Progress) -> WriteRequestStatus | None:
@@ -148,7 +153,7 @@ def _status_write(progress: Progress) -> WriteRequestStatus | None:
         wanted = ACCEPTED
     elif not progress.is_decided:
         return None
-    elif progress.state in {"Waiting", "Provisioning"}:
+    elif progress.state in {"Waiting", "Refused", "Provisioning"}:
         wanted = Condition("Provisioned", "False", reason.code, reason.message)
     else:
         wanted = Condition(progress.state, "True", reason.code, reason.message)
@@ -187,7 +192,7 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
         due[key].append(BookedNode(target(claim.meta), target(node.meta), tuple(target(pod.meta) for pod in pods)))
     actions = []
     for key, nodes in sorted(due.items()):
-        has_rivals = key in active and any(f"{p.meta.namespace}/{p.gang}" != key for p in waiting.values())
+        has_rivals = key in active and any(gang_name(pod) != key for pod in waiting.values())
         why = "its pods have come" if key in active else "it wants no more room"
         reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {key} are opened, because {why}")
         actions.append(OpenNodes(reason, key, tuple(nodes[:1] if has_rivals else nodes)))

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState, StateNode
 from agent.core.provisioning.scheduler import schedule
+from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
 from agent.core.scheduling.pods import pending, promised_pods
 from agent.core.scheduling.taints import UNSCHEDULABLE, awaits_agent, booking_taint
@@ -66,7 +67,7 @@ def active_requests(cluster: ClusterState) -> list[RequestPods]:
     real = defaultdict[str, list[Pod]](list)
     for pod in cluster.snapshot.pods:
         if pod.gang and (pod.node_name is not None or pod.meta.deleted_at is None):
-            real[f"{pod.meta.namespace}/{pod.gang}"].append(pod)
+            real[gang_name(pod)].append(pod)
     waiting = {pod.key for pod in pending(cluster.snapshot)} if real else set()
     promised = {key: c.name for c in cluster.snapshot.claims if booked_for(c) for key in promised_pods(c)}
     active.sort(key=lambda request: (request.meta.created_at or now, request.key))
@@ -164,17 +165,12 @@ def with_bookings(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingI
         return inputs
     booking = {one.request.key: one for one in active_requests(cluster) if one.request.provisioning_class == ATOMIC}
     nodes = (_booked_node(pair, booking.get(key)) if (key := booked_for(pair.claim)) else pair for pair in inputs.nodes)
-    pods = (
-        _tolerating(pod, key)
-        if pod.node_name is None and (key := f"{pod.meta.namespace}/{pod.gang}") in booking
-        else pod
-        for pod in inputs.pods
-    )
+    pods = (_tolerating(pod) if pod.node_name is None and gang_name(pod) in booking else pod for pod in inputs.pods)
     return replace(inputs, nodes=tuple(nodes), pods=tuple(pods))
 
 
-def _tolerating(pod: Pod, request: str) -> Pod:
-    taint = booking_taint(request)
+def _tolerating(pod: Pod) -> Pod:
+    taint = booking_taint(gang_name(pod))
     return replace(pod, tolerations=(*pod.tolerations, Toleration(taint.key, "Equal", taint.value, taint.effect)))
 
 
