@@ -167,14 +167,15 @@ def as_job(obj: Mapping[str, Any]) -> Mapping[str, Any]:
 def scaled(documents: Iterable[Document], replicas: Mapping[str, int]) -> tuple[list[Document], frozenset[str]]:
     """Set the replicas of the named workloads. Returns all documents, and the names that matched no workload.
 
-    The keys of ``replicas`` are ``name`` or ``kind/name``, with the kind in lower case. The input is not changed.
+    The keys of ``replicas`` are ``name`` or ``kind/name``, with the kind in lower case. If both match a workload,
+    ``kind/name`` wins. The input is not changed.
     """
     found, missing = list[Document](), set(replicas)
     for document in documents:
         names = {document.name, f"{document.kind.lower()}/{document.name}"} & replicas.keys()
         if names and (document.group, document.kind) in WORKLOADS:
             missing -= names
-            obj = _with_replicas(document.obj, replicas[min(names, key=len)])
+            obj = _with_replicas(document.obj, replicas[max(names, key=len)])
             found.append(msgspec.structs.replace(document, content=obj))
         else:
             found.append(document)
