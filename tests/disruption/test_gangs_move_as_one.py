@@ -176,5 +176,5 @@ def test_half_of_the_replacements_are_given_back_and_the_gang_rests_longer_each_
 
 @pytest.mark.parametrize(("reason", "goes"), [("Drifted", False), ("Expired", False), ("Unhealthy", True)])
 def test_a_node_of_a_gang_goes_before_its_replacement_only_if_it_is_unhealthy(reason: str, goes: bool) -> None:
-    nodes = own(1, worker(1), kind="t3.xlarge", **REASONS[reason]), own(2, worker(2), kind="t3.xlarge")
+    nodes = own(1, small("a", gang="train"), **REASONS[reason]), own(2, small("b", gang="train"))
     assert first(static(*nodes)) == ([reason] if goes else [])
