@@ -104,7 +104,7 @@ _GONE = (
 )
 _EXISTS = (
     "EntityAlreadyExists InvalidLaunchTemplateName.AlreadyExistsException ParameterAlreadyExists "
-    "InvalidGroup.Duplicate InvalidParameterValue.AlreadyExists"
+    "InvalidGroup.Duplicate InvalidAMIName.Duplicate InvalidParameterValue.AlreadyExists"
 )
 _INVALID = (
     "InvalidParameterValue InvalidParameterCombination InvalidParameterDependency InvalidParameter "

@@ -14,11 +14,12 @@ from agent.aws.errors import Gone, mapped
 from agent.aws.session import AwsSession
 from agent.aws.shipped import ARCHITECTURES
 from agent.aws.ssm import Ssm
-from agent.aws.tags import tag_filters
+from agent.aws.tags import tag_filters, tags_of
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.ami_families import Published, default_alias, published
 from agent.manifests.selectors import AmiSelectorTerm
 from agent.model import names
+from agent.model.baking import TAG_BAKE
 from agent.model.constraints import Requirement
 from agent.model.ec2 import Image
 from agent.model.times import parse_time
@@ -129,13 +130,17 @@ class Images:
         return tuple(i for i in map(_parse_image, answer.get("Images", ())) if i is not None)
 
     def _describe_images(self, filters: "list[FilterTypeDef]", owners: list[str]) -> tuple[Image, ...]:
-        """Return the available images that match the filters and owners, including deprecated ones."""
+        """Return the available images that match the filters and owners, including deprecated ones.
+
+        Baked images are left out. They carry their class's tags, so the class could otherwise select its own product.
+        """
         images: list[Image] = []
         filters = [{"Name": "state", "Values": ["available"]}, *filters]
         with mapped("ec2:DescribeImages"):
             pages = self._session.client("ec2").get_paginator("describe_images")
             for page in pages.paginate(Filters=filters, Owners=owners, IncludeDeprecated=True):
-                images += [i for i in map(_parse_image, page.get("Images", ())) if i is not None]
+                plain = (i for i in page.get("Images", ()) if TAG_BAKE not in tags_of(i.get("Tags", ())))
+                images += [i for i in map(_parse_image, plain) if i is not None]
         return tuple(images)
 
 

@@ -100,6 +100,8 @@ class TemplateContent(msgspec.Struct, frozen=True):
     """Whether Nitro Enclaves are enabled."""
     dedicated: bool | UnsetType = UNSET
     """Whether instances run on hardware that no other account uses."""
+    stops: bool | UnsetType = UNSET
+    """Whether instances stop when they power off, as builders do. Unset: they terminate."""
 
     @property
     def hash(self) -> str:
@@ -284,12 +286,12 @@ class Templates:
 def launch_template_data(content: TemplateContent) -> "RequestLaunchTemplateDataTypeDef":
     """Return the ``LaunchTemplateData`` parameter of CreateLaunchTemplate.
 
-    Instances are set to terminate when they power off. An instance that fails to join thus stops costing money.
+    Nodes are set to terminate when they power off. An instance that fails to join thus stops costing money.
     """
     data: RequestLaunchTemplateDataTypeDef = {
         "ImageId": content.image_id,
         "UserData": base64.b64encode(content.user_data.encode()).decode(),
-        "InstanceInitiatedShutdownBehavior": "terminate",
+        "InstanceInitiatedShutdownBehavior": "stop" if content.stops else "terminate",
         "Monitoring": {"Enabled": content.detailed_monitoring},
         "MetadataOptions": {
             "HttpEndpoint": content.http_endpoint,  # type: ignore[typeddict-item]  # checked by the manifest

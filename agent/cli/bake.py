@@ -7,9 +7,10 @@ from typing import Final
 import click
 
 from agent.cli.options import settings_option
+from agent.join.builder import render_bake
 from agent.join.errors import JoinError
 from agent.join.facts import facts_for
-from agent.join.userdata import RenderOptions, render_bake, render_options
+from agent.join.userdata import RenderOptions, render_options
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.settings import SettingsError, load

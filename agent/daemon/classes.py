@@ -128,6 +128,13 @@ class Classes:
             raise Invalid(message, code="NodeClassNotReady", operation="ec2:CreateLaunchTemplate")
         return _with_reservation(content, reservation, held.resolved.reservations)
 
+    def resolutions(self) -> dict[ClassName, tuple[ParsedNodeClass, ClassResolution | None]]:
+        """Return each class's current manifest and its resolution, which is None while the class is being resolved."""
+        with self._lock:
+            held = dict(self._by_name)
+        pairs = ((manifest, held.get(ClassName(manifest.meta.name))) for manifest in self._manifests())
+        return {ClassName(m.meta.name): (m, None if _is_resolving(known, m) else known) for m, known in pairs}
+
     def reservations_at(self) -> datetime | None:
         """Return when the capacity reservations were last read, or None if no class selects reservations.
 

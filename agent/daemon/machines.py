@@ -85,6 +85,11 @@ class Machines:
         self._due.set()
         self._wake()
 
+    def look_soon(self) -> None:
+        """Trigger a poll."""
+        self._due.set()
+        self._wake()
+
     def _run(self) -> None:
         """Poll EC2 until stopped. An exception is stored in ``failed`` and ends the thread."""
         try:

@@ -15,6 +15,8 @@ from agent.model.reasons import Reason
 
 BAKED: Final = "Baked"
 """The type of the EC2NodeClass condition that says whether new nodes start from baked images."""
+OFF: Final = Reason("BakingOff", "bakeImages is not set in the settings")
+"""Why no class is baked if baking is off. A class with this refusal has no condition ``BAKED``."""
 RECORDS: Final = "joinery.sh/bakes"
 """Annotation of an EC2NodeClass: the latest ``BakeRecord`` of each architecture, as JSON."""
 REQUEST: Final = "joinery.sh/bake-now"
@@ -73,6 +75,8 @@ class BakeRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, rena
     bake: str
     at: datetime
     """When the bake began, or when it failed."""
+    offering: tuple[str, str] = ("", "")
+    """The most expensive instance type that its builder may have, and a zone of it."""
     tries: int = 1
     """The number of bakes in a row that gave no usable image, counting this one."""
     generation: int = 0

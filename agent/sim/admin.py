@@ -13,6 +13,7 @@ import msgspec
 from agent.sim import models
 from agent.sim.account import SPOT_ROLE, Account
 from agent.sim.faults import Faults, Rule, Throttle
+from agent.sim.images import Images
 from agent.sim.instances import Instances
 from agent.sim.launches import Launches
 from agent.sim.notices import Notices
@@ -34,6 +35,7 @@ class Admin:
         self.page_limit = 0
         """The maximum page size of any list; 0 for no limit beyond the caller's."""
         self.notices: Notices
+        self.images: Images
         self.reset: Callable[[], None] = lambda: None
         self.write_prices: Callable[[dict[str, Any]], None] = lambda _: None
         self.attach_policies: Callable[[dict[str, Any]], None] = lambda _: None
@@ -79,6 +81,8 @@ class Admin:
             ("/_calls", "DELETE"): lambda _: calls.clear(),
             ("/_instances", "GET"): lambda _: self._list_instances(),
             ("/_instances", "POST"): self._instances.by_hand,
+            ("/_images", "GET"): lambda _: self.images.listed(),
+            ("/_images", "POST"): lambda v: setattr(self.images, "failure", str(v["failure"])),
         }
 
     def _notice_handler(self, path: str, method: str) -> Callable[[dict[str, Any]], object] | None:
@@ -135,6 +139,7 @@ class Admin:
     def _list_instances(self) -> list[dict[str, object]]:
         """Return every instance with its current state and launch parameters, as JSON values."""
         self._instances.tick()
+        sources = {image["id"]: image["instance"] for image in self.images.listed()}
         return [
             {
                 "id": i.id,
@@ -144,6 +149,7 @@ class Admin:
                 "privateIp": i.private_ip,
                 "privateDns": i.private_dns_name,
                 "image": i.image_id,
+                "imageOf": sources.get(i.image_id, ""),
                 "capacityType": "spot" if i.lifecycle == "spot" else "on-demand",
                 "launchTime": f"{i.launch_time:%Y-%m-%dT%H:%M:%SZ}",
                 "adapters": self._launches.adapters.get(i.id, 0),

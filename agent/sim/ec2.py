@@ -4,7 +4,7 @@
 
 listens on loopback only. Beside AWS's own protocols it answers ``/_seed``, ``/_faults``, ``/_throttle``,
 ``/_capacity``, ``/_account``, ``/_policies``, ``/_reservations``, ``/_prices``, ``/_delays``, ``/_pages``, ``/_calls``,
-``/_instances`` and ``/_reset``, by which tests and the sandbox steer it.
+``/_instances``, ``/_images`` and ``/_reset``, by which tests and the sandbox steer it.
 """
 
 import argparse
@@ -30,6 +30,7 @@ from agent.sim.admin import Admin
 from agent.sim.faults import Faults, Rule, refusal
 from agent.sim.fleet import Fleets
 from agent.sim.iam import Iam
+from agent.sim.images import Images
 from agent.sim.instances import Instances
 from agent.sim.launches import Launches, too_large
 from agent.sim.notices import ACCOUNT, Notices
@@ -67,6 +68,7 @@ class SimulatedAws:
         self._instances = Instances(region)
         self._launches = Launches(app, region)
         self._fleets = Fleets(self._launches, region, lambda: self._instances.delays)
+        self._images = Images(region, lambda: self._instances.delays)
         self._tokens = Tokens(self._instances.ended)
         self._market = market.Market(region)
         self._notices = Notices(
@@ -76,6 +78,7 @@ class SimulatedAws:
         )
         self._admin = Admin(region, self._faults, self._launches, self._instances)
         self._admin.notices = self._notices
+        self._admin.images = self._images
         self._admin.reset = self._reset
         self._admin.write_prices = self._write_prices
         self._iam = Iam(region, ACCOUNT, self._fleets.data)
@@ -87,6 +90,8 @@ class SimulatedAws:
             ("ec2", "RunInstances"): lambda c: self._tokens.once(c, lambda: self._launches.run(c, c.form)),
             ("ec2", "CreateLaunchTemplate"): lambda c: self._tokens.once(c, lambda: self._create_template(c)),
             ("ec2", "TerminateInstances"): self._terminate,
+            ("ec2", "CreateImage"): self._images.create,
+            ("ec2", "DeleteSnapshot"): self._images.delete_snapshot,
             ("ec2", "DescribeInstanceStatus"): self._describe_instance_status,
             ("ec2", "CreatePlacementGroup"): lambda c: self._launches.placement_groups.create(c.form),
             ("ec2", "DescribePlacementGroups"): lambda c: self._launches.placement_groups.described(c.form),
@@ -146,6 +151,7 @@ class SimulatedAws:
         else:
             with self._lock:
                 self._instances.tick()
+                self._images.tick()
                 answer = self._handler(call)(call)
                 self._tick()
         return None if rule is not None and rule.moment == "after" else answer
@@ -251,7 +257,7 @@ class SimulatedAws:
         self._faults.clear()
         self._faults.calls.clear()
         parts = (self._instances, self._fleets, self._tokens, self._launches.capacity, self._launches.reservations)
-        more = (self._launches.placement_groups, self._launches.adapters, self._notices, self._iam)
+        more = (self._launches.placement_groups, self._launches.adapters, self._notices, self._iam, self._images)
         for part in (*parts, *more):
             part.clear()
         self._launches.account = Account()

@@ -35,6 +35,9 @@ class ListedInstance(msgspec.Struct, frozen=True, rename="camel"):
     """The number of EFA-only network interfaces."""
     impaired: bool = False
     """Whether it fails a status check."""
+    image: str = ""
+    image_of: str = ""
+    """The ID of the instance that its image was made of by CreateImage; empty for any other image."""
 
     @property
     def alive(self) -> bool:
@@ -97,6 +100,15 @@ class AdminClient:
         """Return every instance ever launched, as ``ListedInstance`` objects."""
         return msgspec.convert(self.instances(), list[ListedInstance])
 
+    def images(self) -> list[dict[str, Any]]:
+        """Return the registered images that CreateImage has made, with their name, state, instance and tags."""
+        found: list[dict[str, Any]] = self.admin("/_images", method="GET")
+        return found
+
+    def fail_images(self, message: str) -> None:
+        """Make pending images fail with this message; an empty message ends that."""
+        self.admin("/_images", {"failure": message})
+
     def state(self, instance: str) -> str:
         """Return the state of an instance, such as ``running``."""
         return next(i.state for i in self.listed() if i.id == instance)
@@ -106,7 +118,7 @@ class AdminClient:
         return [i for i in self.instances() if i["state"] in ALIVE]
 
     def by_hand(self, do: str, instance: str, **more: str) -> None:
-        """Act on an instance from outside Joinery. ``do`` is an action such as terminate, stop or console."""
+        """Act on an instance from outside Joinery. ``do`` is an action such as terminate, poweroff or console."""
         self.admin("/_instances", {"do": do, "id": instance, **more})
 
     def give_notice(self, what: str, instance: str, **wanted: object) -> None:

@@ -32,6 +32,8 @@ class Delays(msgspec.Struct):
     shutting_down: float = 0.2
     forgotten: float = 3600.0
     """How long a terminated instance still appears in answers."""
+    image: float = 1.0
+    """How long a new image is pending. In EC2 that takes minutes."""
     template: float = 0.0
     """How long it takes until fleets can find a new launch template."""
     message: float = 0.0
@@ -89,7 +91,8 @@ class Instances:
     def by_hand(self, wanted: dict[str, str]) -> None:
         """Apply the action ``wanted["do"]`` to the instance ``wanted["id"]``, as a user or AWS itself would.
 
-        The actions are impair, recover, console (set its output) and stop. Any other terminates the instance, and
+        The actions are impair, recover, console (set its output), stop and poweroff (from inside, which stops or
+        terminates the instance as its launch has said). Any other terminates the instance, and
         interrupt does so as the spot market. Raises ``LookupError`` for an unknown instance.
         """
         backend, instance_id, do = models.ec2_of(self._region), wanted["id"], wanted["do"]
@@ -103,12 +106,17 @@ class Instances:
             self._consoles[instance_id] = wanted.get("text", "")
         elif do == "stop":
             backend.stop_instances([instance_id])
+            _set_reason(backend.get_instance(instance_id), "Client.UserInitiatedShutdown")
+        elif do == "poweroff":
+            instance = backend.get_instance(instance_id)
+            if instance.state in {"pending", "running"}:
+                stops = instance.instance_initiated_shutdown_behavior == "stop"
+                (backend.stop_instances if stops else backend.terminate_instances)([instance_id])
+                _set_reason(instance, "Client.InstanceInitiatedShutdown")
         else:
             backend.terminate_instances([instance_id])
             default = "Server.SpotInstanceTermination" if do == "interrupt" else "Client.UserInitiatedShutdown"
-            code = wanted.get("reason", default)
-            reason = backend.get_instance(instance_id).state_reason
-            reason.code, reason.message = code, f"{code}: by hand"
+            _set_reason(backend.get_instance(instance_id), wanted.get("reason", default))
 
     def console(self, call: Call) -> Answer | None:
         """Answer GetConsoleOutput if the instance's output was set through ``by_hand``; else return None."""
@@ -180,6 +188,10 @@ def _show_failed(item: ET.Element, check: str, since: datetime) -> None:
     fields = {"name": "reachability", "status": "failed", "impairedSince": f"{since:%Y-%m-%dT%H:%M:%S}.000Z"}
     details = element("details", element("item", *(element(name, text=text) for name, text in fields.items())))
     item.append(element(f"{check}Status", element("status", text="impaired"), details))
+
+
+def _set_reason(instance: Any, code: str) -> None:  # noqa: ANN401 - moto's own
+    instance.state_reason.code, instance.state_reason.message = code, f"{code}: by hand"
 
 
 def _set_state(instance: Any, state: tuple[str, int]) -> None:  # noqa: ANN401 - moto's own

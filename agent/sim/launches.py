@@ -97,6 +97,8 @@ class Launches:
         image = self._image(form)
         if image is None:
             return "InvalidAMIID.NotFound", f"The image id '[{form.get('ImageId', '')}]' does not exist"
+        if image.state != "available":
+            return "InvalidAMIID.Unavailable", f"AMI '{image.id}' is {image.state}, and cannot be run"
         offered = self._architectures[form.get("InstanceType", "")]
         if image.architecture not in offered:
             message = (

@@ -17,9 +17,13 @@ Tags = Mapping[str, str]
 _RESERVATION: Final = "CapacityReservationSpecification.CapacityReservationTarget.CapacityReservationId"
 _OF_RESOURCE: Final = {
     "DeleteLaunchTemplate": ("launch-template", "LaunchTemplateId"),
+    "DeleteSnapshot": ("snapshot", "SnapshotId"),
+    "DeregisterImage": ("image", "ImageId"),
     "GetConsoleOutput": ("instance", "InstanceId"),
     "TerminateInstances": ("instance", "InstanceId"),
 }
+_WITHOUT_ACCOUNT: Final = frozenset({"image", "snapshot"})
+"""The kinds of resources whose ARNs name no account."""
 _CREATES: Final = {"CreateFleet": "fleet", "CreateLaunchTemplate": "launch-template"}
 _WITHOUT_RESOURCE: Final = {"freetier:GetAccountPlanState", "pricing:GetProducts", "servicequotas:GetServiceQuota"}
 _RUN: Final = ("ec2:RunInstances",)
@@ -40,9 +44,9 @@ class IamScope(msgspec.Struct, frozen=True):
     role_of: Callable[[str], str]
     """Returns the ARN of an instance profile's role."""
 
-    def ec2(self, kind: str, name: str = "new", *, public: bool = False) -> str:
-        """Return the ARN of an EC2 resource. That of a ``public`` resource has no account."""
-        return f"arn:aws:ec2:{self.region}:{'' if public else self.account}:{kind}/{name}"
+    def ec2(self, kind: str, name: str = "new") -> str:
+        """Return the ARN of an EC2 resource."""
+        return f"arn:aws:ec2:{self.region}:{'' if kind in _WITHOUT_ACCOUNT else self.account}:{kind}/{name}"
 
 
 def required_permissions(
@@ -57,6 +61,8 @@ def required_permissions(
     elif action == "RunInstances":
         yield from _launch_permissions(_RUN, _tags_by_resource_type(form), [form], where)
         yield from _tagging_permissions(action, _tags_by_resource_type(form), where)
+    elif action == "CreateImage":
+        yield from _image_permissions(form, where)
     elif action in _OF_RESOURCE:
         kind, parameter = _OF_RESOURCE[action]
         for key, resource in form.items():
@@ -108,6 +114,15 @@ def _creation_permissions(action: str, form: Form, where: IamScope) -> Iterator[
             yield Request("ec2:RunInstances", where.ec2("spot-instances-request"))
 
 
+def _image_permissions(form: Form, where: IamScope) -> Iterator[Request]:
+    """Yield the permissions that CreateImage needs: on the instance, and on the new image and its snapshot."""
+    tags, instance = _tags_by_resource_type(form), form.get("InstanceId", "")
+    yield Request("ec2:CreateImage", where.ec2("instance", instance), _resource_tags(where.tags_of(instance)))
+    for kind in sorted(_WITHOUT_ACCOUNT):
+        yield Request("ec2:CreateImage", where.ec2(kind), _request_tags(tags.get(kind, {})))
+    yield from _tagging_permissions("CreateImage", tags, where)
+
+
 def _tagging_permissions(action: str, tags: Mapping[str, Tags], where: IamScope) -> Iterator[Request]:
     for kind, given in tags.items():
         yield Request("ec2:CreateTags", where.ec2(kind), _request_tags(given) | {"ec2:CreateAction": action})
@@ -121,7 +136,7 @@ def _launch_permissions(
     ``names`` are the actions that are checked on the images, subnets and other existing resources.
     """
     data = machines[0]
-    used = {where.ec2("image", m.get("ImageId", ""), public=True): "" for m in machines}
+    used = {where.ec2("image", m.get("ImageId", "")): "" for m in machines}
     used |= {where.ec2("subnet", name): name for m in machines if (name := subnet_of(m))}
     used |= {where.ec2("security-group", name): name for name in groups_of(data)}
     if reservation := data.get(_RESERVATION):
@@ -134,7 +149,7 @@ def _launch_permissions(
     for kind in ("instance", "volume"):
         yield Request("ec2:RunInstances", where.ec2(kind), _request_tags(tags.get(kind, {})))
     yield Request("ec2:RunInstances", where.ec2("network-interface"))
-    yield Request("ec2:RunInstances", where.ec2("snapshot", "snap-0", public=True))
+    yield Request("ec2:RunInstances", where.ec2("snapshot", "snap-0"))
     if profile := data.get("IamInstanceProfile.Name"):
         yield Request("iam:PassRole", where.role_of(profile), {"iam:PassedToService": "ec2.amazonaws.com"})
 

@@ -31,6 +31,7 @@ from agent.wire.objects import (
     taints,
 )
 from agent.wire.pods import WirePod, WirePodSpec, pod_model
+from agent.wire.requests import Container
 
 
 class _NodeSpec(msgspec.Struct, gc=False, rename="camel"):
@@ -185,9 +186,20 @@ def claim_manifest(draft: ClaimDraft) -> dict[str, object]:
     return {"apiVersion": f"{names.KARPENTER_GROUP}/v1", "kind": "NodeClaim", "metadata": metadata, "spec": spec}
 
 
+class _DaemonContainer(Container, gc=False):
+    image: str | None = None
+
+
+class _DaemonPodSpec(WirePodSpec, gc=False):
+    """A pod's spec with the images of its containers, which are not read for other pods."""
+
+    containers: tuple[_DaemonContainer, ...] | None = None
+    init_containers: tuple[_DaemonContainer, ...] | None = None
+
+
 class _Template(msgspec.Struct, gc=False):
     metadata: WireMeta | None = None
-    spec: WirePodSpec | None = None
+    spec: _DaemonPodSpec | None = None
 
 
 class _DaemonSpec(msgspec.Struct, gc=False):
@@ -212,9 +224,11 @@ def daemonset_model(wire: WireDaemonSet) -> DaemonSet:
         annotations=labelled.annotations,
         owner_references=(Owner(kind="DaemonSet", uid=own.uid, controller=True),),
     )
+    spec = template.spec or _DaemonPodSpec()
     return DaemonSet(
         meta=own.model(frozenset()),
         template=pod_model(WirePod(metadata=metadata, spec=template.spec)),
+        images=tuple(c.image for c in (*(spec.init_containers or ()), *(spec.containers or ())) if c.image),
     )
 
 

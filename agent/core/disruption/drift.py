@@ -11,8 +11,11 @@ from typing import Final
 from agent.core.cluster import ClusterState
 from agent.core.disruption.candidates import Candidate
 from agent.core.disruption.method import Method
+from agent.core.lifecycle.claims import intent_of
 from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.model import names
+from agent.model.baking import plain_image_of
+from agent.model.ec2 import Machine
 from agent.model.kubernetes import NodeClaim
 from agent.model.labels import DECIDED
 from agent.model.reasons import Reason
@@ -124,9 +127,11 @@ def _node_class_drift(cluster: ClusterState, candidate: Candidate) -> Reason | N
     if node_class is None or not node_class.ready:
         return None
     name = f"EC2NodeClass {node_class.name}"
-    if claim.image_id and node_class.images and claim.image_id not in {image.id for image in node_class.images}:
-        return Reason("AMIDrift", f"image {claim.image_id} is no longer selected by {name}")
-    machine = cluster.machine_of(claim)
+    machine, selected = cluster.machine_of(claim), {image.id for image in node_class.images}
+    if claim.image_id and selected and claim.image_id not in selected:
+        plain = _plain_image(claim, machine)
+        if plain is not None and plain not in selected:
+            return Reason("AMIDrift", f"image {plain} is no longer selected by {name}")
     if machine is None:
         return None
     if machine.subnet_id and node_class.subnets and machine.subnet_id not in {s.id for s in node_class.subnets}:
@@ -146,6 +151,17 @@ def _node_class_drift(cluster: ClusterState, candidate: Candidate) -> Reason | N
         where = f"placement group {placed}" if placed else "no placement group"
         return Reason("PlacementGroupDrift", f"it is in {where}, and {name} selects {group or 'none'}")
     return None
+
+
+def _plain_image(claim: NodeClaim, machine: Machine | None) -> str | None:
+    """Return the node's image or, if that is a baked one, the image that it was baked from. None: not known now.
+
+    The answer is in the instance's tags, so it holds even if baking is off or the baked image is gone.
+    """
+    launched = machine or intent_of(claim)
+    if launched is None and names.ADOPT in claim.meta.annotations:
+        return None
+    return plain_image_of(claim.image_id or "", launched.tags if launched is not None else {})
 
 
 def _is_machine_list_newer(cluster: ClusterState) -> bool:

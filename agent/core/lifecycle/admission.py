@@ -279,6 +279,8 @@ def _why_not_worker(machine: Machine, cluster: Cluster) -> str:
     uid = machine.tags.get(names.TAG_CLUSTER_UID, "")
     if role == _ROLE_CONTROL_PLANE:
         return f"{name} is a control-plane machine, which never joins with this token"
+    if machine.bake:
+        return f"{name} is the builder of a baked image, which never joins"
     if machine.tags.get(names.TAG_CLUSTER) != cluster.name:
         return f"instance {name} does not carry the tag {names.TAG_CLUSTER}={cluster.name}"
     if uid and uid != cluster.uid:

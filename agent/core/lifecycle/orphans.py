@@ -91,12 +91,13 @@ def _sorted_ids(held: Iterable[InstanceId], more: Iterable[Machine]) -> tuple[In
 def homeless(cluster: ClusterState) -> tuple[Machine, ...]:
     """Return the orphans: the cluster's live instances that belong to no NodeClaim, sorted by ID.
 
-    An instance is no orphan if it is tagged with the name of a claim whose creation is not confirmed yet.
+    An instance is no orphan if it is tagged with the name of a claim whose creation is not confirmed yet. Nor is
+    the builder of a baked image.
     """
     housed = {machine.id for claim in cluster.snapshot.claims if (machine := cluster.machine_of(claim)) is not None}
     coming = {claim.name for claim in cluster.snapshot.claims if not claim.uid and claim.provider_id is None}
     lost = (m for m in cluster.machine.values() if m.alive and m.id not in housed and m.claim not in coming)
-    return tuple(sorted(lost, key=lambda m: m.id))
+    return tuple(sorted((m for m in lost if not m.bake), key=lambda m: m.id))
 
 
 def _record_sighting(cluster: ClusterState, machine: Machine) -> Orphan:

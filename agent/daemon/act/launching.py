@@ -22,6 +22,7 @@ from agent.kube import errors as kube
 from agent.kube import paths
 from agent.model import names
 from agent.model.actions import AdoptMachine, ClaimDraft, ContinueLaunch, Launch, RecordLaunch, Target
+from agent.model.baking import TAG_BAKED_FROM
 from agent.model.constraints import named_value
 from agent.model.ec2 import DEDICATED, CapacityError, CapacityType, LaunchRequest, Machine, Override
 from agent.model.kubernetes import Condition, NodeClaim
@@ -201,13 +202,15 @@ def _buy(
             _leave_out(context, [refused])
         raise
     attested = {names.TAG_ATTESTED: "true"} if proves_itself(content.user_data) else {}
+    origins = sorted({f"{one.image_id}={one.plain_image_id}" for one in candidates if one.plain_image_id})
+    baked = {TAG_BAKED_FROM: " ".join(origins)} if origins else {}
     request = LaunchRequest(
         attempt=attempt.number,
         template_id=template_id,
         template_version=version,
         capacity_type=capacity_type,
         overrides=candidates,
-        tags=content.tags | _instance_tags(context, attempt) | attested,
+        tags=content.tags | _instance_tags(context, attempt) | attested | baked,
         reservation=attempt.reservation,
         market=content.market or "",
         placement_group=content.placement_group or "",
@@ -283,7 +286,7 @@ def _send_request(context: EffectContext, claim: Target, request: LaunchRequest,
         context, [one for e in answer.errors if e.kind in short for one in offerings_to_leave_out(request, e, until)]
     )
     if answer.instance is not None:
-        context.machines.add(_pending_machine(answer.instance, request, now))
+        context.machines.add(pending_machine(answer.instance, request, now))
     elif answer.failure is not None:
         failing = [
             e for e in answer.errors if e.kind not in short and refusals.should_try_other_offerings(e.error, waited)
@@ -344,7 +347,8 @@ def _report_refusal(context: EffectContext, claim: Target, request: LaunchReques
     log.warning("launch.refused", claim=claim.name, attempt=request.attempt, code=error.code, error=str(error))
 
 
-def _pending_machine(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Machine:
+def pending_machine(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Machine:
+    """Return a new instance as EC2 will list it."""
     return Machine(
         id=instance.id,
         instance_type=instance.instance_type,

@@ -1,0 +1,390 @@
+"""Decides the next steps of baking: launch a builder, make its image, launch nodes from that, and clean up.
+
+Nothing waits for a bake. Without a usable baked image, nodes start from the plain one.
+"""
+
+from collections.abc import Iterable, Iterator
+from datetime import datetime, timedelta
+from typing import Final
+
+import msgspec
+
+from agent.core.cluster import ClusterState, target
+from agent.core.lifecycle import bakes
+from agent.core.lifecycle.bakes import Recipe
+from agent.core.lifecycle.claims import intent_of
+from agent.core.provisioning.limits import Usage
+from agent.core.provisioning.node_templates import LEAST_MEMORY_MIB
+from agent.core.provisioning.provisioner import may_launch, scheduling_input
+from agent.core.scheduling.input import SchedulingResult
+from agent.core.scheduling.offerings import best_subnets, can_boot_image, is_exhausted
+from agent.core.scheduling.requirements import type_labels
+from agent.model import actions as a
+from agent.model import names
+from agent.model.baking import (
+    BAKED,
+    OFF,
+    REQUEST,
+    BakedImage,
+    BakeRecord,
+    Baking,
+    BuilderConsole,
+    ClassBaking,
+    bake_records,
+    base_of,
+    recipe_of,
+)
+from agent.model.ec2 import Image, NodeClass, Override
+from agent.model.kubernetes import Condition
+from agent.model.names import ClassName
+from agent.model.reasons import Reason
+
+FIRST_RETRY: Final = timedelta(minutes=5)
+"""The wait after a failed bake. It triples with each further failure."""
+LONGEST_RETRY: Final = timedelta(days=1)
+"""The longest wait after a failed bake. It applies at once if nodes did not start from the image."""
+REBAKE_AFTER: Final = timedelta(hours=1)
+"""The least age of an image before it is replaced for the sake of other container images."""
+FRESH_FOR: Final = timedelta(days=7)
+"""An older image is baked anew, so that nodes get the security updates of its packages. It stays in use meanwhile."""
+UNUSED_FOR: Final = timedelta(hours=1)
+"""How long nothing must have needed an image before it is deregistered."""
+SNAPSHOT_AGE: Final = timedelta(minutes=10)
+"""A younger snapshot is never deleted, because EC2 may list it earlier than its image."""
+BUILDER_TYPES: Final = 5
+"""How many instance types EC2 may choose from for a builder."""
+BUILDER_PRICE: Final = 500_000_000
+"""The most that a builder may cost, in nano-dollars per hour."""
+_BRAKES: Final = frozenset({"MaxNodes", "MaxPricePerHour"})
+_CURRENT: Final = "Baked"
+"""The reason of the condition if the image in use is up to date."""
+
+
+class BakingPlan(msgspec.Struct):
+    """The result of the decisions about baking."""
+
+    unused_images: dict[str, datetime] = {}
+    """The next value of ``Memory.unused_images``."""
+    actions: list[a.Action] = []
+    images: dict[tuple[ClassName, str], str] = {}
+    """The ID of the baked image to launch, by class and ID of the plain image."""
+    times: list[datetime] = []
+    """When time alone would change the decisions."""
+
+    @property
+    def next_at(self) -> datetime | None:
+        """The earliest of ``times``."""
+        return min(self.times, default=None)
+
+
+def plan_baking(cluster: ClusterState, scheduled: SchedulingResult) -> BakingPlan:
+    """Return the next steps of all bakes, and the baked images to use.
+
+    ``scheduled`` is what the same plan has decided for pods. Their launches come before those of builders.
+    """
+    snapshot = cluster.snapshot
+    if snapshot.baking is None:
+        return BakingPlan(snapshot.memory.unused_images)
+    planner = _Planner(cluster, snapshot.baking, scheduled)
+    for node_class in snapshot.classes:
+        planner.plan_class(node_class, snapshot.baking.classes.get(node_class.name, ClassBaking()))
+    planner.clean_up()
+    return planner.plan
+
+
+def with_baked_images(cluster: ClusterState, plan: BakingPlan, actions: Iterable[a.Action]) -> tuple[a.Action, ...]:
+    """Return the actions with the plain images of their launches replaced by baked ones, followed by ``plan``'s own.
+
+    A claim keeps the plain image if EC2 has refused its last request for another reason than capacity.
+    """
+    replace = msgspec.structs.replace
+    refused = {uid for uid, answer in cluster.snapshot.memory.answers.items() if not answer.capacity}
+
+    def baked(node_class: ClassName, one: Override) -> Override:
+        image_id = plan.images.get((node_class, one.image_id))
+        return replace(one, image_id=image_id, plain_image_id=one.image_id) if image_id else one
+
+    def changed(action: a.Action) -> a.Action:
+        if isinstance(action, a.Launch):
+            return replace(action, candidates=tuple(baked(action.draft.node_class, x) for x in action.candidates))
+        if isinstance(action, a.ContinueLaunch) and action.claim.uid not in refused:
+            return replace(action, candidates=tuple(baked(action.node_class, x) for x in action.candidates))
+        return action
+
+    return (*(map(changed, actions) if plan.images else actions), *plan.actions)
+
+
+class _Planner:
+    """Collects the decisions class by class, and with them the builders and images that are still needed."""
+
+    def __init__(self, cluster: ClusterState, baking: Baking, scheduled: SchedulingResult) -> None:
+        self._cluster, self._baking, self._scheduled = cluster, baking, scheduled
+        self._now = cluster.snapshot.now
+        self._is_listed = baking.fault is None and cluster.snapshot.machines is not None
+        self._is_crowded = any(r.code in _BRAKES for refusal in scheduled.refusals for _, r in refusal.reasons)
+        """Whether a brake keeps a pod from getting a node."""
+        self._needed_bakes: set[str] = set()
+        """The bakes whose images are in use."""
+        stored = (r for c in cluster.snapshot.classes for r in bake_records(c.meta.annotations).values())
+        self._open_bakes = {record.bake for record in stored if bakes.is_open(record)}
+        """The bakes whose end is not stored yet. Their builders stay, so that the reason of a failure is not lost."""
+        self.plan = BakingPlan(cluster.snapshot.memory.unused_images)
+
+    def plan_class(self, node_class: NodeClass, known: ClassBaking) -> None:
+        """Plan the bakes of one class, and update its records and its condition."""
+        snapshot, stored = self._cluster.snapshot, bake_records(node_class.meta.annotations)
+        is_known = bool(known.script) and not node_class.resolving and node_class.name in snapshot.instance_types
+        if known.refusal is None and not is_known:
+            self._keep_images(node_class)
+            return
+        wanted = bakes.recipes(self._cluster, node_class, known.script) if known.refusal is None else {}
+        records = {
+            architecture: self._advanced(recipe, record, node_class.name)
+            for architecture, recipe in wanted.items()
+            if (record := stored.get(architecture) or self._record_from_image(node_class, recipe))
+        }
+        images = {x: bakes.usable_image(self._baking, recipe, records.get(x)) for x, recipe in wanted.items()}
+        for architecture, image in images.items():
+            if image is not None:
+                self.plan.images[node_class.name, wanted[architecture].plain.id] = image.id
+                self._needed_bakes.add(image.bake)
+        if snapshot.machines is None or bakes.LAUNCHING + node_class.name in snapshot.busy:
+            self._keep_images(node_class)
+            return
+        if records != stored:
+            reason = Reason("StatusChanged", f"a bake of EC2NodeClass {node_class.name} has ended")
+            self.plan.actions.append(a.WriteBakeRecords(reason, node_class.name, target(node_class.meta), records))
+        states = {x: self._next_bake(node_class, recipe, records, images[x]) for x, recipe in wanted.items()}
+        self._write_condition(node_class, known, _condition(known, states, images))
+
+    def _keep_images(self, node_class: NodeClass) -> None:
+        """Keep the images of a class whose recipes are not known at present."""
+        self._needed_bakes |= {image.bake for image in self._baking.images if image.node_class == node_class.name}
+
+    def _record_from_image(self, node_class: NodeClass, recipe: Recipe) -> BakeRecord | None:
+        """Return a record for the recipe's image, if there is one. A class that was created anew has lost its own."""
+        if (image := bakes.usable_image(self._baking, recipe, None)) is None:
+            return None
+        return BakeRecord(image.bake, image.created_at, generation=node_class.meta.generation, image=image.id)
+
+    def _advanced(self, recipe: Recipe, record: BakeRecord, node_class: ClassName) -> BakeRecord:
+        """Return the record with what has happened since: the bake has ended, or nodes do not start from the image.
+
+        For a bake that goes on, the image is made as soon as the builder has powered off.
+        """
+        replace = msgspec.structs.replace
+        if bakes.is_open(record) and self._is_listed:
+            record = bakes.with_outcome(self._cluster, self._baking, record)
+        builder = bakes.builder_of(self._cluster, record.bake) if bakes.is_open(record) else None
+        if builder is not None and base_of(record.bake) != recipe.base:
+            record = replace(record, failure="the plain image or the script has changed")
+        elif builder is not None and self._is_crowded:
+            record = replace(record, failure="its builder made room for a node under the brakes", at=self._now)
+        image = bakes.usable_image(self._baking, recipe, record)
+        if image is not None and (why := bakes.why_rejected(self._cluster, image)):
+            rejected = (*(i.id for i in self._baking.images if i.id in record.rejected), image.id)
+            record = replace(record, image=image.id, failure=why, at=self._now, rejected=rejected)
+        if not bakes.is_open(record):
+            return record
+        has_image = bakes.image_of(self._baking, record.bake) is not None
+        if builder is not None and builder.state == "stopped" and self._is_listed and not has_image:
+            reason = Reason("Baking", f"builder {builder.id} of EC2NodeClass {node_class} has finished")
+            self.plan.actions.append(a.CreateImage(reason, builder.id, node_class, record.bake, recipe.plain.id))
+        return record
+
+    def _next_bake(
+        self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], image: BakedImage | None
+    ) -> Reason:
+        """Begin a bake if one is due, and return the state of the recipe for the class's condition."""
+        record = records.get(recipe.plain.architecture)
+        if self._baking.fault is not None:
+            return self._baking.fault
+        if record is not None and bakes.is_open(record):
+            return Reason("Baking", self._progress(record))
+        if node_class.meta.annotations.get(REQUEST, "") not in {"", record.request if record is not None else ""}:
+            return self._launch(node_class, recipe, records, "`joinery bake` asked for it")
+        is_same = image is not None and recipe_of(image.bake) == recipe.id
+        if image is not None and is_same and self._waits_until(image.created_at + FRESH_FOR):
+            return Reason(_CURRENT, "it is up to date")
+        if record is not None and record.failure and _is_same_try(record, node_class, recipe):
+            wait = LONGEST_RETRY if record.image else min(FIRST_RETRY * 3 ** min(record.tries - 1, 9), LONGEST_RETRY)
+            if self._waits_until(record.at + wait):
+                again = f"it is baked again at {record.at + wait:%Y-%m-%d %H:%M} UTC, or with `joinery bake`"
+                return Reason("ImageRejected" if record.image else "BakeFailed", f"{record.failure}; {again}")
+        if image is not None and self._waits_until(image.created_at + REBAKE_AFTER):
+            at = image.created_at + REBAKE_AFTER
+            return Reason("Outdated", f"the DaemonSets have other images now; it is baked again at {at:%H:%M} UTC")
+        if image is None:
+            return self._launch(node_class, recipe, records, f"it has none for {recipe.plain.id} and this Kubernetes")
+        why = f"{image.id} is {FRESH_FOR.days} days old" if is_same else "the DaemonSets have other images"
+        return self._launch(node_class, recipe, records, why)
+
+    def _waits_until(self, time: datetime) -> bool:
+        """Return whether the time is in the future. If so, ask for a decision at that time."""
+        if time > self._now:
+            self.plan.times.append(time)
+        return time > self._now
+
+    def _progress(self, record: BakeRecord) -> str:
+        """Return a sentence on how far an open bake has got."""
+        builder = bakes.builder_of(self._cluster, record.bake)
+        self._waits_until(record.at + bakes.bake_timeout(self._cluster))
+        if builder is None:
+            self._waits_until(record.at + bakes.APPEARS_WITHIN)
+            return "a builder is being launched"
+        if builder.state in {"stopping", "stopped"}:
+            return f"builder {builder.id} has finished, and EC2 is making the image"
+        self._waits_until(builder.launched_at + bakes.builder_timeout(self._cluster))
+        phase = self._baking.consoles.get(builder.id, BuilderConsole()).phase
+        return f"builder {builder.id} ({builder.instance_type}) is {f'in phase {phase}' if phase else 'booting'}"
+
+    def _launch(self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], why: str) -> Reason:
+        """Plan the launch of a builder if it is allowed now, and return the state of the recipe."""
+        snapshot, architecture = self._cluster.snapshot, recipe.plain.architecture
+        if snapshot.approvals.paused:
+            return Reason("Paused", "nothing is baked until `joinery resume`")
+        offerings = _builder_offerings(self._cluster, node_class, recipe.plain)
+        if not offerings:
+            most = f"${BUILDER_PRICE / 1e9:.2f}/h"
+            return Reason("NoBuilder", f"no on-demand instance type for a builder is available for {most} or less")
+        price, dearest = offerings[-1]
+        usage = Usage.of(msgspec.structs.replace(scheduling_input(self._cluster, ()), decided=self._scheduled))
+        ceiling = snapshot.limits.max_price_nano_usd
+        is_too_dear = ceiling is not None and usage.price + price > ceiling
+        if self._is_crowded or is_too_dear or usage.nodes >= snapshot.limits.max_nodes:
+            return Reason("Braked", "maxNodes or maxPricePerHour leaves no room for a builder")
+        if usage.brake() is not None:
+            self.plan.times.extend(filter(None, [usage.next_at()]))
+        elif may_launch(snapshot) and self._is_free(node_class):
+            old = records.get(architecture)
+            record = BakeRecord(
+                bake=f"{recipe.id}-{self._now:%Y%m%d%H%M%S}",
+                at=self._now,
+                offering=(dearest.instance_type, dearest.zone),
+                tries=old.tries + 1 if old is not None and old.failure and _is_same_try(old, node_class, recipe) else 1,
+                generation=node_class.meta.generation,
+                request=node_class.meta.annotations.get(REQUEST, ""),
+                rejected=old.rejected if old is not None else (),
+            )
+            launch = a.LaunchBuilder(
+                reason=Reason("Baking", f"bakes an {architecture} image for EC2NodeClass {node_class.name}: {why}"),
+                name=node_class.name,
+                node_class=target(node_class.meta),
+                architecture=architecture,
+                records=records | {architecture: record},
+                containers=recipe.containers,
+                candidates=tuple(override for _, override in offerings),
+                price_nano_usd=price,
+            )
+            self.plan.actions.append(launch)
+        return Reason("Baking", "a builder is being launched")
+
+    def _is_free(self, node_class: NodeClass) -> bool:
+        """Return whether a builder may be launched for the class in this cycle.
+
+        Builders are launched one at a time. The class's records must be written, and its old builders terminated.
+        """
+        if any(key.startswith(bakes.LAUNCHING) for key in self._cluster.snapshot.busy):
+            return False
+        for action in self.plan.actions:
+            if isinstance(action, a.LaunchBuilder) or (
+                isinstance(action, a.WriteBakeRecords) and action.name == node_class.name
+            ):
+                return False
+        own = (m for m in self._cluster.machine.values() if m.tags.get(names.TAG_CLASS) == node_class.name)
+        return all(m.bake in self._open_bakes for m in own if m.bake and m.alive)
+
+    def _write_condition(self, node_class: NodeClass, known: ClassBaking, wanted: Condition | None) -> None:
+        """Plan a write of the condition if it differs from the stored one."""
+        if wanted is not None:
+            wanted = msgspec.structs.replace(wanted, observed_generation=node_class.meta.generation)
+        stored = known.condition and msgspec.structs.replace(known.condition, last_transition=None)
+        if wanted != stored and node_class.meta.deleted_at is None:
+            reason = Reason(wanted.reason, wanted.message) if wanted is not None else OFF
+            self.plan.actions.append(a.WriteBakedCondition(reason, node_class.name, wanted))
+
+    def clean_up(self) -> None:
+        """Terminate the builders of bakes that have ended, and delete the images and snapshots that nothing needs."""
+        snapshot = self._cluster.snapshot
+        for builder in self._cluster.machine.values():
+            if not builder.bake or not builder.alive:
+                continue
+            is_overdue = self._now - builder.launched_at >= bakes.bake_timeout(self._cluster)
+            is_launching = bakes.LAUNCHING + builder.tags.get(names.TAG_CLASS, "") in snapshot.busy
+            if is_overdue or not (builder.bake in self._open_bakes or is_launching):
+                reason = Reason("BakeEnded", f"the bake of builder {builder.id} has ended")
+                self.plan.actions.append(a.TerminateBuilder(reason, builder.id))
+        if self._is_listed and not snapshot.approvals.paused:
+            self._delete_unused()
+
+    def _delete_unused(self) -> None:
+        """Deregister the images that nothing has needed for a while, and delete the snapshots of those gone."""
+        needed, launched = self._needed_bakes | self._open_bakes, {*_referenced_images(self._cluster)}
+        unused = [i for i in self._baking.images if i.id and i.bake not in needed and i.id not in launched]
+        since = self.plan.unused_images = {i.id: self.plan.unused_images.get(i.id, self._now) for i in unused}
+        for image in unused:
+            if not self._waits_until(since[image.id] + UNUSED_FOR):
+                reason = Reason("Unused", f"no class and no node needs the baked image {image.id}")
+                self.plan.actions.append(a.DeregisterImage(reason, image.id))
+        listed = needed | {image.bake for image in self._baking.images}
+        for snapshot in self._baking.snapshots:
+            if snapshot.bake not in listed and not self._waits_until(snapshot.created_at + SNAPSHOT_AGE):
+                reason = Reason("Unused", f"the baked image of snapshot {snapshot.id} is gone")
+                self.plan.actions.append(a.DeleteSnapshot(reason, snapshot.id))
+
+
+def _is_same_try(record: BakeRecord, node_class: NodeClass, recipe: Recipe) -> bool:
+    """Return whether a new bake would repeat the recorded one: neither the class nor the recipe's base has changed."""
+    return record.generation == node_class.meta.generation and base_of(record.bake) == recipe.base
+
+
+def _referenced_images(cluster: ClusterState) -> Iterator[str]:
+    """Yield the IDs of the images that instances run, that claims are about to launch, or that classes select."""
+    snapshot = cluster.snapshot
+    yield from (machine.image_id for machine in snapshot.machines or () if machine.alive)
+    yield from (image.id for node_class in snapshot.classes for image in node_class.images)
+    for claim in snapshot.claims:
+        if claim.provider_id is None and (intent := intent_of(claim)) is not None:
+            yield from (one.image_id for one in intent.overrides)
+
+
+def _builder_offerings(cluster: ClusterState, node_class: NodeClass, plain: Image) -> list[tuple[int, Override]]:
+    """Return the on-demand offerings for a builder with their prices, cheapest first.
+
+    These are the cheapest types of the class with enough memory, up to twice the lowest price. The pools' requirements
+    do not apply: the image of a pool of GPU nodes is baked on a small machine too.
+    """
+    snapshot, subnets = cluster.snapshot, best_subnets(node_class.subnets)
+    errors = [error for error in snapshot.memory.capacity_errors if error.until > snapshot.now]
+    found: dict[Override, int] = {}
+    for kind in snapshot.instance_types[node_class.name]:
+        labels = type_labels(kind.requirements)
+        if int(labels.get(names.INSTANCE_MEMORY).single or 0) < LEAST_MEMORY_MIB or not can_boot_image(plain, labels):
+            continue
+        for one in kind.offerings:
+            is_plain = one.available and one.capacity_type == "on-demand" and one.tenancy == "default"
+            if is_plain and one.zone in subnets and not is_exhausted(kind, one, errors):
+                override = Override(kind.name, one.zone, subnets[one.zone].id, plain.id)
+                found[override] = one.list_price_nano_usd or one.price_nano_usd
+    ranked = sorted(((price, one) for one, price in found.items()), key=lambda x: (x[0], x[1].instance_type, x[1].zone))
+    kinds = list(dict.fromkeys(one.instance_type for _, one in ranked))[:BUILDER_TYPES]
+    return [x for x in ranked if x[1].instance_type in kinds and x[0] <= min(2 * ranked[0][0], BUILDER_PRICE)]
+
+
+def _condition(known: ClassBaking, states: dict[str, Reason], images: dict[str, BakedImage | None]) -> Condition | None:
+    """Return the condition Baked for a class, or None if baking is off.
+
+    It is True if the nodes of every architecture start from a baked image. Both dicts are by architecture.
+    """
+    if known.refusal == OFF:
+        return None
+    if known.refusal is not None:
+        return Condition(BAKED, "False", known.refusal.code, known.refusal.message)
+    if not states:
+        return Condition(BAKED, "False", "NoNodePool", "no NodePool can launch nodes of this class")
+    sentences = (
+        f"{architecture} nodes start from {image.id if image else 'the plain image'}: {states[architecture]}"
+        for architecture, image in images.items()
+    )
+    code = next((state.code for state in states.values() if state.code != _CURRENT), _CURRENT)
+    return Condition(BAKED, "True" if all(images.values()) else "False", code, ". ".join(sentences))
