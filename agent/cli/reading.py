@@ -241,6 +241,7 @@ def _build_snapshot(
         pdbs=read.pdbs,
         daemonsets=read.daemonsets,
         jobs={job.meta.uid: job for job in read.jobs if job.meta.uid},
+        min_counts=read.min_counts,
         attachments=read.attachments,
         volumes=read.volumes,
         volume_claims=read.volume_claims,

@@ -4,6 +4,7 @@ import msgspec
 
 from agent import wire
 from agent.daemon.devices import DEVICE_KINDS
+from agent.daemon.pod_groups import POD_GROUP_KINDS
 from agent.kube import csr, paths
 from agent.kube.approvals import CONFIG_MAP, approvals
 from agent.kube.cache import Cache, Kind
@@ -98,6 +99,7 @@ def kinds(namespace: str) -> tuple[Kind, ...]:
         Kind(REQUESTS, paths.provisioning_requests(), _request, is_optional=True),
         Kind(POD_TEMPLATES, paths.pod_templates(), _pod_template, is_optional=True, is_on_demand=True),
         *DEVICE_KINDS,
+        *POD_GROUP_KINDS,
     )
 
 

@@ -69,6 +69,7 @@ REASONS: Final[dict[ReasonCode, str]] = {
     "Expired": "DisruptionTerminating",
     "Unhealthy": "DisruptionTerminating",
     "Static": "DisruptionTerminating",
+    "GangIncomplete": "DisruptionTerminating",
     "Interrupted": "TerminatingOnInterruption",
 }
 """Karpenter's reasons, where they differ from ours: people search and alert by them."""

@@ -57,6 +57,9 @@ def cluster_rules() -> tuple[Rule, ...]:
         Rule("policy", ("poddisruptionbudgets",), _READ, "to disrupt no node whose pods may not be evicted"),
         Rule("apps", ("daemonsets",), _READ, "to count what a new node carries before any other pod"),
         Rule("batch", ("jobs",), _READ, "to evict no pod of a Job that has no retries left"),
+        Rule("scheduling.k8s.io", ("podgroups",), _READ, "to see how many pods of a gang must start together"),
+        Rule("scheduling.volcano.sh", ("podgroups",), _READ, "the same, with Volcano"),
+        Rule("scheduling.x-k8s.io", ("podgroups",), _READ, "the same, with scheduler-plugins"),
         Rule("storage.k8s.io", ("volumeattachments",), _READ, "to terminate no instance that still holds a volume"),
         Rule(
             "", ("persistentvolumes", "persistentvolumeclaims"), _READ, "to see in which zones a pod's volumes can be"

@@ -61,6 +61,7 @@ from agent.model.devices import (
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import (
     DaemonSet,
+    GangSize,
     Job,
     LabelSelection,
     Namespace,
@@ -79,6 +80,7 @@ from agent.model.times import COUNTABLE_YEAR
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
 from agent.wire import WireFault
 from agent.wire.jobs import job
+from agent.wire.pod_groups import min_counts
 
 FOREIGN: Final = "a plan does not read this kind"
 _WHY: Final = {
@@ -88,7 +90,7 @@ _WHY: Final = {
 _VERSIONS: Final = {
     kind: f"{group}/v1" if group else "v1"
     for group, kind in (*READERS, *WORKLOADS)
-    if not group.startswith("karpenter.")
+    if not group.startswith("karpenter.") and kind != "PodGroup"
 }
 """The API version of each built-in kind that a plan reads. Other API groups may have kinds with the same names."""
 _OWN_GROUPS: Final = frozenset({group for group, kind in (*READERS, *WORKLOADS) if kind in _VERSIONS} | {"extensions"})
@@ -112,6 +114,7 @@ class Objects(msgspec.Struct, frozen=True):
     pdbs: tuple[PodDisruptionBudget, ...] = ()
     daemonsets: tuple[DaemonSet, ...] = ()
     jobs: tuple[Job, ...] = ()
+    min_counts: dict[str, int] = {}
     attachments: tuple[VolumeAttachment, ...] = ()
     volumes: tuple[Volume, ...] = ()
     volume_claims: tuple[VolumeClaim, ...] = ()
@@ -159,6 +162,7 @@ def objects(documents: Iterable[Document]) -> Objects:
         pdbs=tuple(counted(reading.all_of(PodDisruptionBudget), reading.all_of(Pod))),
         daemonsets=reading.all_of(DaemonSet),
         jobs=reading.all_of(Job),
+        min_counts=min_counts(reading.all_of(GangSize)),
         attachments=reading.all_of(VolumeAttachment),
         volumes=reading.all_of(Volume),
         volume_claims=(*volume_claims, *storage.claims),

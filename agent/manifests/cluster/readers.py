@@ -20,6 +20,7 @@ from agent.model.ec2 import KubeletSettings, NodeClass, PlacementGroup, Subnet
 from agent.model.kubernetes import (
     Condition,
     DaemonSet,
+    GangSize,
     Namespace,
     Node,
     NodeClaim,
@@ -32,7 +33,7 @@ from agent.model.kubernetes import (
 from agent.model.names import Zone
 from agent.model.overlays import NodeOverlay
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
-from agent.wire import devices
+from agent.wire import devices, pod_groups
 
 
 def assumed_class(obj: Mapping[str, Any]) -> NodeClass:
@@ -94,13 +95,16 @@ Value = (
     | AttachLimits
     | Namespace
     | PriorityClass
+    | GangSize
     | DeviceClass
     | ResourceSlice
     | ResourceClaim
     | ResourceClaimTemplate
 )
 
+_POD_GROUPS: Final = tuple((version.partition("/")[0], "PodGroup") for version in pod_groups.API_VERSIONS)
 READERS: Final[Mapping[tuple[str, str], Callable[[Document, bytes | msgspec.Raw], Value]]] = {
+    **dict.fromkeys(_POD_GROUPS, lambda _, raw: pod_groups.gang_size(raw)),
     ("", "Pod"): lambda _, raw: as_pod(raw),
     ("", "Node"): lambda _, raw: as_node(raw),
     ("karpenter.sh", "NodeClaim"): lambda _, raw: wire.node_claim(raw),
@@ -124,6 +128,7 @@ READERS: Final[Mapping[tuple[str, str], Callable[[Document, bytes | msgspec.Raw]
 """The reader function for each API group and kind. Each may raise ``WireFault``."""
 _NAMESPACED: Final = frozenset(
     {
+        *_POD_GROUPS,
         ("", "Pod"),
         ("", "PersistentVolumeClaim"),
         ("policy", "PodDisruptionBudget"),
