@@ -79,16 +79,26 @@ def savings_plans(session: AwsSession) -> list[SavingsPlan]:
 
 
 def plan_rates(session: AwsSession, plan: SavingsPlan) -> dict[str, int]:
-    """Return the plan's hourly rates for Linux in nano-dollars, by instance type. Raises ``AwsError``."""
-    wanted = {"region": session.region, "productType": "EC2", "productDescription": LINUX, "tenancy": "shared"}
+    """Return the plan's hourly rates for Linux in nano-dollars, by instance type. Raises ``AwsError``.
+
+    AWS does not document the values of the filters for platform and tenancy. If they match nothing, all rates of the
+    region are read, which is slower. Linux on shared hosts is the cheapest of each type.
+    """
+    in_region = {"region": session.region, "productType": "EC2"}
+    linux = in_region | {"productDescription": LINUX, "tenancy": "shared"}
+    return _lowest_rates(session, plan, linux) or _lowest_rates(session, plan, in_region)
+
+
+def _lowest_rates(session: AwsSession, plan: SavingsPlan, wanted: dict[str, str]) -> dict[str, int]:
+    """Return each instance type's lowest rate among those that match the filters in ``wanted``."""
     filters = [{"name": name, "values": [value]} for name, value in wanted.items()]
-    rates = {}
+    rates: dict[str, int] = {}
     with mapped("savingsplans:DescribeSavingsPlanRates"):
         describe = session.client("savingsplans").describe_savings_plan_rates
         for item in _paginate(describe, "searchResults", savingsPlanId=plan.id, filters=filters):
             properties = {entry["name"]: entry.get("value", "") for entry in item.get("properties", ())}
             if (rate := nano_dollars(item.get("rate", ""))) and (name := properties.get("instanceType")):
-                rates[name] = rate
+                rates[name] = min(rate, rates.get(name, rate))
     return rates
 
 

@@ -91,9 +91,9 @@ class Instances:
     def by_hand(self, wanted: dict[str, str]) -> None:
         """Apply the action ``wanted["do"]`` to the instance ``wanted["id"]``, as a user or AWS itself would.
 
-        The actions are impair, recover, console (set its output), stop and poweroff (from inside, which stops or
-        terminates the instance as its launch has said). Any other terminates the instance, and
-        interrupt does so as the spot market. Raises ``LookupError`` for an unknown instance.
+        The actions are impair, recover, console (set its output), stop, terminate, interrupt (terminate it as the
+        spot market does) and poweroff (from inside, which stops or terminates it as its launch has said). Raises
+        ``LookupError`` for an unknown instance or action.
         """
         backend, instance_id, do = models.ec2_of(self._region), wanted["id"], wanted["do"]
         if instance_id not in {i.id for i in models.instances_of(self._region)}:
@@ -113,6 +113,8 @@ class Instances:
                 stops = instance.instance_initiated_shutdown_behavior == "stop"
                 (backend.stop_instances if stops else backend.terminate_instances)([instance_id])
                 _set_reason(instance, "Client.InstanceInitiatedShutdown")
+        elif do not in {"terminate", "interrupt"}:
+            raise LookupError(f"there is no action {do!r}")
         else:
             backend.terminate_instances([instance_id])
             default = "Server.SpotInstanceTermination" if do == "interrupt" else "Client.UserInitiatedShutdown"
