@@ -142,11 +142,18 @@ def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
     assert bill.look([instance(1, ours=True), instance(2, ours=True)], 0.0) == []
     ended = bill.look([instance(1, state="terminated", ours=True), instance(2, ours=True)], 10.0)
     assert [e.instance.id for e in ended] == ["i-1"]
-    assert dollars(bill.hourly_nano) == "$0.1040"
     minute = round(0.052e9 / 60)
     assert bill.entries["i-1"].nano(7200.0) == minute
     assert bill.entries["i-2"].nano(7200.0) == round(2 * 0.052e9)
     assert bill.nano(30.0) == 2 * minute
+
+
+def test_the_price_of_the_same_nodes_kept_leaves_out_their_replacement() -> None:
+    bill = Bill()
+    bill.look([instance(1, ours=True), instance(2, ours=True)], 0.0)
+    bill.look([instance(1, state="terminated", ours=True), instance(2, ours=True), instance(3, ours=True)], 10.0)
+    nodes_of_the_workers = ["i-1", "i-1", "i-2"]
+    assert dollars(bill.hourly_nano(nodes_of_the_workers)) == "$0.1040"
 
 
 def test_a_terminal_that_is_looked_at_has_colours_and_a_line_that_changes() -> None:

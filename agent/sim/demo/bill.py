@@ -1,5 +1,6 @@
 """The cost of the instances that the demo launches, billed per second at the list price, for at least a minute."""
 
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -59,10 +60,9 @@ class Bill:
         """Return the total cost so far, in nano-dollars."""
         return sum(e.nano(now) for e in self.entries.values())
 
-    @property
-    def hourly_nano(self) -> int:
-        """The combined price of all instances on the bill, ended ones included, in nano-dollars per hour."""
-        return sum(e.hourly_nano for e in self.entries.values())
+    def hourly_nano(self, instances: Container[str]) -> int:
+        """Return the combined price of the instances with these IDs, ended or not, in nano-dollars per hour."""
+        return sum(entry.hourly_nano for instance, entry in self.entries.items() if instance in instances)
 
 
 def dollars(nano: int, digits: int = 4) -> str:

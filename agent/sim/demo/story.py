@@ -127,7 +127,7 @@ class Story:
         nodes = len(set(self._worker_nodes))
         self._terminal.say(f"{workers} of {workers} scan workers run, on {nodes} new nodes", "good")
         self._terminal.table(self._launched_rows())
-        hourly = self._bill.hourly_nano
+        hourly = self._bill.hourly_nano(self._worker_nodes)
         self._terminal.note(f"together {dollars(hourly)} an hour, {dollars(hourly // workers)} for each pod")
         self._show_console()
 
@@ -186,7 +186,7 @@ class Story:
         self._terminal.line()
 
     def _show_bill(self) -> None:
-        """Print each launched instance's cost, the total, and what keeping them for a month would cost."""
+        """Print each launched instance's cost, the total, and what the nodes of the full queue cost in a month."""
         now = time.monotonic()
         if not self._bill.entries:
             return
@@ -197,8 +197,10 @@ class Story:
             each = f"{dollars(entry.hourly_nano)}/h"
             rows.append((entry.instance.type, entry.instance.id, paid, each, dollars(entry.nano(now), 5)))
         self._terminal.table(rows)
-        spent, hourly = self._bill.nano(now), self._bill.hourly_nano
+        spent, hourly = self._bill.nano(now), self._bill.hourly_nano(self._worker_nodes)
         self._terminal.note(f"this queue: {dollars(spent)} (EC2 bills by the second, a minute at least)", "money")
+        if not hourly:
+            return
         month = dollars(hourly * HOURS_PER_MONTH, 2)
         self._terminal.note(f"the same nodes kept: {dollars(hourly)} an hour, {month} a month, busy or idle", "money")
 
