@@ -238,7 +238,8 @@ spec:
                 format: date-time
               conditions:
                 description: 'Launched, Registered and Initialized, and Ready once all three hold. Drifted and Consolidatable
-                  while they hold. On its way out: DisruptionReason, Drained, VolumesDetached and InstanceTerminating.'
+                  while they hold. PodStarted once a pod that waited for its node has run. On its way out: DisruptionReason,
+                  Drained, VolumesDetached and InstanceTerminating.'
                 items:
                   description: One condition of a status, in the shape that Kubernetes uses everywhere.
                   properties:

@@ -56,6 +56,7 @@ class NodeClaimStatus(Observed):
     conditions: Conditions = CONDITION_LIST
     """Launched, Registered and Initialized, and Ready once all three hold. Drifted and Consolidatable while they hold.
 
+    PodStarted once a pod that waited for its node has run.
     On its way out: DisruptionReason, Drained, VolumesDetached and InstanceTerminating.
     """
 
