@@ -69,7 +69,7 @@ class FleetNode(_Part, frozen=True):
     name: str
     """The node's name, or the NodeClaim's name until the node exists."""
     phase: str
-    """Launching, Joining, Starting, Ready, NotReady, Cordoned, Replacing, Draining, Terminating or Orphaned."""
+    """Launching, Joining, Starting, Booked, Ready, NotReady, Cordoned, Replacing, Draining, Terminating or Orphaned."""
     since: datetime | None = None
     """When the phase began, if that is known."""
     reason: str = ""
@@ -153,6 +153,18 @@ class PendingPod(_Part, frozen=True):
     memory: float = 0
     code: str = ""
     """Why it is refused, as a code for programs."""
+
+
+class Request(_Part, frozen=True):
+    """A ProvisioningRequest that has not ended."""
+
+    name: str
+    """``namespace/name``."""
+    state: str
+    """Waiting, Refused, Provisioning, Provisioned or Ignored."""
+    pods: int
+    message: str
+    created_at: datetime | None = None
 
 
 class Trouble(_Part, frozen=True):
@@ -274,6 +286,7 @@ class Fleet(_Part, frozen=True):
     nodes: tuple[FleetNode, ...] = ()
     pools: tuple[FleetPool, ...] = ()
     pending_pods: tuple[PendingPod, ...] = ()
+    provisioning_requests: tuple[Request, ...] = ()
     trouble: tuple[Trouble, ...] = ()
     plan: tuple[Step, ...] = ()
     changes: tuple[Change, ...] = ()
@@ -330,3 +343,6 @@ def _problem_titles(fleet: Fleet) -> Iterator[str]:
     if refused:
         pods = f"pod {refused[0]}" if len(refused) == 1 else f"{len(refused)} pods"
         yield f"{pods} cannot get a node"
+    if stuck := [request.name for request in fleet.provisioning_requests if request.state == "Refused"]:
+        requests = f"ProvisioningRequest {stuck[0]}" if len(stuck) == 1 else f"{len(stuck)} ProvisioningRequests"
+        yield f"{requests} cannot get nodes"

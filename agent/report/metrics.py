@@ -514,6 +514,13 @@ def _pod_gauges(snapshot: Snapshot, fleet: f.Fleet, *, by_node: bool) -> Iterato
         ("state",),
         [((state.lower(),), waiting[state]) for state in ("Launching", "Placed", "Refused", "Waiting")],
     )
+    requests = Count(request.state for request in fleet.provisioning_requests)
+    yield (
+        "provisioning_requests",
+        "ProvisioningRequests that have not ended, by state.",
+        ("state",),
+        [((s.lower(),), requests[s]) for s in ("Waiting", "Refused", "Provisioning", "Provisioned", "Ignored")],
+    )
     ages = [(fleet.at - p.created_at).total_seconds() for p in fleet.pending_pods if p.created_at is not None]
     yield _unlabelled_gauge(
         "pods_longest_pending_seconds", "How long the oldest pending pod has waited for a node.", max(ages, default=0)

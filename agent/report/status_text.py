@@ -14,6 +14,7 @@ from agent.report.columns import GAP
 
 BAR: Final = 24
 """The width of a bar, in characters."""
+MOST_REQUESTS: Final = 10
 LEAST: Final = 7
 """A table column is never cut to fewer characters than this."""
 _PLAIN: Final = "\033[0m"
@@ -87,6 +88,7 @@ def status(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
     lines += nodes(_without_repeated_troubles(fleet), screen, wide=wide).splitlines()
     starts = [f"{p.name}: {start_sentence(p.startup)}" for p in fleet.pools if p.startup is not None]
     lines += ["", *(line for text in starts for line in _wrapped(text, screen))] if starts else []
+    lines += _request_lines(fleet, screen)
     refused = [pod for pod in fleet.pending_pods if pod.state == "Refused"]
     if fleet.pending_pods:
         sentence = f"{count(len(fleet.pending_pods), 'pending pod')}"
@@ -112,6 +114,17 @@ def counted_starts(startup: f.PoolStartup) -> str:
         return nodes
     some = f"{startup.baked_nodes} " if startup.baked_nodes < startup.nodes else ""
     return f"{nodes}, {some}from a baked image"
+
+
+def _request_lines(fleet: f.Fleet, screen: Screen) -> list[str]:
+    """Return an empty line and a sentence for each ProvisioningRequest, refused ones first; nothing without any."""
+    every = sorted(fleet.provisioning_requests, key=lambda request: request.state != "Refused")
+    texts = [
+        f"ProvisioningRequest {one.name} ({lasted(one.created_at, fleet.at) or 'new'}): {one.state}, {one.message}"
+        for one in every[:MOST_REQUESTS]
+    ]
+    texts += [f"and {len(every) - len(texts)} more: kubectl get provreq -A"] if len(every) > len(texts) else []
+    return ["", *(line for text in texts for line in _wrapped(text, screen))] if texts else []
 
 
 def _without_repeated_troubles(fleet: f.Fleet) -> f.Fleet:

@@ -13,6 +13,7 @@ from agent.core.cluster import ClusterState, waits_for
 from agent.core.disruption.budgets import UNLIMITED, next_change
 from agent.core.disruption.candidates import BudgetUse
 from agent.core.lifecycle.startup import FIRST_POD, startup
+from agent.core.provisioning.request_progress import request_progress
 from agent.core.scheduling.offerings import price_of
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
@@ -60,6 +61,11 @@ def summary(snapshot: Snapshot, plan: Plan, listed: PriceTable, unled: str = "")
         nodes=nodes,
         pools=tuple(_fleet_pools(cluster, nodes)),
         pending_pods=tuple(pending_pods(cluster, plan, nodes, unled)),
+        provisioning_requests=tuple(
+            f.Request(one.request.key, one.state, one.request.count, one.reason.message, one.request.meta.created_at)
+            for one in request_progress(cluster, plan.placements, plan.refusals)
+            if not one.is_over
+        ),
         trouble=troubles(cluster, plan, nodes),
         plan=tuple(_steps(plan)),
     )
@@ -185,6 +191,8 @@ def _phase(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> tuple[
         return "Starting", _condition_time(claim, "Registered")
     if node is None or node.ready != "True":
         return "NotReady", None
+    if names.BOOKED_FOR in claim.meta.annotations:
+        return "Booked", _condition_time(claim, "Initialized")
     is_closed = node.unschedulable or node.has_taint(names.FINISHING_TAINT)
     return ("Cordoned", None) if is_closed else ("Ready", _condition_time(claim, "Initialized"))
 
