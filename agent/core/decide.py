@@ -21,6 +21,7 @@ from agent.core.lifecycle.serving_certificates import notices as serving_notices
 from agent.core.lifecycle.unbound import Unbound, unbound
 from agent.core.parts import FaultBarrier
 from agent.core.provisioning import capacity_buffers, node_overlays
+from agent.core.provisioning.baking import BakingPlan, plan_baking, with_baked_images
 from agent.core.provisioning.provisioner import Provisioned, provision, with_overrides
 from agent.core.provisioning.request_progress import Answers, answer_requests
 from agent.core.scheduling.input import SchedulingResult
@@ -76,6 +77,8 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     answers = parts.of("ProvisioningRequests", Answers(), answer_requests, left, scheduled)
     past = (disrupted.failed, disrupted.unconsolidatable)
     memory = parts.of("the memory", snapshot.memory, next_memory, cluster, steps, swept, pods_seen, *past)
+    baking = parts.of("baking", BakingPlan(), plan_baking, left, scheduled)
+    memory = msgspec.structs.replace(memory, unused_images=baking.unused_images)
     unwritten = holds.unwritten(seen.approvals.holds, held)
     joined = frozenset(pool for n, s in steps.items() if s.joined and (pool := cluster.claim[n].pool) is not None)
     actions: tuple[Action, ...] = (
@@ -102,10 +105,10 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     )
     prices = (scheduled.price_nano_usd, scheduled.lower_bound_nano_usd)
     price = parts.of("the price", Price(), _plan_price, cluster, actions, *prices)
-    times = [part.next_at for part in (*steps.values(), scheduled, disrupted, waiting, answers)]
+    times = [part.next_at for part in (*steps.values(), scheduled, disrupted, waiting, answers, baking)]
     return Plan(
         now=snapshot.now,
-        actions=actions,
+        actions=with_baked_images(cluster, baking, actions),
         placements=scheduled.placements,
         refusals=(*scheduled.refusals, *_refusals_for_faults(parts)),
         blocked=disrupted.blocked,

@@ -17,6 +17,7 @@ from types import FrameType
 import structlog
 
 from agent import wire
+from agent.aws.baked_images import BakedImages
 from agent.aws.classes import Resolver
 from agent.aws.ec2 import Ec2
 from agent.aws.session import AwsSession
@@ -24,6 +25,7 @@ from agent.aws.ssm import Ssm
 from agent.aws.templates import Templates
 from agent.daemon.act import Actor, EffectContext, Fenced
 from agent.daemon.admitting import PROBE_SECONDS, ROLES_SECONDS, Admission, AdmissionHealth
+from agent.daemon.bakery import BAKING_SECONDS, Bakery
 from agent.daemon.batch import BatchWindow
 from agent.daemon.buffers import CapacityBuffers, buffer_watch
 from agent.daemon.chores import Chores, token_rotation
@@ -112,6 +114,8 @@ class Daemon:
             render_options(settings),
             utc_now,
         )
+        images = BakedImages(session, settings.cluster_name, self.cluster.uid)
+        self.bakery = Bakery(settings, (images, ec2), self.classes, self.machines, utc_now)
         identity = f"{socket.gethostname()}_{os.getpid()}"
         lease = LeaseLock(
             api, settings.namespace, LEASE_NAME, identity, duration_seconds=settings.lease_duration_seconds
@@ -147,6 +151,7 @@ class Daemon:
                 busy=actor.busy if actor is not None else tuple,
                 drafts=actor.drafts if actor is not None else tuple,
                 dry_run=options.dry_run,
+                baking=self.bakery.view,
             ),
             actor=actor,
             machines=self.machines,
@@ -197,6 +202,7 @@ class Daemon:
             clock=utc_now,
             fence=self._fence,
             learn=self._learn,
+            bakery=self.bakery,
             namespace=self.settings.namespace,
             capacity_error_seconds=self.settings.capacity_error_seconds,
             checkpoint=self.options.checkpoint,
@@ -229,6 +235,7 @@ class Daemon:
         self.jobs.every(MARKET_SECONDS, "market", self._read_market)
         self.jobs.every(BUFFERS_SECONDS, "buffers", lambda: self._wake_if(self.buffers.refresh()))
         self.jobs.every(CLASSES_SECONDS, "classes", self._resolve_classes)
+        self.jobs.every(BAKING_SECONDS, "baking", lambda: self._wake_if(self.bakery.refresh()))
         if (health := self.admission_health) is not None:
             self.jobs.every(PROBE_SECONDS, "sts", lambda: health.probe(self.wakeup))
             self.jobs.every(

@@ -15,6 +15,7 @@ from agent.daemon.machines import Machines
 from agent.daemon.market import Market
 from agent.kube.cache import Cache
 from agent.model.actions import ClaimDraft
+from agent.model.baking import Baking
 from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Approvals, Cluster, DecisionSettings, Memory, Snapshot
 
@@ -41,6 +42,7 @@ class Observer:
     drafts: Callable[[], tuple[ClaimDraft, ...]]
     default_spread: DefaultSpread = field(default_factory=dict)
     dry_run: bool = False
+    baking: Callable[[], Baking | None] = field(default=lambda: None)
 
     def snapshot(self, now: datetime, seed: str, memory: Memory) -> Snapshot:
         """Return the current snapshot. Its ``provision`` is set only if enough is known to buy nodes.
@@ -69,6 +71,7 @@ class Observer:
             overlays=known.overlays,
             buffers=self.buffers.models(),
             requests=requests,
+            baking=self.baking(),
             machines=look.machines,
             machines_at=look.at,
             reservations_at=self.classes.reservations_at(),

@@ -35,6 +35,11 @@ LOGGED_AT_INFO = (
     a.RecordLaunch,
     a.RegisterNode,
     a.InitializeNode,
+    a.LaunchBuilder,
+    a.CreateImage,
+    a.TerminateBuilder,
+    a.DeregisterImage,
+    a.DeleteSnapshot,
     a.WriteRequestStatus,
     a.OpenNodes,
 )
@@ -321,6 +326,8 @@ def _notice_key(notice: Notice) -> str:
 
 def _object_name(action: Action) -> str:
     """Return the name or ID of the object that an action applies to; empty if it has none."""
+    if isinstance(action, a.BakeAct):
+        return action.name
     for part in ("draft", "node", "claim", "pod", "pool", "node_class", "request"):
         value = getattr(action, part, None)
         if value is not None and hasattr(value, "name"):

@@ -14,8 +14,8 @@ from datetime import datetime, timedelta
 import structlog
 
 from agent.aws import errors as aws
-from agent.core.lifecycle import holds
-from agent.daemon.act import disrupting, launching, nodes, status, terminating
+from agent.core.lifecycle import bakes, holds
+from agent.daemon.act import baking, disrupting, launching, nodes, status, terminating
 from agent.daemon.act.registry import EffectContext, Fenced
 from agent.kube import errors as kube
 from agent.model import actions as a
@@ -57,6 +57,7 @@ CARRIERS: dict[type, Callable[..., None]] = {
     a.DeleteTemplate: status.delete_template,
     a.SetProtectedMode: status.protect_pool,
     a.WriteHolds: status.write_holds,
+    **baking.CARRIERS,
 }
 
 REVIEWS_AT_ONCE = 8
@@ -299,6 +300,9 @@ def object_of(action: Action) -> str:
             return f"provisioningrequest/{action.request.namespace}/{action.request.name}"
         case a.OpenNodes():
             return f"provisioningrequest/{action.request}/nodes"
+        case a.BakeAct():
+            kind = bakes.LAUNCHING if isinstance(action, a.LaunchBuilder) else f"{type(action).__name__}/"
+            return kind + action.name
         case a.DeleteTemplate():
             return action.template_id
         case a.WriteHolds():
@@ -341,7 +345,7 @@ def event_object(action: Action) -> tuple[str, str]:
             return "EC2NodeClass", action.node_class.name
         case a.TerminateMachine(claim=None) | a.AdoptMachine() | a.DeleteTemplate() | a.ReviewCertificate():
             return "", ""
-        case a.WriteHolds() | a.WriteBufferStatus() | a.WriteClaimStatus():
+        case a.WriteHolds() | a.WriteBufferStatus() | a.WriteClaimStatus() | a.BakeAct():
             return "", ""
         case a.EvictPod() | a.DeletePod() | a.DeleteNode() | a.WriteRequestStatus() | a.OpenNodes():
             return "", ""

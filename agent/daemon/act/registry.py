@@ -14,6 +14,7 @@ from typing import Concatenate, ParamSpec, Protocol, TypeVar
 from agent.aws.ec2 import Ec2
 from agent.aws.templates import TemplateContent, Templates
 from agent.core.lifecycle.admission import Verdict
+from agent.daemon.bakery import Bakery
 from agent.daemon.buffers import CapacityBuffers
 from agent.daemon.machines import Machines
 from agent.kube.api import KubeApi
@@ -59,6 +60,7 @@ class EffectContext:
     clock: Callable[[], datetime]
     fence: Callable[[], None]
     learn: Callable[[Lesson], None]
+    bakery: Bakery | None = None
     namespace: str = NAMESPACE
     capacity_error_seconds: int = 180
     checkpoint: Callable[[str, str], None] = field(default=lambda _name, _moment: None)
