@@ -68,10 +68,9 @@ class MachineRoom:
                 self.consoles[found["id"]] = instance.console
                 instance.terminate()
             elif instance is not None and instance.powered_off and alive:
-                # The launch template says that a machine which powers itself off is terminated.
                 self.consoles[found["id"]] = instance.console
                 self._show_console(found["id"], instance.console)
-                self._ec2.by_hand("terminate", found["id"], reason="Client.InstanceInitiatedShutdown")
+                self._ec2.by_hand("poweroff", found["id"])
 
     def _show_console(self, instance_id: str, text: str) -> None:
         """Let EC2 answer GetConsoleOutput with what the machine has printed."""
@@ -89,6 +88,7 @@ class MachineRoom:
             zone=found["zone"],
             private_ip=found["privateIp"],
             architecture=kind.architectures[0].replace("amd64", "x86_64"),
+            image_id=found["image"],
         )
         self.facts[facts.instance_id] = facts
         user_data = str(found["userData"]).encode()

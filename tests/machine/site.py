@@ -1,4 +1,4 @@
-"""What machines download: packages by apt, and one container image under every name."""
+"""What machines download: packages by apt, and one container image under every name but private ones."""
 
 from __future__ import annotations
 
@@ -65,6 +65,7 @@ class Site:
     def __init__(self, address: str, image: Path) -> None:
         """`image` is the folder of `tests/machine/image.py`."""
         parts = container_image((image / "root/usr/bin/busybox").read_bytes())
+        self.url = f"http://{address}"
         self.asked: list[str] = []
         asked = self.asked
 
@@ -87,9 +88,13 @@ class Site:
                     super().do_GET()
 
             def do_HEAD(self) -> None:
+                asked.append(self.path)
                 self._registry(whole=False)
 
             def _registry(self, *, whole: bool) -> None:
+                if "/private" in self.path:
+                    self.send_error(401)
+                    return
                 wanted = urlsplit(self.path).path.rpartition("/")[2]
                 digest = wanted if wanted in parts else list(parts)[-1]
                 kind, data = parts[digest]

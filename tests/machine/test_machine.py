@@ -7,9 +7,12 @@ the servers of packages and images are ours.
 from __future__ import annotations
 
 import base64
-import functools
+import json
+import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -19,18 +22,21 @@ import boto3
 import pytest
 import yaml
 
+from agent.model import names
+from agent.sim.embedded import AdminClient
 from tests.cluster.controlplane import ControlPlane
 from tests.cluster.instance import InstanceFacts
 from tests.cluster.stack import Stack
 from tests.loopback import Loopback
 from tests.machine import image
 from tests.machine.site import Site
-from tests.machine.virtual import GATEWAY, METADATA, PATIENCE, VirtualMachine
+from tests.machine.virtual import DISK, GATEWAY, METADATA, PATIENCE, VirtualMachine
 from tests.trial.command import WHOLE, Trying, free_address
 
 EXAMPLE = Path(__file__).parents[2] / "examples/worker-scalable.yaml"
 API_SERVER = "172.30.9.10"
 KUBELET_PORT = 10250
+WORK = "/api/v1/namespaces/default/pods/work"
 pytestmark = pytest.mark.timeout(3 * PATIENCE)
 
 DISCOVERY = "machines"
@@ -133,16 +139,54 @@ def test_a_machine_reaches_only_what_it_is_given(reached: dict[str, bool]) -> No
 
 
 @pytest.fixture(scope="module")
-def stack(reached: dict[str, bool], built: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
-    """Everything but machines and pods; nothing boots that would reach more than it is given."""
+def site(built: Path) -> Iterator[Site]:
+    serving = Site(image.SITE, built)
+    yield serving
+    serving.close()
+
+
+@dataclass
+class Machines:
+    """Makes the virtual machine of each instance, with the doors that a node needs."""
+
+    built: Path
+    snapshot: str = "launched"
+    """Where machines with the plain image go on from. If empty, they boot from the beginning, as baked ones do."""
+
+    def __call__(self, facts: InstanceFacts, user_data: bytes, folder: Path, ssm_endpoint: str) -> VirtualMachine:
+        doors = {
+            f"{API_SERVER}:6443": f"{API_SERVER}:6443",
+            f"{image.SITE}:80": f"{image.SITE}:80",
+            f"{image.PARAMETER_STORE}:80": ssm_endpoint.removeprefix("http://").rstrip("/"),
+        }
+        [builder] = (one.image_of for one in AdminClient(ssm_endpoint).listed() if one.id == facts.instance_id)
+        return VirtualMachine(
+            facts,
+            user_data,
+            folder,
+            image=self.built,
+            doors=doors,
+            ports=(KUBELET_PORT,),
+            snapshot=self.snapshot,
+            baked=folder.with_name(builder) / DISK if builder else None,
+        )
+
+
+@pytest.fixture(scope="module")
+def machines(reached: dict[str, bool], built: Path) -> Machines:
+    """Nothing boots that would reach more than it is given."""
     assert not reached["not given"]
-    site = Site(image.SITE, built)
-    settings = {"registrationTimeoutSeconds": int(PATIENCE), "listenAddress": free_address()}
-    mirrors = {"packageMirror": f"http://{image.SITE}", "registryMirrors": {"registry.k8s.io": f"http://{image.SITE}"}}
-    boots = functools.partial(boot, built)
+    return Machines(built)
+
+
+@pytest.fixture(scope="module")
+def stack(machines: Machines, site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
+    """Everything but machines and pods."""
+    settings = {"registrationTimeoutSeconds": int(PATIENCE), "listenAddress": free_address(), "bakeImages": True}
+    mirrors = {"packageMirror": site.url, "registryMirrors": {"registry.k8s.io": site.url}}
     with (
         ControlPlane(tmp_path_factory.mktemp("plane"), host=API_SERVER) as plane,
-        Stack(tmp_path_factory.mktemp("stack"), plane, boots, **settings, **mirrors) as running,
+        Stack(tmp_path_factory.mktemp("stack"), plane, machines, **settings, **mirrors) as running,
     ):
         configuration = yaml.safe_dump({"data": {"kubelet": KUBELET}})
         plane.kubectl("patch", "configmap", "kubelet-config", "-n", "kube-system", "--patch", configuration)
@@ -150,17 +194,6 @@ def stack(reached: dict[str, bool], built: Path, tmp_path_factory: pytest.TempPa
         running.start_daemon()
         running.wait("a published token", lambda: bool(running.daemon and running.daemon.events("token.rotated")))
         yield running
-    site.close()
-
-
-def boot(built: Path, facts: InstanceFacts, user_data: bytes, folder: Path, ssm_endpoint: str) -> VirtualMachine:
-    """With the doors that a node needs."""
-    doors = {
-        f"{API_SERVER}:6443": f"{API_SERVER}:6443",
-        f"{image.SITE}:80": f"{image.SITE}:80",
-        f"{image.PARAMETER_STORE}:80": ssm_endpoint.removeprefix("http://").rstrip("/"),
-    }
-    return VirtualMachine(facts, user_data, folder, image=built, doors=doors, ports=(KUBELET_PORT,))
 
 
 def make_network(stack: Stack) -> None:
@@ -176,11 +209,11 @@ def make_network(stack: Stack) -> None:
     client.close()
 
 
-def pool_and_class(system: str, *, own_script: bool) -> list[Any]:
+def pool_and_class(system: str, *, own_script: bool, baked: bool = False) -> list[Any]:
     """The main example, in the network above; without its script the product's own is all there is."""
     pool, node_class = yaml.safe_load_all(EXAMPLE.read_text())
     image_of = image.DISTRIBUTIONS[system]
-    node_class["spec"] |= {"amiFamily": image_of.family, "amiSelectorTerms": [{"alias": image_of.alias}]}
+    node_class["spec"] |= {"amiFamily": image_of.family, "amiSelectorTerms": [{"alias": image_of.alias}], "bake": baked}
     node_class["spec"]["blockDeviceMappings"][0]["deviceName"] = image_of.root_device
     for terms in ("subnetSelectorTerms", "securityGroupSelectorTerms"):
         node_class["spec"][terms] = [{"tags": {"karpenter.sh/discovery": DISCOVERY}}]
@@ -219,43 +252,119 @@ def test_joinery_try_follows_a_machine_until_its_pod_reaches_the_api_server_by_n
     stack.wait("the node is given back", lambda: not stack.claims() and not stack.our_nodes(), PATIENCE)
 
 
-@pytest.mark.parametrize("own_script", [False, True], ids=["joinerys-script", "script-of-worker-scalable"])
-def test_a_machine_joins_runs_a_pod_and_is_given_back(stack: Stack, system: str, *, own_script: bool) -> None:
-    plane, earlier, began = stack.control_plane, set(stack.room.booted), time.monotonic()
+class Watch:
+    """Follows the next machine that EC2 launches, and prints when each step is reached."""
 
-    def machine() -> VirtualMachine | None:
-        return next((m for name, m in stack.room.booted.items() if name not in earlier), None)  # type: ignore[return-value]
+    def __init__(self, stack: Stack) -> None:
+        self._stack, self._earlier, self._began = stack, set(stack.room.booted), time.monotonic()
 
-    def wait(what: str, condition: Callable[[], object]) -> None:
-        def so() -> bool:
-            booted = machine()
-            assert booted is None or booted.state in {"pending", "running"}, booted.console[-6000:]
+    @property
+    def machine(self) -> Any:
+        """The virtual machine, or None until there is one."""
+        return next((m for name, m in [*self._stack.room.booted.items()] if name not in self._earlier), None)
+
+    def until(self, what: str, condition: Callable[[], object]) -> None:
+        """Wait for the condition; fail as soon as the machine's script has failed."""
+
+        def holds() -> bool:
+            time.sleep(1)  # asking more often would take processor time from the machine
+            console = self.machine.console if self.machine is not None else ""
+            assert "joinery: phase=failed" not in console, console[-6000:]
             return bool(condition())
 
-        stack.wait(what, so, PATIENCE)
-        print(f"{time.monotonic() - began:6.0f} s  {what}", flush=True)
+        self._stack.wait(what, holds, PATIENCE)
+        print(f"{time.monotonic() - self._began:6.0f} s  {what}", flush=True)
 
-    def ready(path: str) -> bool:
-        code, found = plane.api("GET", path)
-        conditions = found["status"].get("conditions", []) if code == HTTPStatus.OK else []
-        return any(c["type"] == "Ready" and c["status"] == "True" for c in conditions)
+    def until_phases(self, *phases: str) -> None:
+        self.until("EC2 has launched an instance", lambda: self.machine)
+        for phase in phases:
+            self.until(f"its console says {phase}", lambda phase=phase: f"phase={phase}" in self.machine.console)
 
-    stack.apply(*pool_and_class(system, own_script=own_script), *yaml.safe_load_all(PODS))
-    wait("EC2 has launched an instance", machine)
-    booted = machine()
-    assert booted is not None
-    for phase in ("identity", "user-script" if own_script else "packages", "joined"):
-        wait(f"its console says {phase}", lambda phase=phase: f"joinery: phase={phase}" in booted.console)
-    wait("the node is Ready", lambda: ready(f"/api/v1/nodes/{booted.facts.instance_id}"))
-    wait("the pod is Ready", lambda: ready("/api/v1/namespaces/default/pods/work"))
 
+def is_true(found: Mapping[str, Any], condition: str) -> bool:
+    return any((c["type"], c["status"]) == (condition, "True") for c in found.get("status", {}).get("conditions", ()))
+
+
+@contextmanager
+def node_with_a_pod(stack: Stack, *pool_with_class: object) -> Iterator[VirtualMachine]:
+    """Let the daemon buy a node for a pod, yield its machine once the pod runs, and give the node back."""
+    plane, watch = stack.control_plane, Watch(stack)
+    stack.apply(*pool_with_class, *yaml.safe_load_all(PODS))
+    watch.until_phases("identity", "joined")
+    watch.until("the node is Ready", lambda: any(is_true(node, "Ready") for node in stack.our_nodes()))
+    watch.until("the pod is Ready", lambda: is_true(plane.api("GET", WORK)[1], "Ready"))
     assert plane.kubectl("logs", "work") == "serving\n"
     assert plane.kubectl("exec", "work", "--", "cat", "/etc/hostname") == "work\n"
 
+    yield watch.machine
+
     plane.kubectl("delete", "nodeclaims", "--all", "--wait=false")
-    stack.wait("the node is given back", lambda: not stack.claims() and not stack.our_nodes(), PATIENCE)
-    stack.wait("the machine is off", lambda: booted.state == "terminated", PATIENCE)
-    print(f"{time.monotonic() - began:6.0f} s  the node is given back and its machine is off", flush=True)
+    watch.until("the node is given back", lambda: not stack.claims() and not stack.our_nodes())
+    watch.until("its machine is off", lambda: watch.machine.state == "terminated")
     # A slow kubelet has not reported its end, and the control plane collects it later.
-    stack.wait("the pod is gone", lambda: "work" not in {pod["metadata"]["name"] for pod in stack.listed("pods")})
-    assert booted.powered_off_by_itself
+    stack.wait("the pod is gone", lambda: plane.api("GET", WORK)[0] == HTTPStatus.NOT_FOUND)
+    assert watch.machine.powered_off_by_itself
+
+
+def seconds_of_steps(stack: Stack, machine: VirtualMachine) -> dict[str, int]:
+    """Return the seconds of each step of a node's start, as `joinery explain` shows them."""
+    stack.wait("its first pod is recorded", lambda: any(is_true(claim, "PodStarted") for claim in stack.claims()))
+    explained = json.loads(stack.operator("explain", f"node/{machine.facts.instance_id}", "-o", "json"))
+    return dict(explained["startup"]["steps"])
+
+
+def bake(stack: Stack, *pool_with_class: object) -> None:
+    """Apply a class that wants a baked image, and wait until it has one. One DaemonSet's image cannot be pulled."""
+    watch, network = Watch(stack), next(yaml.safe_load_all(PODS))
+    private = yaml.safe_load(yaml.safe_dump(network).replace("busybox", "private").replace(": network", ": private"))
+    stack.apply(network, private)
+    stack.apply(*pool_with_class)
+    if not stack.ec2.images():
+        watch.until_phases("packages", "images", "baked")
+        assert re.findall(r"image-skipped (\S+)", watch.machine.console) == ["registry.k8s.io/private:1"]
+    watch.until("the class is baked", lambda: is_true(stack.listed("ec2nodeclasses.karpenter.k8s.aws")[0], "Baked"))
+    watch.until("no builder is left", lambda: not stack.ec2.alive())
+    stack.control_plane.kubectl("delete", "daemonset", "private", "-n", "kube-system")
+
+
+def test_a_node_from_the_image_that_the_daemon_has_baked_downloads_nothing(
+    stack: Stack, machines: Machines, site: Site, system: str
+) -> None:
+    """Prints the seconds of the same node from the plain and from the baked image. Both boot from the beginning."""
+    machines.snapshot, snapshot = "", machines.snapshot
+    with node_with_a_pod(stack, *pool_and_class(system, own_script=False)) as machine:
+        plain = seconds_of_steps(stack, machine)
+    machines.snapshot = snapshot
+
+    documents = pool_and_class(system, own_script=False, baked=True)
+    bake(stack, *documents)
+    site.asked.clear()
+    with node_with_a_pod(stack, *documents) as machine:
+        baked = seconds_of_steps(stack, machine)
+        print(f"{'seconds':10}{'plain':>7}{'baked':>7}")
+        for step, seconds in plain.items():
+            print(f"{step:10}{seconds:7}{baked.get(step, '-'):>7}")
+        before, after = sum(plain.values()), sum(baked.values())
+        print(f"{'all':10}{before:7}{after:7}  {before / after:.1f} times as fast", flush=True)
+
+        assert site.asked == []
+        assert stack.our_nodes()[0]["metadata"]["labels"][names.BAKED] == "true"
+        machine.shell("until [ -e /run/cloud-init/result.json ]; do sleep 2; done")
+        assert json.loads(machine.shell("cat /run/cloud-init/result.json"))["v1"]["errors"] == []
+        assert re.findall(r"([\w-]+)\[\d+\]: joinery: phase=identity", machine.console) == ["joinery-join"]
+        assert machine.shell("ls /var/lib/cloud/instances").split() == [machine.facts.instance_id]
+        assert machine.shell("journalctl --quiet --list-boots").count("\n") == 1
+
+
+@pytest.mark.parametrize("baked", [True, False], ids=["baked", "plain"])
+def test_the_script_of_worker_scalable_runs_once_in_the_last_stage_of_cloud_init_and_joins(
+    stack: Stack, system: str, *, baked: bool
+) -> None:
+    pool, node_class = pool_and_class(system, own_script=True, baked=baked)
+    node_class["spec"]["userData"] += "cat /proc/self/cgroup >>/root/ran\n"
+    if baked:
+        bake(stack, pool, node_class)
+
+    with node_with_a_pod(stack, pool, node_class) as machine:
+        assert stack.our_nodes()[0]["metadata"]["labels"][names.BAKED] == str(baked).lower()
+        assert machine.shell("cat /root/ran") == "0::/system.slice/cloud-final.service\n"

@@ -26,6 +26,7 @@ NETWORK = "160.0.0.0/4"
 """QEMU has one network for the metadata service and the VPC, so it is as wide as can be."""
 METADATA, GATEWAY = "169.254.169.254", "172.30.0.1"
 MAC = "0e:00:ac:1e:00:04"
+DISK = "disk.qcow2"
 GATE = "/run/launched"
 """A machine waits for this file before it looks at its instance; that is where its snapshot was taken."""
 HARDWARE = (
@@ -63,22 +64,24 @@ class VirtualMachine:
         doors: Mapping[str, str],
         ports: tuple[int, ...] = (),
         snapshot: str = "launched",
+        baked: Path | None = None,
     ) -> None:
         """`image` is the folder of `tests/machine/image.py`.
 
         `doors` has addresses and ports that the machine reaches, and where on this machine's loopback they lead.
         `ports` of the machine are reached from outside at its own address.
+        Without `snapshot` it boots from the beginning. So it does from `baked`, the disk that a builder has left.
         """
         self.facts, self.folder = facts, folder.absolute()
         self._user_data, self._image, self._doors, self._ports = user_data, image, dict(doors), ports
-        self._snapshot = snapshot
+        self._snapshot, self._baked = "" if baked else snapshot, baked
         self._process: processes.Process | None = None
         self._terminated = False
         self.metadata: MetadataServer | None = None
         self.powered_off_by_itself = False
 
     def boot(self) -> None:
-        """Go on from the snapshot as this instance."""
+        """Power on, and go on as this instance."""
         self.start()
         self.shell(f"date -s @{int(time.time())}; touch {GATE}")
 
@@ -89,11 +92,12 @@ class VirtualMachine:
         self.folder.mkdir(parents=True)
         self.metadata = MetadataServer(self._documents())
         self._doors[f"{METADATA}:80"] = self.metadata.url.removeprefix("http://").rstrip("/")
-        disk = self.folder / "disk.qcow2"
+        disk = self.folder / DISK
         if self._snapshot:
             subprocess.run(["cp", "--sparse=always", self._image / f"{self._snapshot}.qcow2", disk], check=True)
         else:
-            made = ("-f", "qcow2", "-F", "raw", "-b", self._image / "disk.img", disk)
+            below = ("qcow2", "-b", self._baked) if self._baked else ("raw", "-b", self._image / "disk.img")
+            made = ("-f", "qcow2", "-F", *below, disk)
             subprocess.run(["qemu-img", "create", "-q", *made], check=True)
         network = [
             f"user,id=n0,net={NETWORK},ipv6=off,restrict=on,host={GATEWAY},dns=172.30.0.2",
@@ -123,7 +127,7 @@ class VirtualMachine:
         self.monitor("stop")
         self.monitor(f"savevm {name}")
         self.unplug()
-        return self.folder / "disk.qcow2"
+        return self.folder / DISK
 
     def shell(self, command: str, patience: float = PATIENCE) -> str:
         """What a command of root's says in the machine; its failure is an error."""
@@ -181,14 +185,19 @@ class VirtualMachine:
         return path.read_text(errors="replace") if path.exists() else ""
 
     def terminate(self) -> None:
-        """Press the power button, as EC2 does, and pull the plug when that does not help."""
+        """Press the power button, as EC2 does, and pull the plug when that does not help.
+
+        The disk of a machine that had stopped is kept, because an image may have been made of it.
+        """
+        keeps_disk = self.powered_off
         if self._process is not None and self._process.running:
             with suppress(OSError, ClusterError):
                 self.monitor("system_powerdown")
                 self._process.popen.wait(PATIENCE)
                 self.powered_off_by_itself = True
         self.unplug()
-        (self.folder / "disk.qcow2").unlink(missing_ok=True)
+        if not keeps_disk:
+            (self.folder / DISK).unlink(missing_ok=True)
         self._terminated = True
 
     def unplug(self) -> None:
@@ -202,7 +211,7 @@ class VirtualMachine:
     def _answers(self) -> bool:
         # What is sent while its shell starts gets lost, sometimes but for the end of the line.
         with suppress(OSError, TimeoutError, ClusterError):
-            self.shell("true", 60)
+            self.shell("true", 3)
             return True
         return False
 

@@ -50,7 +50,8 @@ class Rig:
         self.steering = AdminClient(world.server.endpoint)
         self.cache = Cache(api, machine_kinds(), wake=lambda: None)
         self.folder = folder
-        self.room = MachineRoom(Surroundings(self.steering, world.server.endpoint, folder, self.cache, pace))
+        self.surroundings = Surroundings(self.steering, world.server.endpoint, folder, self.cache, pace)
+        self.room = MachineRoom(self.surroundings)
 
     def facts(self, **other: Any) -> JoinFacts:
         found = read_facts(self.api, cluster="team", region=REGION, token_parameter=PARAMETER)
@@ -67,10 +68,10 @@ class Rig:
     def publish(self, text: str) -> None:
         self.aws.session.client("ssm").put_parameter(Name=PARAMETER, Value=text, Type="SecureString", Overwrite=True)
 
-    def launch(self, user_data: str | None = None) -> str:
+    def launch(self, user_data: str | None = None, image: str = UBUNTU) -> str:
         text = render(node_class(), self.facts()) if user_data is None else user_data
         answer = self.aws.session.once().run_instances(
-            ImageId=UBUNTU,
+            ImageId=image,
             InstanceType="t3.medium",
             SubnetId=self.aws.subnets[ZONE_A],
             MinCount=1,

@@ -7,8 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from agent.join.builder import render_builder
 from agent.join.caller import read_signature
-from agent.join.userdata import render
+from agent.join.userdata import RenderOptions, render
 from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.kinds import items
@@ -99,6 +100,31 @@ def test_a_machine_that_proves_itself_asks_for_its_certificate_before_it_joins(r
     assert rig.nodes()[0]["metadata"]["name"] == name
     phases = [line.partition("=")[2] for line in rig.console().splitlines() if "phase=" in line]
     assert phases[-5:] == ["containerd", "certificate", "token", "join", "joined"]
+
+
+def test_a_builder_stops_from_inside_and_a_node_from_its_image_says_that_it_is_baked(rig: Rig) -> None:
+    builder, ec2 = rig.launch(render_builder("Ubuntu", rig.facts(), RenderOptions())), rig.aws.session.client("ec2")
+    rig.until("it has stopped", lambda: rig.listed().state == "stopped")
+    [stopped] = ec2.describe_instances(InstanceIds=[builder])["Reservations"][0]["Instances"]
+    assert stopped["StateReason"]["Code"] == "Client.InstanceInitiatedShutdown"
+    assert rig.requests() == []
+
+    image = ec2.create_image(InstanceId=builder, Name="baked")["ImageId"]
+    rig.until("the image", lambda: rig.steering.images()[0]["state"] == "available")
+    rig.token()
+    rig.launch(image=image)
+    rig.until("a request", rig.requests)
+    rig.decide("Approved")
+    rig.until("a node", rig.nodes)
+    assert rig.nodes()[0]["metadata"]["labels"][BAKED] == "true"
+
+
+def test_a_builder_that_fails_stays_up_and_says_why(rig: Rig) -> None:
+    rig.surroundings.builder_failure = "packages cannot be installed"
+    rig.launch(render_builder("Ubuntu", rig.facts(), RenderOptions()))
+    rig.until("it has given up", lambda: rig.machine().failure)
+    assert rig.console().endswith("phase=failed at=packages status=1 reason=packages cannot be installed\n")
+    assert rig.listed().state == "running"
 
 
 def test_it_writes_as_itself_and_keeps_its_key_to_itself(rig: Rig) -> None:

@@ -33,10 +33,12 @@ Pauses = Generator[float, None, None]
 CERTIFICATE_POLL_SECONDS: Final = 0.2
 _TIMED: Final = {"begin": names.USER_DATA_STARTED, "join": names.JOIN_STARTED}
 """The label that gets the time at which a phase first begins."""
+_PREPARED: Final = frozenset({"source", "packages", "containerd"})
+"""The phases that have nothing to do on a baked image."""
 
 
 class BootFailed(Exception):  # noqa: N818 - named after what happened
-    """The boot script has given up, and the machine powers itself off."""
+    """The boot script has given up. The machine powers itself off, unless it is a builder."""
 
 
 class Joined(msgspec.Struct):
@@ -54,7 +56,7 @@ class Boot:
         self._machine = machine
         self._world = world
         self._lines: list[str] = []
-        self._reports = {names.BAKED: "false"}
+        self._reports = {names.BAKED: "true" if machine.image_of else "false"}
         """The values of the labels in which the script reports how the machine started."""
         self.phase = "begin"
         self.joined: Joined | None = None
@@ -82,6 +84,17 @@ class Boot:
         self.joined = Joined(script, api)
         yield from self._enter_phase("joined")
 
+    def bake(self, phases: list[str]) -> Pauses:
+        """Go through the phases of a builder's script.
+
+        Raises:
+            BootFailed: The world makes builders fail.
+        """
+        for phase in phases:
+            yield from self._enter_phase(phase)
+            if phase == "packages" and self._world.builder_failure:
+                raise BootFailed(self._world.builder_failure)
+
     @property
     def console(self) -> str:
         """The machine's console output so far."""
@@ -99,7 +112,7 @@ class Boot:
         self.say(f"phase={phase}")
         if phase in _TIMED:
             self._reports.setdefault(_TIMED[phase], str(int(self._world.clock().timestamp())))
-        yield self._world.pace.phase
+        yield 0.0 if self._machine.image_of and phase in _PREPARED else self._world.pace.phase
 
     def _join(self, script: BootScript) -> Generator[float, None, KubeApi]:
         """Join the cluster as kubeadm does, and return an API client that authenticates as the node.

@@ -11,6 +11,7 @@ from typing import Final, Self
 from agent.sim.embedded import ListedInstance
 from agent.sim.machines.boot import Boot, BootFailed, Pauses
 from agent.sim.machines.kubelet import Kubelet
+from agent.sim.machines.script import builder_phases
 from agent.sim.machines.world import World
 
 JOIN_SECONDS: Final = 10.0
@@ -26,11 +27,12 @@ class Machine:
         self.instance = instance
         self.boot = self.boots(instance, world)
         self.failure = ""
-        """Why it powered itself off; empty when it did not."""
+        """Why its script gave up; empty if it did not."""
         self.hangs = False
         """Whether its instance fails a status check. The machine then does nothing, as if its kernel had stopped."""
         self._world = world
-        self._pauses = self._boot_and_run()
+        phases = builder_phases(instance)
+        self._pauses = self._bake(phases) if phases else self._boot_and_run()
         self._due = 0.0
 
     @property
@@ -54,20 +56,31 @@ class Machine:
         try:
             yield from self.boot.run()
         except BootFailed as failed:
-            self.failure = str(failed)
-            self.boot.say(f"phase=failed at={self.boot.phase} status=1 reason={failed}")
-            yield from self._power_off()
+            self._report(failed)
+            # Joinery launches nodes so that a shutdown from within terminates them.
+            yield from self._tell_ec2("terminate", reason="Client.InstanceInitiatedShutdown")
         if self.boot.joined is not None:
             yield from self.runs(self.instance, self.boot.joined, self._world).run()
 
-    def _power_off(self) -> Pauses:
-        """Terminate the instance, retrying until EC2 answers.
+    def _bake(self, phases: list[str]) -> Pauses:
+        """Play a builder, which powers off when it has succeeded and stays up when it has failed."""
+        try:
+            yield from self.boot.bake(phases)
+        except BootFailed as failed:
+            self._report(failed)
+        else:
+            yield from self._tell_ec2("poweroff")
 
-        Joinery launches instances so that a shutdown from within terminates them.
-        """
+    def _report(self, failed: BootFailed) -> None:
+        """Record why the script gave up, and write it to the console."""
+        self.failure = str(failed)
+        self.boot.say(f"phase=failed at={self.boot.phase} status=1 reason={failed}")
+
+    def _tell_ec2(self, action: str, **details: str) -> Pauses:
+        """Apply an action to the instance, retrying until EC2 answers."""
         while True:
             try:
-                self._world.ec2.by_hand("terminate", self.instance.id, reason="Client.InstanceInitiatedShutdown")
+                self._world.ec2.by_hand(action, self.instance.id, **details)
             except OSError:
                 yield self._world.pace.retry
             else:

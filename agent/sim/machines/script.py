@@ -36,6 +36,12 @@ class BootScript(msgspec.Struct, frozen=True):
     provider_id: str = ""
 
 
+def builder_phases(machine: ListedInstance) -> list[str]:
+    """Return the phases of a script that bakes an image; empty if the machine has another script."""
+    phases: list[str] = _PHASE.findall(script_in(machine.user_data))
+    return phases if phases[-1:] == ["baked"] else []
+
+
 def read_script(machine: ListedInstance) -> BootScript:
     """Parse a machine's user data into a BootScript.
 

@@ -49,6 +49,8 @@ class World(msgspec.Struct):
     """A shared cache of pods and nodes. Machines read from it, but call the API with their own credentials."""
     pace: Pace = Pace()
     clock: Callable[[], datetime] = utc_now
+    builder_failure: str = ""
+    """If it is not empty, builders fail for this reason while they install packages."""
 
 
 def _manifest(raw: bytes | msgspec.Raw) -> dict[str, Any]:
