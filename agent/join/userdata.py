@@ -290,15 +290,6 @@ def render_host(host: Host, facts: JoinFacts, options: RenderOptions) -> str:
     return render_template(options.templates, ("host.sh.j2",), values)
 
 
-def render_bake(
-    family: str, version: str, options: RenderOptions, images: tuple[str, ...] = (), *, poweroff: bool = False
-) -> str:
-    """Return the script for baking an image by hand; see ``agent.join.builder``."""
-    from agent.join import builder  # noqa: PLC0415 - it imports this module
-
-    return builder.render_bake(family, version, options, images, poweroff=poweroff)
-
-
 def template_values(facts: JoinFacts | None, options: RenderOptions) -> dict[str, object]:
     """Return the default variables for all templates.
 
