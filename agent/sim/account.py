@@ -29,6 +29,8 @@ class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
 
     reserved_instances: list[dict[str, str]] = []
     savings_plans: list[dict[str, str]] = []
+    rates_in_capitals: bool = False
+    """Whether rates spell platform and tenancy in capitals. AWS does not document their spelling."""
 
     def answer(self, call: Call, region: str) -> Answer:
         """Answer DescribeReservedInstances, DescribeSavingsPlans or DescribeSavingsPlanRates."""
@@ -62,6 +64,8 @@ class Commitments(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
         for name, price in on_demand(region).items():
             for product, tenancy, multiple in _PRODUCTS:
                 about = {"region": plan.get("region", region), "productDescription": product, "tenancy": tenancy}
+                if self.rates_in_capitals:
+                    about |= {"productDescription": product.upper(), "tenancy": tenancy.upper()}
                 about["instanceType"] = name
                 family = name.partition(".")[0]
                 if plan.get("ec2InstanceFamily", family) == family and all(

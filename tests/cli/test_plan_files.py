@@ -70,6 +70,11 @@ def test_a_workload_is_planned_with_as_many_pods_as_are_asked_for() -> None:
     assert refused("--replicas", "web=0") == []
 
 
+def test_the_replicas_of_a_kind_and_name_win_over_those_of_the_name_alone() -> None:
+    assert refused("--replicas", "deployment/web=1", "--replicas", "web=3") == ["default/web-0"]
+    assert refused("--replicas", "web=3", "--replicas", "deployment/web=1") == ["default/web-0"]
+
+
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [

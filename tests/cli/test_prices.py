@@ -39,8 +39,8 @@ def run(*arguments):
     return CliRunner().invoke(root, arguments)
 
 
-def prices(world, *arguments, instances=(), plans=()):
-    world.server.ask("/_account", {"commitments": {"reservedInstances": instances, "savingsPlans": plans}})
+def prices(world, *arguments, instances=(), plans=(), **more):
+    world.server.ask("/_account", {"commitments": {"reservedInstances": instances, "savingsPlans": plans, **more}})
     return run("prices", "--region", REGION, *arguments)
 
 
@@ -82,6 +82,12 @@ def test_the_printed_pool_is_filled_to_the_share_before_anything_else_is_bought(
         placed[launch["nodePool"]] += len(launch["pods"])
         assert launch["nodePool"] == "general" or (launch["instanceType"][:3], launch["price"] < 0.001) == ("m5.", True)
     assert placed == {"general-paid-m5": 16, "general": 4}
+
+
+def test_the_rates_for_linux_are_found_however_aws_spells_platform_and_tenancy(world):
+    plans = [savings_plan("here", "0.91", ec2InstanceFamily="m5", region=REGION)]
+    done = prices(world, "-f", GENERAL, "--share", "100%", plans=plans, ratesInCapitals=True)
+    assert limits(done.stdout) == {"general-paid-m5-plan": {"cpu": 30}}
 
 
 def test_each_kind_of_commitment_gets_its_limit_and_what_cannot_be_used_is_named(world):

@@ -2,6 +2,7 @@
 
 import base64
 from typing import TYPE_CHECKING, Any
+from urllib.error import HTTPError
 
 import pytest
 from botocore.exceptions import ClientError
@@ -255,6 +256,16 @@ def test_public_parameters_name_images_that_exist(world: World) -> None:
         assert found["Parameter"]["Value"] == image
         described_image = world.session.client("ec2").describe_images(ImageIds=[image])["Images"][0]
         assert described_image["Architecture"] == machine
+
+
+def test_a_mistyped_action_by_hand_is_refused_and_leaves_the_instance_running(world: World) -> None:
+    world.server.ask("/_delays", {"pending": 0})
+    instance = run(world)
+    with pytest.raises(HTTPError) as refused:
+        world.server.ask("/_instances", {"id": instance, "do": "stpo"})
+    with refused.value as answer:
+        assert b"there is no action 'stpo'" in answer.read()
+    assert described(world, instance)["State"]["Name"] == "running"
 
 
 def test_instances_can_be_ended_stopped_and_impaired_by_hand(world: World) -> None:
