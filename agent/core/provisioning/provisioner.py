@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from agent.core.cluster import ClusterState, StateNode
+from agent.core.lifecycle.bakes import builders
 from agent.core.lifecycle.node_pools import protection
 from agent.core.lifecycle.observed import corrected
 from agent.core.lifecycle.orphans import homeless
@@ -125,7 +126,7 @@ def scheduling_input(
         now=snapshot.now,
         pods=wanted,
         bound=staying,
-        strays=tuple(_as_claim(machine) for machine in homeless(cluster)),
+        strays=tuple(_as_claim(machine) for machine in (*homeless(cluster), *builders(cluster))),
         nodes=tuple(_with_volume_limits(cluster, node, limits) for node in nodes),
         pools=snapshot.pools,
         classes=snapshot.classes,
