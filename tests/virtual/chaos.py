@@ -24,6 +24,7 @@ from tests.virtual.world import Still, World
 
 APPS = ("scan", "web", "batch")
 APPROVALS = "/api/v1/namespaces/joinery-system/configmaps/joinery-approvals"
+SETTINGS: dict[str, Any] = {"registrationTimeoutSeconds": 240, "launchTimeoutSeconds": 120, "maxNodes": 15}
 Prepare = Callable[[Process], object]
 
 
@@ -169,15 +170,17 @@ def live(
     **settings: Any,
 ) -> Lived:
     """Live one history to its end, and check it."""
-    about = {"registrationTimeoutSeconds": 240, "launchTimeoutSeconds": 120, "maxNodes": 15} | settings
-    with World(seed=seed, idle_seconds=60.0, **about) as world:
+    with World(seed=seed, idle_seconds=60.0, **(SETTINGS | settings)) as world:
         chaos = Chaos(world, seed, prepare, tasks=tasks)
         chaos.live(seconds, pace_seconds)
         chaos.heal()
-        found = _settled(world)
-        record = world.record.history
-        told, counts = tuple(chaos.told), _counts(chaos, record)
-        return Lived(seed, found, world.fibers.now / 3600, told, _digest(record), counts)
+        return outcome(chaos, seed)
+
+
+def outcome(chaos: Chaos, seed: int) -> Lived:
+    """Let a healed history come to rest, and return what happened in it."""
+    found, record = _settled(chaos.world), chaos.world.record.history
+    return Lived(seed, found, chaos.world.fibers.now / 3600, tuple(chaos.told), _digest(record), _counts(chaos, record))
 
 
 def live_long(seed: int) -> Lived:

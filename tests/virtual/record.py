@@ -331,7 +331,7 @@ def _is_leaving(claim: Json) -> bool:
 def _is_voluntary(claim: Json) -> bool:
     """Whether the agent lets the node go for a reason that heeds budgets."""
     told = [c for c in claim.get("status", {}).get("conditions", []) if c["type"] == "DisruptionReason"]
-    return any(c["status"] == "True" and c["reason"] not in {"Interrupted", "Unhealthy", "Expired"} for c in told)
+    return any(c["status"] == "True" and c["reason"] not in {"Interrupted", "Expired", "GangIncomplete"} for c in told)
 
 
 def _budgets(pool: Json | None) -> list[Json]:
