@@ -13,6 +13,7 @@ from agent.daemon.devices import counted_devices
 from agent.daemon.kinds import watched_requests
 from agent.daemon.machines import Machines
 from agent.daemon.market import Market
+from agent.daemon.pod_groups import with_min_counts
 from agent.kube.cache import Cache
 from agent.model.actions import ClaimDraft
 from agent.model.baking import Baking
@@ -90,7 +91,7 @@ class Observer:
             approvals=next(iter(self.cache.items("approvals")), Approvals()),
             memory=memory,
         )
-        return counted_devices(snapshot, self.cache, STALE_SECONDS)
+        return counted_devices(with_min_counts(snapshot, self.cache), self.cache, STALE_SECONDS)
 
     def _require_complete_view(self) -> None:
         """Raise ``NotYet`` if a needed kind is unread or stale, or a NodeClaim is unreadable."""
