@@ -5,6 +5,8 @@ from typing import Any
 Json = dict[str, Any]
 NVIDIA = "gpu.nvidia.com"
 PCIE_ROOT = "resource.kubernetes.io/pcieRoot"
+GPU_PRESENT = "nvidia.com/gpu.present"
+SHARING = "karpenter.k8s.aws/nvidia-consumable-capacity"
 GPUS = {"g4dn": ("Tesla T4", "7.5.0", "15Gi"), "g5": ("NVIDIA A10G", "8.6.0", "23028Mi")}
 
 
@@ -72,3 +74,36 @@ def gpu_slice(node: str, instance_type: str) -> Json:
     ]
     pool = {"name": node, "generation": 1, "resourceSliceCount": 1}
     return resource("ResourceSlice", node, {"driver": NVIDIA, "nodeName": node, "pool": pool, "devices": devices})
+
+
+def daemonset(name: str, labels: dict[str, str] | None = None, **spec: Any) -> Json:
+    """Return a DaemonSet without requests. ``spec`` is added to the spec of its pods."""
+    pod = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [{"name": "c", "image": "none"}], **spec}}
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": name, "labels": labels or {}},
+        "spec": {"selector": {"matchLabels": {"app": name}}, "template": pod},
+    }
+
+
+def nvidia_driver(**spec: Any) -> Json:
+    """Return a DaemonSet that is named and placed like that of NVIDIA's chart: either of two labels selects a node."""
+    keys = ("feature.node.kubernetes.io/pci-10de.present", GPU_PRESENT)
+    terms = [{"matchExpressions": [{"key": key, "operator": "In", "values": ["true"]}]} for key in keys]
+    affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
+    return daemonset("dra-driver-nvidia-gpu-kubelet-plugin", affinity=affinity, **spec)
+
+
+def shared_by(published: Json, mode: str) -> Json:
+    """Return the slice as NVIDIA's driver publishes it with this value of ``consumableShares``."""
+    for device in published["spec"]["devices"]:
+        memory = device["capacity"]["memory"]
+        default, least = (memory["value"], "1Mi") if mode == "memory" else ("0", "0")
+        valid = {"min": least, "max": memory["value"], "step": "1Mi"}
+        memory["requestPolicy"] = {"default": default, "validRange": valid}
+        device["allowMultipleAllocations"] = True
+        if mode.isdigit():
+            policy = {"default": "1", "validRange": {"min": "1", "max": mode, "step": "1"}}
+            device["capacity"]["shares"] = {"value": mode, "requestPolicy": policy}
+    return published

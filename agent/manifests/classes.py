@@ -73,7 +73,7 @@ def parse_node_class(obj: Mapping[str, Any], *, given_hash: bool = False) -> Par
         hash=carried or class_hash(examined.value, meta.annotations.get(names.USERDATA_MODE, "")),
         hash_version=meta.annotations.get(names.NODECLASS_HASH_VERSION, "") if carried else HASH_VERSION,
         faults=faults,
-        notes=class_notes(spec),
+        notes=class_notes(spec, meta.annotations),
     )
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from agent.model.devices import Attribute, Device, Undecided
+from agent.model.devices import Device, Undecided
 from agent.model.quantity import parse_cpu_milli
 
 if TYPE_CHECKING:
@@ -81,14 +81,12 @@ def _device_variable(device: Device, expression: str) -> dict[str, object]:
     for attribute in device.attributes:
         domain, _, name = attribute.name.partition("/")
         if attribute.kind != "unknown":
-            field = "capacity" if attribute.kind == "capacity" else "attributes"
-            fields[field].setdefault(domain, {})[name] = _value(attribute)
+            value = _semver(str(attribute.value)) if attribute.kind == "version" else attribute.value
+            fields["attributes"].setdefault(domain, {})[name] = value
+    for capacity in device.capacities:
+        domain, _, name = capacity.name.partition("/")
+        fields["capacity"].setdefault(domain, {})[name] = {"quantity": capacity.total}
     return {"driver": device.driver, "allowMultipleAllocations": device.is_shareable, **fields}
-
-
-def _value(attribute: Attribute) -> object:
-    convert = {"capacity": _quantity, "version": _semver}.get(attribute.kind)
-    return attribute.value if convert is None else convert(str(attribute.value))
 
 
 def _quantity(text: str) -> _Typed:

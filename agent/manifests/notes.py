@@ -1,5 +1,8 @@
 """Notes on values that are accepted, as in Karpenter, but have no effect here or a surprising one."""
 
+from collections.abc import Mapping
+
+from agent.core.devices.drivers import SHARING, SHARING_MODES
 from agent.manifests.ami_families import SUPPORTED
 from agent.manifests.disks import kubelet_devices
 from agent.manifests.nodeclass import EC2NodeClassSpec
@@ -11,7 +14,7 @@ from agent.model import names
 _CLASS = ("karpenter.k8s.aws", "EC2NodeClass")
 
 
-def class_notes(spec: EC2NodeClassSpec) -> tuple[str, ...]:
+def class_notes(spec: EC2NodeClassSpec, annotations: Mapping[str, str] | None = None) -> tuple[str, ...]:
     """Return a ``path: message`` line for each setting of a node class that has no effect, or a surprising effect."""
     notes = []
     if spec.associate_public_ip_address and len(spec.network_interfaces) > 1:
@@ -26,6 +29,10 @@ def class_notes(spec: EC2NodeClassSpec) -> tuple[str, ...]:
         notes.append("spec.instanceStorePolicy: userData must combine the local disks itself; they are counted on")
     if note := _disk_note(spec):
         notes.append(note)
+    if (mode := (annotations or {}).get(SHARING, "")) not in {"", "disabled"} and not SHARING_MODES.fullmatch(mode):
+        notes.append(
+            f"metadata.annotations: {SHARING} must be disabled, memory, unlimited or a number; no GPU is shared"
+        )
     return tuple(notes)
 
 

@@ -12,16 +12,31 @@ CLASS_RESOURCE: Final = "deviceclass.resource.kubernetes.io/"
 """Prefix of the extended resource by which pods ask for the devices of a DeviceClass; the class's name follows."""
 DeviceId = tuple[str, str, str]
 """Driver, pool and name."""
+CapacityAmounts = tuple[tuple[str, int], ...]
+"""Names of capacities, each with an amount in thousandths. A name may lack the driver's domain."""
 Terms = tuple[tuple[Requirement, ...], ...]
 
 
 class Attribute(msgspec.Struct, frozen=True, gc=False):
-    """An attribute or a capacity of a device. The name includes the domain."""
+    """An attribute of a device. The name includes the domain."""
 
     name: str
-    kind: Literal["string", "int", "bool", "version", "capacity", "unknown"]
+    kind: Literal["string", "int", "bool", "version", "unknown"]
     """``unknown``: only a running node knows the value. Devices with equal placeholders will have equal values."""
     value: str | int | bool
+
+
+class Capacity(msgspec.Struct, frozen=True, gc=False):
+    """A capacity of a device, with its ``requestPolicy``. The name includes the domain. Amounts are in thousandths."""
+
+    name: str
+    total: int
+    default: int | None = None
+    """What a request consumes if it names no amount. None: the total."""
+    least: int = 0
+    step: int = 0
+    most: int | None = None
+    valid_values: tuple[int, ...] = ()
 
 
 class Device(msgspec.Struct, frozen=True, cache_hash=True):
@@ -34,6 +49,12 @@ class Device(msgspec.Struct, frozen=True, cache_hash=True):
     is_shareable: bool = False
     """``allowMultipleAllocations``."""
     is_tainted: bool = False
+    capacities: tuple[Capacity, ...] = ()
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether Joinery plans several allocations of the device. It never does for a partition."""
+        return self.is_shareable and not self.counter_sets
 
 
 class ResourceSlice(msgspec.Struct, frozen=True):
@@ -66,6 +87,8 @@ class DeviceRequest(msgspec.Struct, frozen=True):
     selectors: tuple[str, ...] = ()
     count: int | None = 1
     """None: all that match."""
+    capacity: CapacityAmounts = ()
+    """``capacity.requests``."""
 
 
 class DeviceConstraint(msgspec.Struct, frozen=True):
@@ -84,13 +107,13 @@ class ClaimSpec(msgspec.Struct, frozen=True, cache_hash=True):
     """The alternatives of each request, in order of preference. Requests with ``adminAccess`` are left out."""
     constraints: tuple[DeviceConstraint, ...] = ()
     has_admin_access: bool = False
-    has_capacity_requests: bool = False
 
 
 class Allocation(msgspec.Struct, frozen=True):
     """The devices that kube-scheduler gave to a claim."""
 
-    devices: tuple[DeviceId, ...] = ()
+    devices: tuple[tuple[DeviceId, CapacityAmounts], ...] = ()
+    """Each device with its ``consumedCapacity``."""
     terms: Terms = ()
     """The nodes that can use them. Empty: all."""
     has_other_consumers: bool = False
@@ -129,3 +152,8 @@ class Undecided(msgspec.Struct, frozen=True):
     missing: str = ""
     """The attribute that it reads and the device lacks."""
     error: str = ""
+
+
+def qualified(name: str, driver: str) -> str:
+    """Return the name of an attribute, capacity or counter set with its domain, which by default is the driver."""
+    return name if "/" in name else f"{driver}/{name}"

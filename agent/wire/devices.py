@@ -8,6 +8,8 @@ import msgspec
 from agent.model.devices import (
     Allocation,
     Attribute,
+    Capacity,
+    CapacityAmounts,
     ClaimSpec,
     Device,
     DeviceClass,
@@ -16,8 +18,10 @@ from agent.model.devices import (
     ResourceClaim,
     ResourceClaimTemplate,
     ResourceSlice,
+    qualified,
 )
 from agent.model.names import NodeName
+from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
 from agent.wire.objects import WireFault, WireMeta
 from agent.wire.reading import reader
@@ -44,8 +48,49 @@ class _Value(msgspec.Struct):
             yield Attribute(name, "version", self.version)
 
 
-class _Capacity(msgspec.Struct):
+def _thousandths(quantity: str | int) -> int:
+    """Parse a quantity into thousandths. Raises ``WireFault`` if it is invalid or negative."""
+    try:
+        amount = parse_cpu_milli(str(quantity))
+    except QuantityError as error:
+        raise WireFault(str(error)) from error
+    if amount < 0:
+        raise WireFault(f"the capacity {quantity} must not be negative")
+    return amount
+
+
+def _amounts(quantities: dict[str, str | int] | None) -> CapacityAmounts:
+    return tuple(sorted((name, _thousandths(quantity)) for name, quantity in (quantities or {}).items()))
+
+
+class _Range(msgspec.Struct):
+    min: str | int | None = None
+    max: str | int | None = None
+    step: str | int | None = None
+
+
+class _Policy(msgspec.Struct, rename="camel"):
+    default: str | int | None = None
+    valid_range: _Range | None = None
+    valid_values: tuple[str | int, ...] | None = None
+
+
+class _Capacity(msgspec.Struct, rename="camel"):
     value: str | int
+    request_policy: _Policy | None = None
+
+    def model(self, name: str) -> Capacity:
+        policy = self.request_policy or _Policy()
+        valid = policy.valid_range or _Range()
+        return Capacity(
+            name,
+            _thousandths(self.value),
+            default=None if policy.default is None else _thousandths(policy.default),
+            least=_thousandths(valid.min or 0),
+            step=_thousandths(valid.step or 0),
+            most=None if valid.max is None else _thousandths(valid.max),
+            valid_values=tuple(sorted(map(_thousandths, policy.valid_values or ()))),
+        )
 
 
 class _Consumption(msgspec.Struct, rename="camel"):
@@ -67,22 +112,15 @@ class WireDevice(msgspec.Struct, rename="camel"):
     taints: tuple[_Taint, ...] | None = None
 
     def model(self, driver: str) -> Device:
-        """Convert the device to its model.
-
-        Names of attributes, capacities and counter sets get the prefix ``driver/`` unless they already have a domain.
-        """
-
-        def qualified(name: str) -> str:
-            return name if "/" in name else f"{driver}/{name}"
-
-        attributes = [one for name, value in (self.attributes or {}).items() for one in value.model(qualified(name))]
-        attributes += [Attribute(qualified(n), "capacity", str(c.value)) for n, c in (self.capacity or {}).items()]
+        """Convert the device to its model. Raises ``WireFault`` if a capacity is invalid."""
+        attributes = (self.attributes or {}).items()
         return Device(
             driver,
-            tuple(attributes),
-            frozenset(qualified(used.counter_set) for used in self.consumes_counters or ()),
+            tuple(one for name, value in attributes for one in value.model(qualified(name, driver))),
+            frozenset(qualified(used.counter_set, driver) for used in self.consumes_counters or ()),
             bool(self.allow_multiple_allocations),
             any(taint.effect in {"NoSchedule", "NoExecute"} for taint in self.taints or ()),
+            tuple(capacity.model(qualified(name, driver)) for name, capacity in (self.capacity or {}).items()),
         )
 
 
@@ -164,6 +202,7 @@ class _Exactly(msgspec.Struct, rename="camel"):
             self.device_class_name,
             tuple(selector.cel.expression for selector in self.selectors or ()),
             None if self.allocation_mode == "All" else self.count or 1,
+            _amounts(self.capacity.requests if self.capacity else None),
         )
 
 
@@ -207,9 +246,6 @@ class _ClaimSpec(msgspec.Struct):
             tuple(tuple(one.model(request.name) for one in request.alternatives) for request in ordinary),
             tuple(constraint.model() for constraint in devices.constraints or ()),
             has_admin_access=len(ordinary) < len(devices.requests or ()),
-            has_capacity_requests=any(
-                one.capacity and one.capacity.requests for r in ordinary for one in r.alternatives
-            ),
         )
 
 
@@ -218,6 +254,7 @@ class _Result(msgspec.Struct, rename="camel"):
     pool: str
     device: str
     admin_access: bool | None = None
+    consumed_capacity: dict[str, str | int] | None = None
 
 
 class _Results(msgspec.Struct):
@@ -243,7 +280,7 @@ class _ClaimStatus(msgspec.Struct, rename="camel"):
             return None
         results = (self.allocation.devices or _Results()).results or ()
         return Allocation(
-            tuple((result.driver, result.pool, result.device) for result in results if not result.admin_access),
+            tuple(((r.driver, r.pool, r.device), _amounts(r.consumed_capacity)) for r in results if not r.admin_access),
             (self.allocation.node_selector or NodeSelector()).model(),
             any(consumer.resource != "pods" for consumer in self.reserved_for or ()),
         )

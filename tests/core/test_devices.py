@@ -4,7 +4,6 @@ import json
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,6 +11,7 @@ from agent.manifests.device_selectors import matches
 from agent.model import names
 from agent.model.devices import Undecided
 from agent.wire.devices import resource_slice
+from tests.core.device_plans import ATTRIBUTES, EFA, actions, bought, gpu_node, gpu_pool, plan, refusals, user
 from tests.device_objects import (
     NVIDIA,
     PCIE_ROOT,
@@ -26,61 +26,9 @@ from tests.device_objects import (
     selectors,
     template,
 )
-from tests.report.plans import catalogue, claim, examples, node, planned, pod, pool, run, running, world, written
+from tests.report.plans import catalogue, examples, planned, pod, pool, run, world, written
 
-EFA = "efa.networking.k8s.aws"
-ATTRIBUTES = f"device.attributes['{NVIDIA}']"
-FAMILIES = ("m5", "g4dn", "g5", "g6e", "p4d", "p5", "trn1")
 NEURON = "device.attributes['neuron.aws.com']"
-
-
-def gpu_pool(*families: str, **spec: Any) -> Json:
-    made = pool(**spec)
-    made["spec"]["template"]["spec"]["requirements"] = [
-        {"key": "karpenter.k8s.aws/instance-family", "operator": "In", "values": list(families or FAMILIES)},
-        {"key": names.CAPACITY_TYPE, "operator": "In", "values": ["on-demand"]},
-    ]
-    return made
-
-
-def plan(folder: Path, *objects: Json) -> Json:
-    pools = () if any(one["kind"] == "NodePool" for one in objects) else (gpu_pool(),)
-    listed = {"apiVersion": "v1", "kind": "List", "items": [*pools, *objects]}
-    return planned(["-f", written(folder, "objects.json", listed)])
-
-
-def actions(answer: Json, action: str) -> list[Json]:
-    return [one for one in answer["actions"] if one["action"] == action]
-
-
-def bought(answer: Json) -> list[str]:
-    return sorted(launch["instanceType"] for launch in actions(answer, "launch"))
-
-
-def refusals(answer: Json) -> str:
-    return json.dumps(answer["unschedulable"], ensure_ascii=False)
-
-
-def gpu_node(name: str, instance_type: str, *, is_published: bool = True) -> list[Json]:
-    """Return a node with its NodeClaim and its slice. Without the slice it is not initialized."""
-    labels = {
-        names.INSTANCE_TYPE: instance_type,
-        names.ZONE: "us-east-1a",
-        names.CAPACITY_TYPE: "on-demand",
-        "karpenter.k8s.aws/instance-family": instance_type.partition(".")[0],
-    }
-    ours, there = claim(name, f"aws:///a/{name}"), node(name, f"aws:///a/{name}", **labels)
-    ours["metadata"]["labels"] |= labels
-    ours["spec"]["resources"]["requests"] = {f"devices.joinery.sh/{NVIDIA}": "1"}
-    if not is_published:
-        ours["status"]["conditions"].pop()
-    return [ours, there, *([gpu_slice(name, instance_type)] if is_published else [])]
-
-
-def user(name: str, on: str, claim_name: str) -> Json:
-    made = running(name, on)
-    made["spec"] |= claiming(name, claim=claim_name)["spec"]
-    return made
 
 
 def alternative(name: str, *expressions: str, count: int = 1) -> Json:
@@ -121,6 +69,12 @@ def alternative(name: str, *expressions: str, count: int = 1) -> Json:
             "g5.12xlarge",
         ),
         ({"requests": [request(), request(name="efa", of=EFA)]}, "g4dn.8xlarge"),
+        (
+            {"requests": [request(), request(name="efa", of=EFA)], "constraints": [{"matchAttribute": PCIE_ROOT}]},
+            "p5.48xlarge",
+        ),
+        ({"requests": [request(f"{NEURON}.resourceType == 'neuron_device'", of="neuron.aws.com")]}, "trn1.2xlarge"),
+        ({"requests": [request(capacity={"requests": {"memory": "20Gi"}})]}, "g5.xlarge"),
         ({"requests": [request(f"{NEURON}.instanceType == 'trn1.32xlarge'", of="neuron.aws.com")]}, "trn1.32xlarge"),
     ],
 )
@@ -142,7 +96,9 @@ def test_a_claim_buys_the_cheapest_type_that_satisfies_it(tmp_path: Path, device
         (request("device.driver =="), "cannot be evaluated"),
         (request("cel.bind(a, 1)"), "cannot be evaluated"),
         (request(adminAccess=True), "adminAccess"),
-        (request(capacity={"requests": {"memory": "1Gi"}}), "a share of a device"),
+        (request(capacity={"requests": {"memory": "1Ti"}}), "with as much memory as its capacity.requests ask"),
+        (request(f"{ATTRIBUTES}.architecture == 'Ampere' && {ATTRIBUTES}.index == 0"), "selects devices by index"),
+        (request(f"{ATTRIBUTES}.architecture == 'Pascal'"), "no instance type is known to have a device for which"),
     ],
 )
 def test_what_cannot_be_promised_buys_nothing_and_says_why(tmp_path: Path, wanted: Json, why: str) -> None:
@@ -164,6 +120,22 @@ def test_connected_neuron_devices_come_in_groups(tmp_path: Path, count: int, nod
     pods = (claiming(name, template="t") for name in "abcde")
     types = catalogue(name="trn2.48xlarge", capacity=capacity)
     assert len(bought(planned(world(tmp_path, pool(), wanted, *pods, types=types)))) == nodes
+
+
+def test_neuron_devices_get_the_adapters_of_their_group(tmp_path: Path) -> None:
+    capacity = {"cpu": "192", "memory": "2Ti", "pods": "110", "aws.amazon.com/neuron": "16", names.EFA: "16"}
+    both = (request(of="neuron.aws.com", count=4), request(name="efa", of=EFA, count=4))
+    wanted = template("t", *both, constraints=[{"matchAttribute": "resource.aws.com/devicegroup4_id"}])
+    pods = (claiming(name, template="t") for name in "abcde")
+    types = catalogue(name="trn2.48xlarge", capacity=capacity)
+    assert len(bought(planned(world(tmp_path, pool(), wanted, *pods, types=types)))) == 2
+
+
+@pytest.mark.parametrize("fields", [{"count": 2}, {"allocationMode": "All"}])
+def test_a_node_for_a_claim_on_adapters_gets_all_of_them(tmp_path: Path, fields: Json) -> None:
+    wanted = (template("t", request(of=EFA, **fields)), claiming("p", template="t"))
+    [launch] = actions(plan(tmp_path, gpu_pool("p4d"), *wanted), "launch")
+    assert launch["requests"]["devices.joinery.sh/dra.net"] == "4"
 
 
 def test_each_pod_gets_its_own_reason(tmp_path: Path) -> None:

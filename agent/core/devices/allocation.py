@@ -4,6 +4,7 @@ The rules are those of k8s.io/dynamic-resource-allocation/structured. The search
 allocations than exist, but each one that it finds is valid.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import islice, product
@@ -11,12 +12,23 @@ from typing import Final
 
 import msgspec
 
-from agent.model.devices import ClaimSpec, Device, DeviceClass, DeviceConstraint, DeviceRequest, Undecided
+from agent.model.devices import (
+    Capacity,
+    ClaimSpec,
+    Device,
+    DeviceClass,
+    DeviceConstraint,
+    DeviceRequest,
+    Undecided,
+    qualified,
+)
 
 Matcher = Callable[[str, Device], bool | Undecided]
 """Evaluates a CEL selector for a device."""
 MOST_DEVICES: Final = 32
 """Kubernetes allocates no more to one claim."""
+MOST_TIMES: Final = 256
+"""Allocations on one node are counted up to this number, because a device may be shared without limit."""
 _MOST_VARIANTS: Final = 64
 _MOST_ATTEMPTS: Final = 4096
 
@@ -26,6 +38,12 @@ class Inventory(msgspec.Struct, frozen=True, cache_hash=True):
 
     free: tuple[Device, ...] = ()
     taken: tuple[Device, ...] = ()
+    consumed: tuple[tuple[tuple[int, str], int], ...] = ()
+    """What is allocated of shared devices, which stay in ``free``: ((index in ``free``, capacity), amount)."""
+
+
+_Needs = dict[object, tuple[int, int]]
+"""What one allocation uses up: (amount needed, total amount) for each device, capacity or counter set."""
 
 
 class Variant(msgspec.Struct, frozen=True, cache_hash=True):
@@ -55,7 +73,7 @@ def variants(specs: Sequence[ClaimSpec], classes: Mapping[str, DeviceClass]) -> 
             for constraint in spec.constraints
         )
         requests = tuple(
-            DeviceRequest("", r.device_class, (*classes[r.device_class].selectors, *r.selectors), r.count)
+            DeviceRequest("", r.device_class, (*classes[r.device_class].selectors, *r.selectors), r.count, r.capacity)
             for r in chosen
         )
         yield Variant(requests, tuple(entry for entry in constraints if entry[1]))
@@ -70,78 +88,126 @@ def is_selected(selectors: Sequence[str], device: Device, matches: Matcher) -> b
     return all(matches(selector, device) is True for selector in selectors)
 
 
+def consumption(request: DeviceRequest, device: Device) -> dict[str, int] | None:
+    """Return how much of each capacity the request consumes if it gets the device, or None if the device is too small.
+
+    A device that is not shared is taken whole, so the result is then empty.
+    """
+    asked = {qualified(name, device.driver): amount for name, amount in request.capacity}
+    totals = {capacity.name: capacity.total for capacity in device.capacities}
+    if any(name not in totals or amount > totals[name] for name, amount in asked.items()):
+        return None
+    consumed = {}
+    for capacity in device.capacities if device.is_divisible else ():
+        amount = _rounded_up(asked.get(capacity.name), capacity)
+        if amount is None or amount > capacity.total:
+            return None
+        consumed[capacity.name] = amount
+    return consumed
+
+
+def _rounded_up(asked: int | None, capacity: Capacity) -> int | None:
+    """Return the smallest amount that covers the request and that the capacity's policy allows, or None."""
+    if asked is None:
+        return capacity.total if capacity.default is None else capacity.default
+    if capacity.valid_values:
+        return next((value for value in capacity.valid_values if value >= asked), None)
+    amount = max(asked, capacity.least)
+    if capacity.step:
+        amount += (capacity.least - amount) % capacity.step
+    return amount if capacity.most is None or amount <= capacity.most else None
+
+
 @lru_cache(maxsize=1 << 14)
 def times(alternatives: tuple[Variant, ...], inventory: Inventory, matches: Matcher) -> int:
-    """Return how many times a node's free devices can satisfy a set of claims.
+    """Return how many times a node's free devices can satisfy a set of claims, up to ``MOST_TIMES``.
 
     ``alternatives`` are the ways to satisfy the claims, in order of preference. Each is allocated as often as it fits
     before the next is tried.
     """
+    used = Counter[object]({name: 1 for device in inventory.taken for name in device.counter_sets})
+    used.update(dict(inventory.consumed))
     count = 0
     for variant in alternatives:
-        while chosen := _allocate(variant, inventory, matches):
-            left = tuple(device for number, device in enumerate(inventory.free) if number not in chosen)
-            inventory = Inventory(left, (*inventory.taken, *(inventory.free[number] for number in chosen)))
-            count += 1
+        candidates = [_candidates(request, inventory, matches) for request in variant.requests]
+        while count < MOST_TIMES and (after := _allocate(variant, inventory, candidates, used)) is not None:
+            used, count = after, count + 1
     return count
 
 
-def _allocate(variant: Variant, inventory: Inventory, matches: Matcher) -> set[int]:
-    """Find free devices that satisfy the variant once, and return their indexes in ``inventory.free``.
+def _candidates(request: DeviceRequest, inventory: Inventory, matches: Matcher) -> dict[int, _Needs]:
+    """Return the free devices that suit the request, by index, each with what its allocation would use up.
 
-    Returns an empty set if no such devices were found.
+    A request for all devices has no candidates if one that it selects is taken.
     """
-    free, candidates, counts = inventory.free, [], []
-    for request in variant.requests:
-        selected = [number for number, device in enumerate(free) if is_selected(request.selectors, device, matches)]
-        if request.count is None and any(is_selected(request.selectors, d, matches) for d in inventory.taken):
-            return set()
-        if len(selected) < (request.count or 1):
-            return set()
-        candidates.append(selected)
-        counts.append(request.count or len(selected))
+    if request.count is None and any(is_selected(request.selectors, device, matches) for device in inventory.taken):
+        return {}
+    found = dict[int, _Needs]()
+    for number, device in enumerate(inventory.free):
+        if is_selected(request.selectors, device, matches) and (consumed := consumption(request, device)) is not None:
+            if device.is_divisible:
+                found[number] = {(number, c.name): (consumed[c.name], c.total) for c in device.capacities}
+            else:  # only one partition of a physical device is used at a time
+                found[number] = dict.fromkeys((number, *device.counter_sets), (1, 1))
+    return found
+
+
+def _allocate(
+    variant: Variant, inventory: Inventory, candidates: Sequence[Mapping[int, _Needs]], used: Counter[object]
+) -> Counter[object] | None:
+    """Allocate devices for the variant once. Return what is used up afterwards, or None if no devices were found.
+
+    ``candidates`` has an entry for each request. The values of ``matchAttribute`` constraints are tried one by one.
+    """
+    free = inventory.free
+    counts = [request.count or len(some) or 1 for request, some in zip(variant.requests, candidates, strict=True)]
+    left = [{n: needs for n, needs in some.items() if _has_room(needs, used)} for some in candidates]
     matched = [(constraint.attribute, about) for constraint, about in variant.constraints if not constraint.is_distinct]
-    values = (dict.fromkeys(_attribute(free[n], name) for n in candidates[min(about)]) for name, about in matched)
+    values = (dict.fromkeys(_attribute(free[n], name) for n in left[min(about)]) for name, about in matched)
     for agreed in islice(product(*values), _MOST_ATTEMPTS):
-        narrowed = list(candidates)
+        narrowed = list(left)
         for (name, about), value in zip(matched, agreed, strict=True):
             for place in about:
-                narrowed[place] = [
-                    n for n in narrowed[place] if value is not None and _attribute(free[n], name) == value
-                ]
-        if chosen := _choose_devices(variant, inventory, narrowed, counts):
-            return chosen
-    return set()
+                narrowed[place] = {
+                    n: needs for n, needs in narrowed[place].items() if value and _attribute(free[n], name) == value
+                }
+        if (after := _choose_devices(variant, inventory, narrowed, counts, used)) is not None:
+            return after
+    return None
 
 
 def _choose_devices(
-    variant: Variant, inventory: Inventory, candidates: Sequence[list[int]], counts: Sequence[int]
-) -> set[int]:
-    """Choose devices for all requests, and return their indexes in ``inventory.free``.
+    variant: Variant,
+    inventory: Inventory,
+    candidates: Sequence[Mapping[int, _Needs]],
+    counts: Sequence[int],
+    before: Counter[object],
+) -> Counter[object] | None:
+    """Choose ``counts[i]`` of ``candidates[i]`` for each request i. Return what is used up afterwards, or None.
 
-    Request i needs ``counts[i]`` devices out of ``candidates[i]``. The result is empty if any request cannot be filled.
-
-    The request with the fewest candidates chooses first. Only one partition of a physical device is used at a time.
-    Devices under a ``distinctAttribute`` constraint must differ in that attribute.
+    The request with the fewest candidates chooses first. Devices under a ``distinctAttribute`` constraint must differ
+    in that attribute.
     """
-    chosen = set[int]()
-    used: set[object] = {name for device in inventory.taken for name in device.counter_sets}
+    used, seen = before.copy(), set[object]()
     for place in sorted(range(len(counts)), key=lambda place: len(candidates[place])):
         distinct = [
             (n, c.attribute) for n, (c, about) in enumerate(variant.constraints) if c.is_distinct and place in about
         ]
-        wanted = len(chosen) + counts[place]
-        for number in candidates[place]:
-            device = inventory.free[number]
-            values = {(constraint, _attribute(device, name)) for constraint, name in distinct}
-            exclusive = {number, *device.counter_sets, *values}
-            if len(chosen) < wanted and used.isdisjoint(exclusive) and all(value is not None for _, value in values):
-                chosen.add(number)
-                used |= exclusive
-        if len(chosen) < wanted:
-            return set()
-    return chosen
+        wanted = counts[place]
+        for number, needs in candidates[place].items():
+            values = {(constraint, _attribute(inventory.free[number], name)) for constraint, name in distinct}
+            if wanted and _has_room(needs, used) and seen.isdisjoint(values) and all(value for _, value in values):
+                used.update({key: amount for key, (amount, _) in needs.items()})
+                seen |= values
+                wanted -= 1
+        if wanted:
+            return None
+    return used
+
+
+def _has_room(needs: _Needs, used: Counter[object]) -> bool:
+    return all(used[key] + amount <= total for key, (amount, total) in needs.items())
 
 
 def _attribute(device: Device, name: str) -> object:
-    return next((a for a in device.attributes if a.name == name and a.kind != "capacity"), None)
+    return next((attribute for attribute in device.attributes if attribute.name == name), None)

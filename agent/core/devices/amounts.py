@@ -1,27 +1,43 @@
 """Expresses ResourceClaims as resource requests, and a node's devices (its inventory) as amounts of those resources.
 
-* ``devices.joinery.sh/DRIVER`` counts the devices of a driver. All claims compete for it.
+* ``devices.joinery.sh/DRIVER`` counts the devices of a driver, or their shares. All claims compete for it.
 * ``claims.joinery.sh/DIGEST`` counts how many times one set of claims can be allocated. This captures the claims'
   selectors and constraints. It is left out where counting devices gives the same result.
 * ``claims.joinery.sh/all-DRIVER`` keeps other new claims for a driver off a node where one claim takes all devices.
+* ``claims.joinery.sh/capacity-NAME`` counts a capacity of shared devices, such as their memory.
+* ``claims.joinery.sh/paused-DIGEST`` marks the claims for which a NodePool has stopped buying. All devices provide it.
 * An extended resource that a DeviceClass serves counts the devices of that class.
 """
 
 import hashlib
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Final
 
 import msgspec
 
-from agent.core.devices.allocation import MOST_DEVICES, Inventory, Matcher, Variant, is_selected, times, variants
+from agent.core.devices.allocation import (
+    MOST_DEVICES,
+    MOST_TIMES,
+    Inventory,
+    Matcher,
+    Variant,
+    consumption,
+    is_selected,
+    times,
+    variants,
+)
 from agent.core.devices.inventories import Inventories
-from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, Undecided
+from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, Undecided, qualified
 from agent.model.reasons import count
 from agent.model.resources import ALLOCATIONS, DEVICES, ZERO, Resources
 
 _WHOLE_NODE: Final = 1 << 10
 """More than a node has pods."""
+_CAPACITY: Final = f"{ALLOCATIONS}capacity-"
+_PAUSED: Final = f"{ALLOCATIONS}paused-"
 _OVERLAY: Final = "a NodeOverlay can describe more devices (docs/devices.md)"
 
 
@@ -39,8 +55,8 @@ def impossible(why: str) -> Demand:
     return Demand(Resources.of({_digest_resource(why): 1}), why)
 
 
-def _digest_resource(content: object) -> str:
-    return ALLOCATIONS + hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()[:12]
+def _digest_resource(content: object, prefix: str = ALLOCATIONS) -> str:
+    return prefix + hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()[:12]
 
 
 class Amounts:
@@ -79,8 +95,47 @@ class Amounts:
         """The class behind each requested extended resource."""
         for name, one in self.served.items():
             self._counted[name] = (Variant((DeviceRequest("", one.meta.name, one.selectors),)),)
-        whole = {r.device_class for spec in specs for request in spec.requests for r in request if r.count is None}
-        self._taken_whole = {self._driver(name) for name in whole & self._classes.keys()} - {""}
+        requests = {
+            r for spec in specs for request in spec.requests for r in request if r.device_class in self._classes
+        }
+        requests |= {DeviceRequest("", one.meta.name) for one in self.served.values()}
+        self._taken_whole = {self._driver(r.device_class) for r in requests if r.count is None} - {""}
+        self._divisible = {device for inventory in self._everywhere for device in inventory.free if device.is_divisible}
+        self._shared = {(d.driver, capacity.name) for d in self._divisible for capacity in d.capacities}
+        """The driver and the name of each capacity of shared devices."""
+        self._defaulted = {
+            name
+            for driver, name in self._shared
+            for r in requests
+            if self._driver(r.device_class) == driver and all(qualified(own, driver) != name for own, _ in r.capacity)
+        }
+        """The capacities of shared devices for which some claim names no amount."""
+        self._sizes = defaultdict[str, set[int]](set)
+        """The amounts that requests consume of each capacity of shared devices."""
+        self._pausable: dict[str, tuple[ClaimSpec, ...]] = {}
+        self.paused: frozenset[str] = frozenset()
+        """The resources for which a NodePool has stopped buying."""
+
+    def drivers(self) -> dict[str, str]:
+        """Return the driver behind each resource that counts requested devices."""
+        served = {name: self._driver(one.meta.name) for name, one in self.served.items()}
+        requested = (name for demand in self._demands.values() for name, _ in demand.requests.extended)
+        counted = {name: name.removeprefix(DEVICES) for name in requested if name.startswith(DEVICES)}
+        return {name: driver for name, driver in sorted((served | counted).items()) if driver}
+
+    def pause_resource(self, specs: tuple[ClaimSpec, ...]) -> str:
+        """Return the name of the resource by which a NodePool can stop buying for exactly these claims."""
+        name = _pause_resource(specs)
+        self._pausable[name] = specs
+        return name
+
+    def is_offered(self, resource: str, devices: Sequence[Device]) -> bool:
+        """Return whether a node with these devices, all of them free, has any of the resource."""
+        if resource.startswith(DEVICES):
+            return any(DEVICES + device.driver == resource for device in devices)
+        specs = self._pausable.get(resource)
+        alternatives = self._counted.get(resource, ()) if specs is None else self.demand(specs).alternatives
+        return self._fits(alternatives, [Inventory(tuple(devices))])
 
     def demand(self, specs: tuple[ClaimSpec, ...]) -> Demand:
         """Return the resource requests that stand for these claims together. The result is cached."""
@@ -92,7 +147,9 @@ class Amounts:
     def supply(self, inventory: Inventory) -> Mapping[str, int]:
         """Return the resource amounts that a node's free devices provide. Resources with amount 0 are left out."""
         if inventory not in self._supplies:
-            amounts = Counter(DEVICES + device.driver for device in inventory.free)
+            amounts = self._device_counts(inventory)
+            amounts.update({_CAPACITY + name: self._capacity_left(inventory, name) for name in self._sizes})
+            amounts.update({name: _WHOLE_NODE for name in self.paused if name.startswith(_PAUSED)})
             amounts.update(
                 {
                     _all_devices_resource(driver): _WHOLE_NODE
@@ -104,10 +161,47 @@ class Amounts:
             self._supplies[inventory] = +amounts
         return self._supplies[inventory]
 
+    def _device_counts(self, inventory: Inventory) -> Counter[str]:
+        """Return the number of free devices of each driver, by resource. A shared device counts once for each share.
+
+        If some claim names no amount of a capacity, a share is at least the capacity's default.
+        """
+        counts, consumed = Counter[str](), dict(inventory.consumed)
+        for number, device in enumerate(inventory.free):
+            shares = [MOST_TIMES if device.is_divisible else 1]
+            for one in device.capacities if device.is_divisible else ():
+                default = one.total if one.default is None else one.default
+                if size := (default if one.name in self._defaulted else one.least):
+                    shares.append(max(0, one.total - consumed.get((number, one.name), 0)) // size)
+            counts[DEVICES + device.driver] += min(shares)
+        return counts
+
+    def _capacity_left(self, inventory: Inventory, name: str) -> int:
+        """Return how much of a capacity the node's devices are sure to provide, in whichever order the pods come.
+
+        A request cannot span devices, so a rest may be lost on each device but the last. A device that is not shared
+        counts as enough for the largest request.
+        """
+        consumed, sizes = dict(inventory.consumed), self._sizes[name]
+        unit, largest = math.gcd(*sizes), max(sizes)
+        left = [
+            max(0, one.total - consumed.get((number, name), 0)) // unit * unit
+            for number, device in enumerate(inventory.free)
+            for one in device.capacities
+            if one.name == name and device.is_divisible
+        ]
+        whole = largest * sum(not d.is_divisible and (d.driver, name) in self._shared for d in inventory.free)
+        return whole + max(sum(left) - max(0, len(left) - 1) * (largest - unit), max(left, default=0))
+
+    def _least_consumption(self, request: DeviceRequest) -> dict[str, int]:
+        """Return what the request consumes of each capacity on every shared device that suits it."""
+        selected = (device for device in self._divisible if is_selected(request.selectors, device, self._matches))
+        each = [consumed for device in selected if (consumed := consumption(request, device)) is not None]
+        least = {name: min(consumed.get(name, 0) for consumed in each) for name in set[str]().union(*each)}
+        return {name: amount for name, amount in least.items() if amount}
+
     def _unsupported(self, spec: ClaimSpec) -> Iterator[str]:
         """Yield each reason why Joinery cannot launch a node for the claim."""
-        if spec.has_capacity_requests:
-            yield "it claims a share of a device (capacity.requests), which Joinery does not support"
         if sum(min(r.count or 1 for r in request) for request in spec.requests) > MOST_DEVICES:
             yield f"it claims more than {MOST_DEVICES} devices in one claim, which Kubernetes never allocates"
         for name in (r.device_class for request in spec.requests for r in request):
@@ -130,6 +224,8 @@ class Amounts:
         first = next((v for inventories in places for v in every if self._fits((v,), inventories)), every[0])
         requests = self._requests(first)
         alike = tuple(variant for variant in every if self._requests(variant) == requests)
+        for name, amount in (entry for r in first.requests for entry in self._least_consumption(r).items()):
+            self._sizes[name].add(amount)
         refusal = "" if self._fits(alike, self._inventories.of_type.values()) else self._refusal(first)
         if refusal or not all(self._is_implied(alike, requests, inventory) for inventory in self._everywhere):
             self._counted[_digest_resource(alike)] = alike
@@ -144,7 +240,7 @@ class Amounts:
 
         It does not if selectors or constraints rule out some of the devices.
         """
-        there = Counter(DEVICES + device.driver for device in inventory.free)
+        there = self._device_counts(inventory)
         counts = [there[name] // amount for name, amount in requests.extended if name.startswith(DEVICES)]
         return bool(counts) and min(counts) == times(alternatives, inventory, self._matches)
 
@@ -154,6 +250,8 @@ class Amounts:
         for request in variant.requests:
             served = (name for name, one in self.served.items() if one.meta.name == request.device_class)
             amounts.update(dict.fromkeys(served, request.count or 1))
+            consumed = self._least_consumption(request).items()
+            amounts.update({_CAPACITY + name: amount * (request.count or 1) for name, amount in consumed})
             if driver := self._driver(request.device_class):
                 amounts[DEVICES + driver] += request.count or 1
                 if driver in self._taken_whole:
@@ -183,6 +281,9 @@ class Amounts:
                     unknown = f"no instance type is known to have devices of DeviceClass {request.device_class}"
                     return self._why_no_match(selector, devices) if number >= of_class else f"{unknown}; {_OVERLAY}"
                 devices = selected
+            if not (devices := [device for device in devices if consumption(request, device) is not None]):
+                asked = " and ".join(name for name, _ in request.capacity)
+                return f"no instance type is known to have a device with as much {asked} as its capacity.requests ask"
             most = max((sum(device in devices for device in inventory.free) for inventory in inventories), default=0)
             if most < (request.count or 1):
                 wanted = count(request.count or 1, "device")
@@ -194,12 +295,19 @@ class Amounts:
     def _why_no_match(self, selector: str, devices: Sequence[Device]) -> str:
         """Return why the selector matches none of the devices."""
         verdicts = [self._matches(selector, device) for device in devices]
-        text, first = " ".join(selector.split()), verdicts[0] if verdicts else False
-        if isinstance(first, Undecided) and False not in verdicts:
-            if first.missing:
-                return f"it selects devices by {first.missing}: no new node can promise that"
-            return f"its selector `{text}` cannot be evaluated: {first.error}"
+        text, undecided = " ".join(selector.split()), [one for one in verdicts if isinstance(one, Undecided)]
+        known = {a.name.partition("/")[2] for device in devices for a in device.attributes if a.kind != "unknown"}
+        known |= {capacity.name.partition("/")[2] for device in devices for capacity in device.capacities}
+        if missing := next((one.missing for one in undecided if one.missing and one.missing not in known), ""):
+            return f"it selects devices by {missing}: no new node can promise that"
+        if error := next((one.error for one in undecided if one.error), ""):
+            return f"its selector `{text}` cannot be evaluated: {error}"
         return f"no instance type is known to have a device for which `{text}` is true"
+
+
+@lru_cache(maxsize=1024)
+def _pause_resource(specs: tuple[ClaimSpec, ...]) -> str:
+    return _digest_resource(specs, _PAUSED)
 
 
 def _all_devices_resource(driver: str) -> str:

@@ -3,22 +3,30 @@
 Packing, consolidation and verification then handle devices like any other resource.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
 from agent.core.devices.allocation import Inventory, Matcher, times
-from agent.core.devices.amounts import Amounts
+from agent.core.devices.amounts import Amounts, impossible
 from agent.core.devices.inventories import Inventories
+from agent.core.devices.missing import Failures, foreseen, paused_resource, uninstalled
 from agent.core.devices.pods import ClaimingPods, on_types
+from agent.core.lifecycle.backoff import in_force
 from agent.core.scheduling.requirements import Requirements
 from agent.model import names
+from agent.model.buffers import CapacityBuffer
 from agent.model.devices import DeviceObjects
 from agent.model.ec2 import InstanceType
-from agent.model.kubernetes import DaemonSet, Node, NodeClaim, Pod
-from agent.model.plan import Snapshot
+from agent.model.kubernetes import DaemonSet, MissingDevices, Node, NodeClaim, NodePool, Pod
+from agent.model.names import ClaimName, PoolName
+from agent.model.plan import Backoff, Snapshot
+from agent.model.requests import PodSet
 from agent.model.resources import ALLOCATIONS, DEVICES, ZERO, Resources
+
+_Holder = TypeVar("_Holder", CapacityBuffer, PodSet)
 
 
 def may_use_devices(snapshot: Snapshot) -> bool:
@@ -34,7 +42,7 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
     """Return a copy of the snapshot in which DRA devices are ordinary resources.
 
     The pods' ResourceClaims become resource requests. Devices become capacity of nodes, NodeClaims and instance types.
-    If nothing uses devices, the snapshot is returned unchanged.
+    Each NodePool says which devices its nodes would lack. If nothing uses devices, the snapshot is returned unchanged.
     """
     requested = _requested_extended_resources(snapshot)
     if not (any(pod.device_claims for pod in _pods(snapshot)) or (requested and objects.classes)):
@@ -43,14 +51,37 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
     specs = {*(claim.spec for claim in objects.claims), *(template.spec for template in objects.templates)}
     amounts = Amounts(objects.classes, inventories, matches, requested=requested, specs=specs)
     claiming = ClaimingPods(cluster, objects, amounts)
+    failures, holds = (
+        Failures(cluster, inventories, amounts, claiming),
+        snapshot.memory.holds or snapshot.approvals.holds,
+    )
+    pauses = failures.pauses(in_force(cluster, holds.backoffs))
+    if not pauses.items() <= holds.backoffs.items():
+        # The decision stores the holds that it finds in the memory.
+        snapshot = replace(
+            snapshot, memory=replace(snapshot.memory, holds=replace(holds, backoffs=holds.backoffs | pauses))
+        )
+    pauses = {key: pause for key, pause in pauses.items() if pause.until > snapshot.now}
+    amounts.paused = frozenset(map(paused_resource, pauses))
     pods, allocated = claiming.resolved()
     daemonsets = tuple(_counted_daemonset(one, claiming, inventories, matches) for one in snapshot.daemonsets)
-    buffers = tuple(
-        replace(one, pod=claiming.template(one.pod)[0]) if one.pod and one.pod.device_claims else one
-        for one in snapshot.buffers
+    buffers = tuple(_with_counted_pod(one, claiming) for one in snapshot.buffers)
+    requests = tuple(
+        replace(one, pod_sets=tuple(_with_counted_pod(pod_set, claiming) for pod_set in one.pod_sets))
+        for one in snapshot.requests
+    )
+    # Files need not show the driver. Objects that come from a cluster have a UID.
+    absent = uninstalled(snapshot, inventories) if all(one.meta.uid for one in objects.classes) else set()
+    missing = {p.name: tuple(foreseen(snapshot, p, inventories, amounts.drivers(), absent)) for p in snapshot.pools}
+    overdue, unsuitable = failures.overdue(), failures.unsuitable()
+    claims = (
+        _counted_claim(claim, snapshot, amounts, inventories, _lacking(claim, missing, overdue))
+        for claim in snapshot.claims
     )
     return replace(
         snapshot,
+        pools=tuple(_with_missing_devices(pool, missing[pool.name], pauses) for pool in snapshot.pools),
+        requests=requests,
         pods=tuple(pods.get(pod.key, pod) if pod.device_claims else pod for pod in snapshot.pods),
         daemonsets=daemonsets,
         buffers=buffers,
@@ -58,7 +89,7 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
             _counted_node(node, cluster, amounts, inventories.of_node.get(node.name), allocated.get(node.name, ZERO))
             for node in snapshot.nodes
         ),
-        claims=tuple(_counted_claim(claim, snapshot, amounts, inventories) for claim in snapshot.claims),
+        claims=tuple(_never_initialized(claim) if claim.name in unsuitable else claim for claim in claims),
         instance_types={
             name: tuple(_counted_type(kind, amounts, inventories.of_type.get((name, kind.name))) for kind in kinds)
             for name, kinds in snapshot.instance_types.items()
@@ -70,11 +101,31 @@ def _pods(snapshot: Snapshot) -> Iterator[Pod]:
     yield from snapshot.pods
     yield from (daemonset.template for daemonset in snapshot.daemonsets)
     yield from (buffer.pod for buffer in snapshot.buffers if buffer.pod is not None)
+    yield from (one.pod for request in snapshot.requests for one in request.pod_sets if one.pod is not None)
 
 
 def _requested_extended_resources(snapshot: Snapshot) -> set[str]:
     requests = (*(pod.requests for pod in _pods(snapshot)), *(claim.requests for claim in snapshot.claims))
     return {name for amounts in requests for name, _ in amounts.extended if "/" in name}
+
+
+def _with_counted_pod(holder: _Holder, claiming: ClaimingPods) -> _Holder:
+    """Return the buffer or pod set with the ResourceClaims of its pod converted to resource requests."""
+    return replace(holder, pod=claiming.template(holder.pod)[0]) if holder.pod and holder.pod.device_claims else holder
+
+
+def _with_missing_devices(pool: NodePool, known: Iterable[MissingDevices], pauses: Mapping[str, Backoff]) -> NodePool:
+    """Return the pool with the devices that its nodes are ``known`` to lack, and those for which it is paused."""
+    paused = (MissingDevices(paused_resource(k), p.reason.message) for k, p in pauses.items() if p.pool == pool.name)
+    return replace(pool, missing_devices=(*known, *paused))
+
+
+def _lacking(
+    claim: NodeClaim, missing: Mapping[PoolName, Iterable[MissingDevices]], overdue: Mapping[ClaimName, set[str]]
+) -> set[str]:
+    """Return the resources of devices that the NodeClaim's node will not get, although its type has the devices."""
+    kind, of_pool = claim.meta.labels.get(names.INSTANCE_TYPE, ""), missing.get(claim.pool or PoolName(""), ())
+    return {one.resource for one in of_pool if one.affects(kind)} | overdue.get(claim.name, set())
 
 
 def _counted_daemonset(
@@ -121,11 +172,13 @@ def _counted_node(
     return replace(node, allocatable=_with_amounts(node.allocatable, added))
 
 
-def _counted_claim(claim: NodeClaim, snapshot: Snapshot, amounts: Amounts, inventories: Inventories) -> NodeClaim:
+def _counted_claim(
+    claim: NodeClaim, snapshot: Snapshot, amounts: Amounts, inventories: Inventories, lacking: Collection[str]
+) -> NodeClaim:
     """Return the NodeClaim with the device resources that its future node is sure to have.
 
-    For each resource, that is the smallest amount among the claim's possible instance types. An initialized claim is
-    returned unchanged.
+    For each resource, that is the smallest amount among the claim's possible instance types, or nothing if the
+    resource is in ``lacking``. An initialized claim is returned unchanged.
     """
     if claim.is_true("Initialized"):
         return claim
@@ -139,7 +192,15 @@ def _counted_claim(claim: NodeClaim, snapshot: Snapshot, amounts: Amounts, inven
         allocations = {name: amount for name, amount in least.items() if name.startswith(ALLOCATIONS)}
         return replace(claim, requests=_with_amounts(claim.requests, allocations))
     recorded = {name: 0 for name, _ in claim.allocatable.extended if name.startswith((DEVICES, ALLOCATIONS))}
-    return replace(claim, allocatable=_with_amounts(claim.allocatable, recorded | least))
+    return replace(claim, allocatable=_with_amounts(claim.allocatable, recorded | least | dict.fromkeys(lacking, 0)))
+
+
+def _never_initialized(claim: NodeClaim) -> NodeClaim:
+    """Return the NodeClaim with a request that no node meets.
+
+    Its node is then given up like any that does not become ready, and a node that it was to replace is not drained.
+    """
+    return replace(claim, requests=claim.requests + impossible("other devices").requests)
 
 
 def _with_amounts(resources: Resources, amounts: Mapping[str, int]) -> Resources:

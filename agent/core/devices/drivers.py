@@ -3,21 +3,29 @@
 The figures are those that Karpenter 1.15 collected from real nodes, and those of AWS's Neuron documentation.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
-from agent.model.devices import Attribute, Device, DeviceClass
+from agent.model.devices import Attribute, Capacity, Device, DeviceClass
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Meta
 from agent.model.overlays import NodeOverlay
+from agent.model.quantity import parse_cpu_milli
 from agent.model.resources import DEVICES
 
 NVIDIA: Final = "gpu.nvidia.com"
 NEURON: Final = "neuron.aws.com"
 EFA: Final = names.EFA_DRIVER
+SHARING: Final = "karpenter.k8s.aws/nvidia-consumable-capacity"
+"""The annotation of an EC2NodeClass that repeats the setting ``consumableShares`` of NVIDIA's driver."""
+SHARING_MODES: Final = re.compile("memory|unlimited|[1-9][0-9]{0,8}")
+"""The values of that annotation with which GPUs are shared."""
 _MOST_OF_A_DRIVER: Final = 256
 """An overlay may count more devices, but no more are planned with: allocating them takes quadratic time."""
 _PCIE_ROOT: Final = "resource.kubernetes.io/pcieRoot"
@@ -70,12 +78,10 @@ _GPUS: Final = {
 _ADAPTERS_PER_GPU: Final = {"p5.48xlarge": 4, "p5e.48xlarge": 4}
 """Types whose adapters are known to share PCIe roots with their eight GPUs."""
 _NEURON_GROUPS: Final = (1, 4, 8, 16)
-"""Sizes of the groups of connected devices on trn2.48xlarge."""
+"""Sizes of the groups of connected devices on Trainium types that have 16."""
 
 
-def expected_devices(
-    kind: InstanceType, overlays: Sequence[NodeOverlay], *, lists_adapters: bool
-) -> tuple[Device, ...]:
+def expected_devices(kind: InstanceType, overlays: Sequence[NodeOverlay], sharing: str) -> tuple[Device, ...]:
     """Return the devices that drivers will publish on a new node of this instance type.
 
     If a NodeOverlay counts a driver's devices, they replace the built-in knowledge about that driver.
@@ -83,14 +89,13 @@ def expected_devices(
     Args:
         kind: The instance type, with NodeOverlays already applied to its capacity.
         overlays: The NodeOverlays that describe a device, highest weight first.
-        lists_adapters: Whether the EC2NodeClass lists the network interfaces. If not, a node gets only as many EFA
-            adapters as its pods ask for.
+        sharing: The value of the EC2NodeClass's annotation ``SHARING``, or "".
     """
     if not kind.capacity.extended and kind.name not in _GPUS:
         return ()
     amount = kind.capacity.amount
     known = _known_devices(
-        kind.name, amount("nvidia.com/gpu"), amount(names.EFA), amount("aws.amazon.com/neuron"), lists_adapters
+        kind.name, amount("nvidia.com/gpu"), amount(names.EFA), amount("aws.amazon.com/neuron"), sharing
     )
     for name, count in kind.capacity.extended:
         if name.startswith(DEVICES):
@@ -108,8 +113,9 @@ def _selects(overlay: NodeOverlay, kind: InstanceType) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _known_devices(kind: str, gpus: int, adapters: int, neurons: int, lists_adapters: bool) -> tuple[Device, ...]:
-    return (*_gpus(kind, gpus), *_adapters(kind, adapters, are_attached=lists_adapters), *_neurons(kind, neurons))
+def _known_devices(kind: str, gpus: int, adapters: int, neurons: int, sharing: str) -> tuple[Device, ...]:
+    shared = (_shared(gpu, sharing) if SHARING_MODES.fullmatch(sharing) else gpu for gpu in _gpus(kind, gpus))
+    return (*shared, *_adapters(kind, adapters), *_neurons(kind, neurons))
 
 
 def _gpus(kind: str, count: int) -> Iterator[Device]:
@@ -131,15 +137,29 @@ def _gpus(kind: str, count: int) -> Iterator[Device]:
                 Attribute(f"{NVIDIA}/brand", "string", gpu.brand),
                 Attribute(f"{NVIDIA}/architecture", "string", gpu.architecture),
                 Attribute(f"{NVIDIA}/cudaComputeCapability", "version", gpu.capability),
-                Attribute(f"{NVIDIA}/memory", "capacity", gpu.memory),
             ]
-        yield Device(NVIDIA, tuple(attributes))
+        memory = (Capacity(f"{NVIDIA}/memory", parse_cpu_milli(gpu.memory)),) if gpu else ()
+        yield Device(NVIDIA, tuple(attributes), capacities=memory)
 
 
-def _adapters(kind: str, count: int, *, are_attached: bool) -> Iterator[Device]:
+def _shared(gpu: Device, mode: str) -> Device:
+    """Return the GPU as NVIDIA's driver publishes it with this value of ``consumableShares``."""
+    if mode == "memory" and not gpu.capacities:
+        return gpu  # its memory is not known
+    mib, one = parse_cpu_milli("1Mi"), parse_cpu_milli("1")
+    capacities = [
+        replace(memory, least=mib, step=mib) if mode == "memory" else replace(memory, default=0, step=mib)
+        for memory in gpu.capacities
+    ]
+    if mode.isdigit():
+        capacities.append(Capacity(f"{NVIDIA}/shares", int(mode) * one, default=one, least=one, step=one))
+    return replace(gpu, is_shareable=True, capacities=tuple(capacities))
+
+
+def _adapters(kind: str, count: int) -> Iterator[Device]:
     """Yield ``count`` EFA adapters for the instance type.
 
-    They have a PCIe root only if the type's layout is known and all its adapters are attached.
+    They have a PCIe root, or groups of Neuron devices, only if the type's layout is known and it has all its adapters.
     """
     common = (
         Attribute(f"{EFA}/pciDevice", "string", _EFA_DEVICE),
@@ -148,18 +168,24 @@ def _adapters(kind: str, count: int, *, are_attached: bool) -> Iterator[Device]:
         Attribute(f"{EFA}/rdma", "bool", value=True),
     )
     per_gpu = _ADAPTERS_PER_GPU.get(kind, 0)
-    has_roots = are_attached and count == per_gpu * 8
     for number in range(0 if kind == "g4dn.metal" else count):  # its adapter cannot be used
-        yield Device(EFA, (*common, Attribute(_PCIE_ROOT, "unknown", number // per_gpu)) if has_roots else common)
+        root = [Attribute(_PCIE_ROOT, "unknown", number // per_gpu)] if count == per_gpu * 8 else []
+        groups = _neuron_groups(number) if kind == "trn2.48xlarge" and count == _NEURON_GROUPS[-1] else []
+        yield Device(EFA, (*common, *root, *groups))
 
 
 def _neurons(kind: str, count: int) -> Iterator[Device]:
-    """Yield the type's Neuron devices; none unless it is a Trainium type."""
+    """Yield the type's Neuron devices; none unless the driver is documented for it (Trainium and Inferentia2)."""
     common = (
         Attribute(f"{NEURON}/instanceType", "string", kind),
+        Attribute(f"{NEURON}/resourceType", "string", "neuron_device"),
         Attribute(f"{NEURON}/neuronDriverVersion", "unknown", 0),
     )
-    sizes = _NEURON_GROUPS if kind == "trn2.48xlarge" else ()
-    for number in range(count if kind.startswith("trn") else 0):  # the driver is documented for Trainium
-        groups = (Attribute(f"resource.aws.com/devicegroup{size}_id", "unknown", number // size) for size in sizes)
-        yield Device(NEURON, (*common, *groups))
+    for number in range(count if kind.startswith(("trn", "inf2")) else 0):
+        groups = _neuron_groups(number) if kind.startswith(("trn1", "trn2.")) and count == _NEURON_GROUPS[-1] else []
+        yield Device(NEURON, (*common, Attribute(f"{NEURON}/deviceId", "int", number), *groups))
+
+
+def _neuron_groups(number: int) -> list[Attribute]:
+    """Return the attributes that name the groups of the Neuron device, or EFA adapter, with this number."""
+    return [Attribute(f"resource.aws.com/devicegroup{size}_id", "unknown", number // size) for size in _NEURON_GROUPS]

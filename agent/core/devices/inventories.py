@@ -1,14 +1,14 @@
 """The devices of nodes, of instance types, and of NodeClaims that are still starting."""
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from agent.core.devices.allocation import Inventory
-from agent.core.devices.drivers import EFA, expected_devices
+from agent.core.devices.drivers import EFA, SHARING, expected_devices
 from agent.core.scheduling.requirements import Requirements, type_labels
-from agent.model.devices import Device, DeviceObjects, ResourceSlice
+from agent.model.devices import Device, DeviceId, DeviceObjects, ResourceSlice, qualified
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import ClassName, NodeName
 from agent.model.plan import Snapshot
@@ -24,34 +24,38 @@ class Inventories(msgspec.Struct, frozen=True):
     unattached: tuple[Device, ...]
     """Published devices that are not tied to one node."""
     with_listed_adapters: frozenset[ClassName]
+    published: dict[NodeName, tuple[Device, ...]]
+    """All devices of each node, whether free or taken."""
 
     @classmethod
     def of(cls, snapshot: Snapshot, objects: DeviceObjects) -> "Inventories":
         """Collect the devices that nodes have published, and the devices that each instance type is expected to have.
 
-        A published device counts as taken if it is tainted or allocated to a ResourceClaim.
+        A published device counts as taken if it is tainted, or allocated to a ResourceClaim and not shared.
         """
         # kube-scheduler allocates before it binds. The pod still asks for those devices, so they count as free.
         unbound = {pod.meta.uid for pod in snapshot.pods if pod.node_name is None and pod.meta.uid}
         claims = (claim for claim in objects.claims if claim.extended_resources_of not in unbound)
-        held = {device for claim in claims if claim.allocation for device in claim.allocation.devices}
-        published = defaultdict[NodeName | None, tuple[list[Device], list[Device]]](lambda: ([], []))
+        allocated = defaultdict[DeviceId, Counter[str]](Counter)
+        for key, consumed in (entry for claim in claims if claim.allocation for entry in claim.allocation.devices):
+            allocated[key].update({qualified(name, key[0]): amount for name, amount in consumed})
+        named = defaultdict[NodeName | None, list[tuple[DeviceId, Device]]](list)
         for one in _complete_slices(objects.slices):
-            free, taken = published[one.node_name]
-            for name, device in one.devices.items():
-                (taken if device.is_tainted or (one.driver, one.pool, name) in held else free).append(device)
+            named[one.node_name] += (((one.driver, one.pool, name), device) for name, device in one.devices.items())
         overlays = sorted((o for o in snapshot.overlays if o.device and not o.faults), key=lambda o: -o.weight)
         listed = frozenset(node_class.name for node_class in snapshot.classes if node_class.network_interfaces)
         of_type, on_sale = dict[tuple[ClassName, str], Inventory](), set[Inventory]()
+        sharing = {node_class.name: node_class.meta.annotations.get(SHARING, "") for node_class in snapshot.classes}
         for node_class, kinds in snapshot.instance_types.items():
             pools = [Requirements.of(pool.requirements) for pool in snapshot.pools if pool.node_class == node_class]
             for kind in kinds:
-                if devices := expected_devices(kind, overlays, lists_adapters=node_class in listed):
+                if devices := expected_devices(kind, overlays, sharing.get(node_class, "")):
                     of_type[node_class, kind.name] = Inventory(devices)
                     if any(type_labels(kind.requirements).overlaps(pool) for pool in pools):
                         on_sale.add(Inventory(devices))
-        of_node = {node: Inventory(tuple(free), tuple(taken)) for node, (free, taken) in published.items() if node}
-        return cls(of_node, of_type, frozenset(on_sale), (*published[None][0], *published[None][1]), listed)
+        of_node = {node: _inventory(devices, allocated) for node, devices in named.items() if node}
+        published = {node: (*inventory.free, *inventory.taken) for node, inventory in of_node.items()}
+        return cls(of_node, of_type, frozenset(on_sale), tuple(d for _, d in named[None]), listed, published)
 
     def everywhere(self) -> set[Inventory]:
         """Return the distinct inventories of nodes and types."""
@@ -71,7 +75,23 @@ class Inventories(msgspec.Struct, frozen=True):
             ]
             adapters = [device for device in expected if device.driver == EFA][:attached]
             others = (device for device in expected if device.driver != EFA)
-            yield Inventory((*published.free, *others, *adapters), published.taken)
+            yield Inventory((*published.free, *others, *adapters), published.taken, published.consumed)
+
+
+def _inventory(
+    devices: Sequence[tuple[DeviceId, Device]], allocated: Mapping[DeviceId, Mapping[str, int]]
+) -> Inventory:
+    """Return the inventory of a node's devices. ``allocated`` has the consumed capacities of each allocated device."""
+    free, taken, consumed = list[Device](), list[Device](), list[tuple[tuple[int, str], int]]()
+    for key, device in devices:
+        # An allocation without consumed capacities was made before the device could be shared.
+        is_shared = device.is_divisible and (not device.capacities or bool(allocated.get(key)))
+        if device.is_tainted or (key in allocated and not is_shared):
+            taken.append(device)
+        else:
+            consumed += (((len(free), name), amount) for name, amount in allocated.get(key, {}).items())
+            free.append(device)
+    return Inventory(tuple(free), tuple(taken), tuple(consumed))
 
 
 def _complete_slices(slices: Iterable[ResourceSlice]) -> Iterator[ResourceSlice]:

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Final
 
@@ -35,6 +35,10 @@ class _Use(msgspec.Struct):
     """Whether all needed claims have devices at present."""
     fault: str = ""
 
+    @property
+    def specs(self) -> tuple[ClaimSpec, ...]:
+        return tuple(self.needed.values())
+
 
 class ClaimingPods:
     """Translates the ResourceClaims of pods into ordinary resource requests and affinities."""
@@ -51,6 +55,14 @@ class ClaimingPods:
             for name in {claim.claim for claim in pod.device_claims if not claim.template}:
                 self._users[f"{pod.meta.namespace}/{name}"].append(pod)
         self._fixed: dict[str, bool] = {}
+        self._uses = {pod.key: self._claim_use(pod) for pod in self._pods}
+        self._pause_resources = {key: amounts.pause_resource(use.specs) for key, use in self._uses.items()}
+
+    def waiting(self, keys: Iterable[PodKey], node: NodeName) -> Iterator[tuple[PodKey, str]]:
+        """Yield those of the pods that need devices and are not on the node, each with its ``pause_resource``."""
+        for key in keys:
+            if key in self._uses and self._uses[key].needed and self._uses[key].pod.node_name != node:
+                yield key, self._pause_resources[key]
 
     def resolved(self) -> tuple[dict[PodKey, Pod], dict[NodeName, Resources]]:
         """Return the pods that have ResourceClaims, rewritten with requests and affinities in place of the claims.
@@ -58,7 +70,7 @@ class ClaimingPods:
         The second result gives, for each node, how much of these added requests is already allocated there.
         """
         pods, allocated = dict[PodKey, Pod](), defaultdict[NodeName, Resources](Resources)
-        for group in self._groups(map(self._claim_use, self._pods)):
+        for group in self._groups(self._uses.values()):
             demand, first = self._demand(group), group[0].pod
             members = _colocated([_restricted_to(use.pod, use.terms) for use in group])
             for pod in members:
@@ -81,7 +93,9 @@ class ClaimingPods:
     def _demand(self, group: Sequence[_Use]) -> Demand:
         if fault := next((use.fault for use in group if use.fault), ""):
             return impossible(fault)
-        return self._amounts.demand(tuple({key: spec for use in group for key, spec in use.needed.items()}.values()))
+        demand = self._amounts.demand(tuple({key: spec for use in group for key, spec in use.needed.items()}.values()))
+        paused = self._amounts.paused.intersection(self._amounts.pause_resource(use.specs) for use in group)
+        return replace(demand, requests=demand.requests + Resources.of(dict.fromkeys(paused, 1))) if paused else demand
 
     def _claim_use(self, pod: Pod) -> _Use:
         """Look up the pod's ResourceClaims, and return what they mean for its placement.

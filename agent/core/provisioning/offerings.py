@@ -127,6 +127,9 @@ class OfferingIndex(msgspec.Struct, eq=False):
             # A node on which not even the DaemonSets fit is never bought.
             fits, left = rooms[id(one.type), running_here]
             self.every |= fits << number
+            missing = self.templates[one.template].pool.missing_devices
+            if missing and (lacking := {each.resource for each in missing if each.affects(one.type.name)}):
+                left = tuple([0 if name in lacking else n for name, n in zip(self.resources, left, strict=True)])
             free.append(left)
         self.free = tuple(free)
         kinds = {(one.template, one.type.name) for one in self.listed}

@@ -222,11 +222,29 @@ def _why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup)
     members = offerings.of_pool(pool.name) & offerings.every
     if not members:
         return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name}: {explain_no_types(offerings, pool.name)}")
+    if why := _why_devices_missing(offerings, pool, members, group):
+        return Reason("FailedScheduling", f"NodePool {pool.name}: {why}")
     others = len(group.alternatives) - 1
     also = "; the other alternatives of its node affinity leave none either" if others > 1 else ""
     also = "; the other alternative of its node affinity leaves none either" if others == 1 else also
     sentence = _explain_narrowing(offerings, pool, members, group)
     return Reason("FailedScheduling", f"NodePool {pool.name}: {sentence}{also}")
+
+
+def _why_devices_missing(offerings: OfferingIndex, pool: NodePool, members: int, group: PodGroup) -> str:
+    """Return why the pool's nodes would lack the pod's devices, if one of its types would otherwise suit the pod.
+
+    Returns "" in every other case. ``members`` is the mask of the pool's offerings.
+    """
+    needed = [missing for missing in pool.missing_devices if group.requests.amount(missing.resource)]
+    if not needed:
+        return ""
+    selected = union(offerings.select(wanted) for wanted in group.alternatives) & members
+    suitable = selected & offerings.mask(lambda one: group.requests.fits_in(one.type.allocatable))
+    kinds = [name for name, mask in offerings.of_type.items() if mask & suitable]
+    # The reason that keeps the most types away is the one to mend.
+    counted = {missing.why: sum(map(missing.affects, kinds)) for missing in needed}
+    return max((why for why in counted if counted[why]), key=counted.__getitem__, default="")
 
 
 def _explain_narrowing(offerings: OfferingIndex, pool: NodePool, members: int, group: PodGroup) -> str:
