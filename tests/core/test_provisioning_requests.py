@@ -268,7 +268,7 @@ def test_every_request_is_whole_or_absent_and_each_launch_serves_one(seed: int) 
     for launch in plan.launches:
         if booked := launch.draft.annotations.get(names.BOOKED_FOR):
             assert {request_of(key) for key in launch.pods} == {booked}
-    later = decide(with_nodes(asked))
-    assert {one.meta.name for one in requests if placed[one.key]} <= {
-        name for name, condition in written(later).items() if condition[1] == "True"
-    }
+    at_once = {name for name, condition in written(plan).items() if condition[1] == "True"}
+    updated = tuple(replace(one, conditions=PROVISIONED) if one.meta.name in at_once else one for one in requests)
+    later = written(decide(replace(with_nodes(asked), requests=updated)))
+    assert all(one.meta.name in at_once or later[one.meta.name][1] == "True" for one in requests if placed[one.key])

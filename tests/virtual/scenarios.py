@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from agent.model import names
+from tests.virtual.job_queue import Queue
 from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, Json
 from tests.virtual.land import Joining
 from tests.virtual.work import Work
@@ -176,6 +177,23 @@ def crashed(world: World) -> None:
         world.cloud.end(world.cloud.instances[name], "Server.InternalError")
 
 
+def requested(world: World) -> None:
+    """A job asks for two nodes, and its pods come once both are ready."""
+    world.run(20)
+    job = Queue(world).submit("train", 2)
+    world.until(lambda: job.is_admitted)
+
+
+def half_requested(world: World) -> None:
+    """EC2 has two of the three instances that a job needs, and all of them some minutes later."""
+    world.cloud.capacity["*", "*", "*"] = 2
+    world.run(20)
+    job = Queue(world).submit("train", 3)
+    world.run(120)
+    world.cloud.capacity.clear()
+    world.until(lambda: job.is_admitted, 1200)
+
+
 def rotated(world: World) -> None:
     """The token is due twice."""
     world.run(2.2 * HOUR)
@@ -195,6 +213,8 @@ SCENARIOS: dict[str, Scenario] = {
     "finished": Scenario(finished),
     "taken_back": Scenario(taken_back, {"interruptionQueue": "notices"}),
     "crashed": Scenario(crashed),
+    "requested": Scenario(requested),
+    "half_requested": Scenario(half_requested),
     "rotated": Scenario(rotated),
 }
 

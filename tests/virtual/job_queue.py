@@ -1,0 +1,68 @@
+"""A queue of jobs that uses ProvisioningRequests as Kueue does."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from agent.model.requests import ATOMIC
+from tests.virtual import workloads
+from tests.virtual.kubernetes import Json
+from tests.virtual.record import is_true
+from tests.virtual.world import World
+
+REQUESTS = "apis/autoscaling.x-k8s.io/v1/provisioningrequests"
+CONSUMES = "autoscaling.x-k8s.io/consume-provisioning-request"
+
+
+@dataclass
+class Job:
+    """A job that waits for its request."""
+
+    name: str
+    size: int
+    cpu: str
+    comes: bool
+    """Whether its pods are created once it is admitted."""
+    is_admitted: bool = False
+
+    @property
+    def paths(self) -> tuple[str, str]:
+        """The paths of its PodTemplate and its request."""
+        request = f"/apis/autoscaling.x-k8s.io/v1/namespaces/default/provisioningrequests/{self.name}"
+        return f"/api/v1/namespaces/default/podtemplates/{self.name}", request
+
+
+class Queue:
+    """Creates a request for each job, and the job's pods when the request is provisioned."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.jobs: dict[str, Job] = {}
+        world.cluster.watchers.append(self._changed)
+
+    def submit(self, name: str, size: int, cpu: str = "1500m", *, comes: bool = True, **parameters: str) -> Job:
+        """Submit a job. By default each pod needs a node to itself."""
+        job = self.jobs[name] = Job(name, size, cpu, comes)
+        template, request = job.paths
+        self._world.cluster.put(template, {"metadata": {}, "template": workloads.Deployment(name, cpu=cpu).pod()})
+        pod_sets = [{"podTemplateRef": {"name": name}, "count": size}]
+        spec = {"provisioningClassName": ATOMIC, "podSets": pod_sets, "parameters": parameters}
+        kind = {"apiVersion": "autoscaling.x-k8s.io/v1", "kind": "ProvisioningRequest"}
+        self._world.cluster.put(request, kind | {"metadata": {}, "spec": spec})
+        return job
+
+    def cancel(self, name: str) -> None:
+        for path in self.jobs.pop(name).paths:
+            self._world.cluster.remove(path)
+        self._world.land.deploy(name, 0)
+
+    def conditions(self, name: str) -> dict[str, Json]:
+        request = self._world.cluster.get(self.jobs[name].paths[1]) or {}
+        return {condition["type"]: condition for condition in request.get("status", {}).get("conditions", ())}
+
+    def _changed(self, collection: str, _kind: str, request: Json) -> None:
+        job = self.jobs.get(request["metadata"]["name"]) if collection == REQUESTS else None
+        if job is not None and not job.is_admitted and is_true(request, "Provisioned"):
+            job.is_admitted = True
+            if job.comes:
+                self._world.land.deploy(job.name, job.size, cpu=job.cpu, annotations={CONSUMES: job.name})

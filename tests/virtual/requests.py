@@ -1,0 +1,110 @@
+"""ProvisioningRequests in virtual time: a check that bookings end, and random histories."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from agent.model import names
+from agent.model.requests import BOOKING
+from tests.virtual import chaos
+from tests.virtual.invariants import Violation
+from tests.virtual.job_queue import Queue
+from tests.virtual.kubernetes import NODES, Json
+from tests.virtual.record import is_true
+from tests.virtual.world import World
+
+LOOK_SECONDS = 20.0
+SLACK_SECONDS = 120.0
+"""Time for the daemon to start again, win the Lease, store the pause and delete the claims."""
+
+
+class Bookings:
+    """Checks that no node stays booked for longer than the documentation says.
+
+    The time starts anew when a further node of the request becomes ready, and when the request's state changes. It
+    runs only while ``is_calm`` says that the daemon can reach its servers.
+    """
+
+    def __init__(self, world: World, queue: Queue, is_calm: Callable[[], bool] = lambda: True) -> None:
+        self._world, self._queue, self._is_calm = world, queue, is_calm
+        self._looks = Counter[tuple[str, str]]()
+        """How many looks have found each claim booked, by its name and the state of its request."""
+        self._ready = set[str]()
+        self.violations: list[Violation] = []
+        self._look()
+
+    def _look(self) -> None:
+        world, step = self._world, int(self._is_calm())
+        staying = {c["metadata"]["name"]: c for c in world.claims() if "deletionTimestamp" not in c["metadata"]}
+        booked = {name: key for name, claim in staying.items() if (key := _booked_for(claim))}
+        ready = {name for name in booked if is_true(staying[name], "Initialized")}
+        advanced, self._ready = {booked[name] for name in ready - self._ready}, ready
+        states = ((name, self._state(key, staying[name])) for name, key in booked.items() if key not in advanced)
+        self._looks = Counter({entry: self._looks[entry] + step for entry in states})
+        waits = 2 * world.settings.registration_timeout_seconds
+        limits = {"waiting": waits, "starting": waits, "provisioned": BOOKING.total_seconds(), "over": 0}
+        for (name, state), looks in self._looks.items():
+            limit = limits[state] + SLACK_SECONDS + 2 * world.record.skew.total_seconds()
+            if step and looks == int(limit / LOOK_SECONDS) + 1:
+                sentence = f"{name} has been booked for {limit:.0f} s for {booked[name]}, which is {state}"
+                self.violations.append(Violation("bookings-end", world.fibers.now, sentence))
+        world.fibers.after(LOOK_SECONDS, self._look)
+
+    def _state(self, key: str, claim: Json) -> str:
+        name = key.partition("/")[2]
+        said = self._queue.conditions(name) if name in self._queue.jobs else None
+        if said is None or {"Failed", "BookingExpired"} & said.keys():
+            return "over" if is_true(claim, "Registered") else "starting"
+        return "provisioned" if self._queue.jobs[name].is_admitted else "waiting"
+
+
+def _booked_for(claim: Json) -> str:
+    return str(claim["metadata"].get("annotations", {}).get(names.BOOKED_FOR, ""))
+
+
+def cordoned(world: World) -> list[str]:
+    return [node["metadata"]["name"] for node in world.cluster.items(NODES) if node["spec"].get("unschedulable")]
+
+
+class RequestChaos(chaos.Chaos):
+    """A random history in which requests come and go beside other pods, and EC2 often has only a few instances."""
+
+    def __init__(self, world: World, seed: int) -> None:
+        super().__init__(world, seed, lambda _: None)
+        self.queue = Queue(world)
+        self.bookings = Bookings(world, self.queue, lambda: not self.rate and not world.weather.stalled)
+        self._submitted = 0
+
+    def heal(self) -> None:
+        for name in list(self.queue.jobs):
+            self.queue.cancel(name)
+        self.world.cloud.capacity.clear()
+        super().heal()
+
+    def _work(self) -> None:
+        if self.random.random() < 0.3:
+            super()._work()
+            return
+        if self.queue.jobs and self.random.random() < 0.4 * len(self.queue.jobs):
+            name = self.random.choice(sorted(self.queue.jobs))
+            self.tell(f"deploy no {name}")
+            self.queue.cancel(name)
+        self._submitted += 1
+        name, size, left = f"job{self._submitted}", self.random.randint(1, 5), self.random.choice((None, None, 1, 2))
+        cpu, comes = self.random.choice(("500m", "1500m", "3")), self.random.random() < 0.8
+        parameters = self.random.choice(({}, {}, {"ValidUntilSeconds": "200"}))
+        self.tell(f"deploy {name}: {size} pods of {cpu} that come: {comes}; {parameters}; EC2 has {left or 'plenty'}")
+        self.world.cloud.capacity.pop(("*", "*", "*"), None)
+        self.world.cloud.capacity |= {("*", "*", "*"): left} if left else {}
+        self.queue.submit(name, size, cpu, comes=comes, **parameters)
+
+
+def live(seed: int, seconds: float = 3600.0) -> chaos.Lived:
+    """Live one history with requests to its end, and check it."""
+    with World(seed=seed, idle_seconds=60.0, **chaos.SETTINGS) as world:
+        history = RequestChaos(world, seed)
+        history.live(seconds, 120.0)
+        history.heal()
+        lived = chaos.outcome(history, seed)
+        return lived._replace(violations=[*lived.violations, *history.bookings.violations])
