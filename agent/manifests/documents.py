@@ -227,7 +227,7 @@ def _notes(value: Written | None) -> tuple[str, ...]:
             *parse_headroom(annotations.get(HEADROOM, ""))[1],
             *parse_closed(annotations.get(CLOSED, ""))[1],
         )
-    return class_notes(value.spec) if isinstance(value, EC2NodeClassManifest) else ()
+    return class_notes(value.spec, value.metadata.annotations) if isinstance(value, EC2NodeClassManifest) else ()
 
 
 class _Context(msgspec.Struct, frozen=True):
