@@ -52,6 +52,7 @@ SECTIONS: Final = {
         "adopt": ("orphans", "Keep Joinery's instances that have lost their NodeClaims."),
         "sweep": ("orphans", "List Joinery's instances that have lost their NodeClaims, or terminate them."),
         "ami": ("ami", "Manage the images that nodes are launched from."),
+        "bake": ("baking", "Bake the images of the EC2NodeClasses named, or of all, now, and show the progress."),
         "upgrade-nodes": (
             "upgrade",
             "Replace nodes that joined before the control plane was upgraded, of the pools named or of all.",
