@@ -26,5 +26,8 @@ admission: attested
 # private-dns only for clusters with the AWS cloud controller manager.
 nodeName: instance-id
 
+# Bake an image for each class, from which nodes start in about half a minute.
+bakeImages: true
+
 repair: true
 spotToSpotConsolidation: true

@@ -15,6 +15,8 @@ from agent.model.reasons import Reason
 
 BAKED: Final = "Baked"
 """The type of the EC2NodeClass condition that says whether new nodes start from baked images."""
+WARNINGS: Final = frozenset({"BakeFailed", "ImageRejected", "NotAllowed", "NoBuilder"})
+"""The reasons of the condition that somebody should look at."""
 OFF: Final = Reason("BakingOff", "bakeImages is not set in the settings")
 """Why no class is baked if baking is off. A class with this refusal has no condition ``BAKED``."""
 RECORDS: Final = "joinery.sh/bakes"

@@ -48,6 +48,7 @@ ELSEWHERE = {
     "amiFamily": "the userData",
     "amiRefresh": "when images are looked up",
     "amiSelectorTerms": "the image",
+    "bake": "whether the image is baked",
     "blockDeviceMappings.rootVolume": "the room for pods",
     "capacityReservationSelectorTerms": "the offerings",
     "context": "the request of each launch",

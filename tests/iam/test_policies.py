@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.aws.baked_images import BakedImages
 from agent.aws.catalog import describe_catalog
 from agent.aws.classes import Resolver
 from agent.aws.interruptions import Message, Queue, reclaimed_spot, scheduled_events
@@ -17,6 +18,7 @@ from agent.aws.prices import Prices
 from agent.aws.ssm import Ssm
 from agent.aws.templates import template_content
 from agent.model import names
+from agent.model.baking import TAG_BAKE, TAG_PLAIN_IMAGE
 from agent.preflight.quotas import STANDARD, vcpus
 from agent.sim.policies import Document, Request, allows, several
 from agent.sim.rights import IamScope
@@ -187,6 +189,12 @@ def everything_that_the_agent_asks_of_aws(world: World) -> None:
     for machine in (on_demand, spot.instance.id):
         world.ec2.console_output(machine)
         world.ec2.terminate(machine)
+    request = world.request(claim="builder")
+    request = msgspec.structs.replace(request, tags=request.tags | {TAG_BAKE: "a-b-1"})
+    builder = world.ec2.create_fleet(request, world.token("builder")).instance
+    assert builder is not None
+    world.server.ask("/_instances", {"do": "stop", "id": builder.id})
+    BakedImages(world.session, CLUSTER, "uid").create(builder.id, "a-b-1", builder.image_id, {})
     ssm = Ssm(world.session)
     ssm.put(f"{PREFIX}/bootstrap-token", "abcdef.0123456789abcdef", secure=True)
     ssm.put(f"{PREFIX}/join-facts", "{}", secure=False)
@@ -200,11 +208,15 @@ def recorded(world: World) -> tuple[list[Call], IamScope]:
     world.session.client("ec2").create_placement_group(GroupName="near", Strategy="cluster")
     world.server.ask("/_calls", method="DELETE")
     everything_that_the_agent_asks_of_aws(world)
+    baked = BakedImages(world.session, CLUSTER, "uid")
+    [image], [snapshot], templates = baked.images(), baked.snapshots(), world.templates.listed()
     calls = world.server.ask("/_calls", method="GET")
-    worn = {t.id: tags_of(world, t.id) for t in world.templates.listed()}
+    worn = {one.id: tags_of(world, one.id) for one in (image, snapshot, *templates)}
     world.server.ask("/_calls", method="DELETE")
-    for template in worn:
-        world.templates.delete(template)
+    for template in templates:
+        world.templates.delete(template.id)
+    baked.deregister(image.id)
+    baked.delete_snapshot(snapshot.id)
     calls += world.server.ask("/_calls", method="GET")
     return calls, place(calls, REGION, NODE_ROLE, lambda r: worn.get(r) or tags_of(world, r))
 
@@ -249,6 +261,15 @@ FORBIDDEN = {
         "ec2:TerminateInstances", arn("instance"), on({names.TAG_CLUSTER: CLUSTER})
     ),
     "delete somebody's launch template": Request("ec2:DeleteLaunchTemplate", arn("launch-template")),
+    "make an image of a node": Request("ec2:CreateImage", arn("instance"), on(OURS)),
+    "make an image of another cluster's builder": Request(
+        "ec2:CreateImage", arn("instance"), on(OURS | {names.TAG_CLUSTER: "other", TAG_BAKE: "a"})
+    ),
+    "make an image without tags": Request("ec2:CreateImage", arn("image")),
+    "tag an image later": Request("ec2:CreateTags", arn("image"), asking(OURS)),
+    "share an image": Request("ec2:ModifyImageAttribute", arn("image"), on(OURS | {TAG_PLAIN_IMAGE: "ami-1"})),
+    "deregister somebody's image": Request("ec2:DeregisterImage", arn("image"), on({TAG_PLAIN_IMAGE: "ami-1"})),
+    "delete the backup of a node's disk": Request("ec2:DeleteSnapshot", arn("snapshot"), on(OURS)),
     "launch without tags": Request("ec2:RunInstances", arn("instance")),
     "launch for another cluster": Request(
         "ec2:RunInstances", arn("instance"), asking(OURS | {names.TAG_CLUSTER: "other"})

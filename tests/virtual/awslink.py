@@ -32,7 +32,38 @@ class Client:
         self._record = record
 
     def get_paginator(self, name: str) -> Paginator:
-        return Paginator({"describe_instances": self._list, "describe_launch_templates": self._templates}[name])
+        listings = {
+            "describe_instances": self._list,
+            "describe_launch_templates": self._templates,
+            "describe_images": lambda f: {"Images": self._of_images("DescribeImages", "describe_images", f)},
+            "describe_snapshots": lambda f: {
+                "Snapshots": self._of_images("DescribeSnapshots", "describe_snapshots", f)
+            },
+        }
+        return Paginator(listings[name])
+
+    def create_image(self, **body: Any) -> Any:
+        return self._of_images("CreateImage", "create", body)
+
+    def deregister_image(self, *, ImageId: str) -> Any:  # noqa: N803 - boto3's own
+        return self._of_images("DeregisterImage", "deregister", ImageId)
+
+    def delete_snapshot(self, *, SnapshotId: str) -> Any:  # noqa: N803
+        return self._of_images("DeleteSnapshot", "delete_snapshot", SnapshotId)
+
+    def get_console_output(self, *, InstanceId: str, **_: object) -> Json:  # noqa: N803
+        consoles = self._record.images.consoles
+        return self._call("ec2", "GetConsoleOutput", InstanceId, lambda _: {"Output": consoles.get(InstanceId, "")})
+
+    def _of_images(self, action: str, method: str, argument: object) -> Any:
+        """Carry out an action by a method of the model of images."""
+
+        def execute(_: str) -> Any:
+            if self._record.images.is_denied(action):
+                raise Refusal("UnauthorizedOperation", "You are not authorized to perform this operation.")
+            return getattr(self._record.images, method)(argument)
+
+        return self._call("ec2", action, argument if isinstance(argument, str) else "", execute)
 
     def describe_instances(self, *, InstanceIds: list[str]) -> Json:  # noqa: N803 - boto3's own
         found = self._call("ec2", "DescribeInstances", InstanceIds[0], lambda _: self._one(InstanceIds[0]))
@@ -163,7 +194,7 @@ class Paginator:
     def __init__(self, listed: Callable[[list[Json]], Json]) -> None:
         self._listed = listed
 
-    def paginate(self, *, Filters: list[Json], PaginationConfig: object = None) -> Iterable[Json]:  # noqa: N803, ARG002
+    def paginate(self, *, Filters: list[Json], **_: object) -> Iterable[Json]:  # noqa: N803
         yield self._listed(Filters)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from tests.virtual import weather
+from tests.virtual import baking, weather
 from tests.virtual.history import Launched, Record, Terminated
 from tests.virtual.invariants import Violation
 from tests.virtual.land import Joining
@@ -60,6 +60,8 @@ class Chaos:
         """Begin, let things go wrong for a while, one each ``pace_seconds`` on average, and stop."""
         world = self.world
         self._shape()
+        if world.settings.bake_images:
+            baking.prepare(world)
         world.supervise("one", self._started)
         world.run(self.random.uniform(5, 40))
         self._work()
@@ -110,6 +112,8 @@ class Chaos:
     def _something(self) -> None:
         if self.random.random() < 0.3:
             self._work()
+        elif self.world.settings.bake_images and self.random.random() < 0.4:
+            self.random.choice(baking.EVENTS)(self)
         else:
             self.random.choice(weather.EVENTS)(self)
 
@@ -193,6 +197,7 @@ def _counts(chaos: Chaos, record: list[Record]) -> Counter[str]:
         {
             "launches": sum(isinstance(r, Launched) and r.ours for r in record),
             "terminations": sum(isinstance(r, Terminated) for r in record),
+            "builders": len(chaos.world.images.builders),
             "deaths of the daemon": len(chaos.world.processes) - 1,
             "requests that went wrong": chaos.mishaps,
         }

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.model import names
+from agent.model.baking import TAG_BAKE
 from tests.virtual.fibers import Fiber, Fibers
 from tests.virtual.kubernetes import EPOCH
 
@@ -60,6 +61,8 @@ class Instance:
     states: list[tuple[float, str]] = field(default_factory=list)
     reason: str = ""
     protected: bool = False
+    stops: bool = False
+    """A shutdown from inside stops it instead of terminating it."""
 
     @property
     def state(self) -> str:
@@ -88,6 +91,8 @@ class Cloud:
 
     fibers: Fibers
     on_launch: Callable[[Instance], None] = lambda _: None
+    on_builder: Callable[[Instance], None] = lambda _: None
+    """Called instead of ``on_launch`` for the builder of a baked image."""
     on_end: Callable[[Instance], None] = lambda _: None
     instances: dict[str, Instance] = field(default_factory=dict)
     templates: dict[str, Json] = field(default_factory=dict)
@@ -96,6 +101,8 @@ class Cloud:
     """(type, zone, capacity type), each or ``*``, to how many are left or to the code of the refusal."""
     refuses: Callable[[Json], str] = lambda _: ""
     """The code with which a whole CreateFleet request is refused; empty: it is not."""
+    refuses_image: Callable[[str], str] = lambda _: ""
+    """The code with which the offerings of an image are refused; empty: they are not."""
     hidden_seconds: float = 0.0
     """How long a new instance is in no answer."""
     lag_seconds: float = 0.0
@@ -124,7 +131,7 @@ class Cloud:
         made.states.append((self.fibers.now, "pending"))
         self.instances[made.id] = made
         self.fibers.after(3.0, lambda: self._pended(made))
-        self.on_launch(made)
+        (self.on_builder if TAG_BAKE in tags else self.on_launch)(made)
         return made
 
     def end(self, instance: Instance, reason: str = "") -> None:
@@ -140,6 +147,14 @@ class Cloud:
     def stop(self, instance: Instance) -> None:
         """Stop, as somebody in the console would."""
         instance.states.append((self.fibers.now, "stopped"))
+
+    def power_off(self, instance: Instance) -> None:
+        """Shut down from inside."""
+        if instance.stops:
+            instance.reason = "Client.InstanceInitiatedShutdown"
+            self.stop(instance)
+        else:
+            self.end(instance, "Client.InstanceInitiatedShutdown")
 
     def take_back(self, instance: Instance, seconds: float = 120.0) -> None:
         """Give notice of a spot instance, and take it."""
@@ -249,7 +264,8 @@ class Cloud:
         if options.get("AllocationStrategy", "").endswith("prioritized"):
             ranked.sort(key=lambda o: o.get("Priority", float("inf")))
         for override in ranked:
-            code = self._short(override["InstanceType"], override["AvailabilityZone"], kind)
+            code = self.refuses_image(override["ImageId"])
+            code = code or self._short(override["InstanceType"], override["AvailabilityZone"], kind)
             echoed = {"Overrides": override}
             if code:
                 errors.append({"LaunchTemplateAndOverrides": echoed, "ErrorCode": code, "ErrorMessage": "injected"})
@@ -258,6 +274,7 @@ class Cloud:
             made = self.start(override["InstanceType"], override["AvailabilityZone"], tags, kind)
             made.image, made.subnet = override["ImageId"], override["SubnetId"]
             made.user_data, made.fleet = template["data"]["UserData"], body
+            made.stops = template["data"]["InstanceInitiatedShutdownBehavior"] == "stop"
             made.placement = template["data"].get("Placement", {})
             made.interfaces = [one["InterfaceType"] for one in template["data"].get("NetworkInterfaces", ())]
             bought = {"LaunchTemplateAndOverrides": echoed, "Lifecycle": kind, "InstanceIds": [made.id]}
@@ -303,6 +320,8 @@ class Cloud:
 
 
 def is_ours(instance: Instance, cluster: str, cluster_uid: str) -> bool:
-    """Launched by Joinery for this very cluster, by its tags."""
+    """Launched by Joinery to be a node of this very cluster, by its tags."""
     wanted = {names.TAG_CLUSTER: cluster, names.TAG_CLUSTER_UID: cluster_uid, names.TAG_MANAGED: "true"}
-    return names.TAG_ROLE not in instance.tags and all(instance.tags.get(k) == v for k, v in wanted.items())
+    return instance.tags.keys().isdisjoint({names.TAG_ROLE, TAG_BAKE}) and all(
+        instance.tags.get(k) == v for k, v in wanted.items()
+    )

@@ -9,10 +9,12 @@ from typing import Any
 import msgspec
 
 from agent.model import names
+from agent.model.baking import TAG_BAKE
 from tests.kube.apiserver import Where
 from tests.virtual import history as h
 from tests.virtual.cloud import TYPES, Cloud, Instance, is_ours, nano_usd
 from tests.virtual.fibers import Fibers
+from tests.virtual.images import Images
 from tests.virtual.kubernetes import CLAIMS, CLASSES, EPOCH, LEASES, NODES, PODS, POOLS, SECRETS, Answer, Cluster, Json
 from tests.virtual.work import FINAL
 from tests.virtual.workloads import is_waited_for
@@ -56,7 +58,13 @@ class Recorder:
             self.ended(instance)
             ended(instance)
 
-        cloud.on_launch, cloud.on_end = on_launch, on_end
+        def on_builder(instance: Instance) -> None:
+            self.launched(instance)
+            self.images.launched(instance)
+
+        self.images = Images(cloud)
+        cloud.on_launch, cloud.on_builder, cloud.on_end = on_launch, on_builder, on_end
+        cloud.refuses_image = self.images.refusal
 
     def add(self, record: h.Record) -> None:
         self.history.append(record)
@@ -76,12 +84,12 @@ class Recorder:
             h.Launched(
                 at=self.now,
                 instance=i.id,
-                claim_uid=about[0],
+                claim_uid=about[0] or i.tags.get(TAG_BAKE, ""),
                 pool=about[1],
                 vcpus=vcpus,
                 memory_bytes=mib << 20,
                 nano_usd=nano_usd(i.kind, i.capacity_type),
-                ours=self.ours(i),
+                ours=self.ours(i) or TAG_BAKE in i.tags,
                 needs=self._needs(claim) if claim is not None else (),
                 claimed=_seconds(claim["metadata"]["creationTimestamp"]) if claim is not None else self.now,
                 skewed=self.stepped,
@@ -150,7 +158,7 @@ class Recorder:
     def terminating(self, name: str) -> None:
         """TerminateInstances was asked for."""
         found = self._cloud.instances.get(name)
-        if found is None:
+        if found is None or found in self.images.builders:
             return
         claims = self._cluster.items(CLAIMS)
         self.add(

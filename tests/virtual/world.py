@@ -10,6 +10,7 @@ with World(seed=7) as world:
 from __future__ import annotations
 
 import random
+import re
 import traceback
 from collections import Counter
 from collections.abc import Callable, MutableMapping
@@ -147,6 +148,7 @@ class World:
         self._prepare()
         self.land = Land(self.fibers, self.cluster, self.cloud, self.settings.token_parameter, self.types)
         self.record = Recorder(self.fibers, self.cluster, self.cloud, (self.identity.name, self.identity.uid))
+        self.images = self.record.images
         self.foreign = self._fixed()
 
     # Its beginning and its end.
@@ -195,23 +197,35 @@ class World:
 
     def settle(self, rest_seconds: float = 600.0) -> None:
         """Run to the fixed point, then on for a while in which nothing may be written, and close the history."""
-        end = self.fibers.now + LONGEST_SETTLE
+        end = self.fibers.now + LONGEST_SETTLE * (3 if self.images.builders else 1)
         began = self.fibers.now
         while self.fibers.now - max(self.record.last_write, began) < CALM_SECONDS or self._tries_later():
             if self.fibers.now > end:
                 last = [r for r in self.record.history[-400:] if type(r).__name__ == "Write"][-12:]
-                raise Still(f"it does not come to rest within {LONGEST_SETTLE:.0f} s; last writes: {last}")
+                left = "".join(f"; left by baking: {one}" for one in self._unfinished_baking())
+                raise Still(f"it does not come to rest within {LONGEST_SETTLE:.0f} s; last writes: {last}{left}")
             self.run(30.0)
         self.record.add(Quiet(at=self.fibers.now))
         self.run(rest_seconds)
         self.close()
 
     def _tries_later(self) -> bool:
-        """A pool in protected mode for which pods wait will have its trial, and an orphan its end."""
+        """A pool in protected mode for which pods wait will have its trial, an orphan its end, and a bake too."""
         pool = self.cluster.get(f"/{POOLS}/{POOL}")
         held = pool is not None and names.PROTECTED in pool["metadata"].get("annotations", {})
         lost = any(self.record.ours(i) and not any(accounts(c, i) for c in self.claims()) for i in self.cloud.alive())
-        return lost or (held and bool(self.pending()))
+        return lost or (held and bool(self.pending())) or bool(self._unfinished_baking())
+
+    def _unfinished_baking(self) -> list[str]:
+        """Return what baking has left over, and the message of a bake that goes on or is to be repeated."""
+        if not self.images.builders:
+            return []
+        status = (self.cluster.get(f"/{CLASSES}/{CLASS}") or {}).get("status", {})
+        baked = next((c for c in status.get("conditions", ()) if c["type"] == "Baked"), {"status": "", "reason": ""})
+        coming = baked["reason"] in {"Baking", "BakeFailed", "Outdated", "ImagesUnreadable", "NotAllowed"}
+        # The image in use need not be the newest: nodes may not start from that one, or the plain image was put back.
+        used = set(re.findall(r"start from (ami-\w+)", baked.get("message", "")))
+        return [*self.images.leftovers(used), *([baked["message"]] if coming else [])]
 
     def expect_token_after(self, seconds: float) -> None:
         """From then on, look each minute whether machines could join, and record for how long they could not."""
@@ -237,7 +251,8 @@ class World:
         self.record.close(self.pending())
 
     def violations(self) -> list[Violation]:
-        return violations(self.record.history, self.bounds())
+        breaches = [Violation("baking", self.fibers.now, sentence) for sentence in self.images.breaches]
+        return [*violations(self.record.history, self.bounds()), *breaches]
 
     # What there is.
 

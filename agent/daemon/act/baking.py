@@ -21,7 +21,7 @@ from agent.kube import paths
 from agent.manifests import ParsedNodeClass
 from agent.model import actions as a
 from agent.model import names
-from agent.model.baking import BAKED, RECORDS, TAG_BAKE, BakedImage, BakeRecord, bake_records
+from agent.model.baking import BAKED, RECORDS, TAG_BAKE, WARNINGS, BakedImage, BakeRecord, bake_records
 from agent.model.ec2 import LaunchRequest
 from agent.model.kubernetes import Condition
 from agent.model.plan import Lesson
@@ -30,8 +30,6 @@ log = structlog.get_logger(__name__)
 
 _REFUSALS: Final = (aws.Denied, aws.Invalid, aws.Gone, aws.CapacityUnavailable)
 """The errors after which it is certain that EC2 has done nothing, and that repeating the request will not help."""
-_WARNINGS: Final = frozenset({"BakeFailed", "ImageRejected", "NotAllowed", "NoBuilder"})
-"""The reasons of the condition that somebody should look at."""
 
 
 class RemovalRefused(aws.Retryable):
@@ -182,7 +180,7 @@ def set_condition(context: EffectContext, action: a.WriteBakedCondition) -> None
         return
     write_baked_condition(context, held, wire.with_condition(held.conditions, action.condition, context.clock()))
     if not any(c.type == BAKED and c.reason == action.reason.code for c in held.conditions):
-        warning = action.reason.code in _WARNINGS
+        warning = action.reason.code in WARNINGS
         tell = log.warning if warning else log.info
         tell("baking", node_class=action.name, code=action.reason.code, why=action.reason.message)
         context.events.publish("EC2NodeClass", action.name, action.reason, uid=held.meta.uid, warning=warning)
