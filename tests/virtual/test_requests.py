@@ -33,7 +33,7 @@ def test_a_job_starts_on_its_nodes_and_none_stays_cordoned() -> None:
 
 
 def test_half_a_set_is_paid_for_minutes_and_tried_again_less_and_less_often() -> None:
-    with World(seed=1) as world:
+    with World(seed=1, idle_seconds=30.0) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "Never"})
         ended = world.cloud.on_end
 
