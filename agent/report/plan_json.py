@@ -12,6 +12,7 @@ from agent.model.plan import Placement, Plan
 from agent.model.quantity import format_resources
 from agent.model.reasons import Refusal
 from agent.model.times import rfc3339
+from agent.report.baking import builder_json, builder_launches
 from agent.report.json_text import API_VERSION, Json, dollars, pretty
 
 
@@ -32,6 +33,7 @@ def document(plan: Plan) -> Json:
             *(_launch_json(launch) for launch in launches),
             *(_disruption_json(first + n, action) for n, action in enumerate(disruptions(plan))),
         ],
+        **({"builders": builders} if (builders := [builder_json(b) for b in builder_launches(plan)]) else {}),
         "placements": {p.pod: _destination_json(p) for p in plan.placements},
         "unschedulable": [_refusal_json(refusal) for refusal in sorted(plan.refusals, key=lambda r: r.pod)],
         "blocked": [

@@ -22,6 +22,7 @@ from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import Blocked, Refusal, count
 from agent.model.requests import request_of
 from agent.report.amounts import first_and_count
+from agent.report.baking import builder_launches, describe_builder
 from agent.report.json_text import dollars
 from agent.report.plan_json import disruptions
 
@@ -60,6 +61,10 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
     rows += [disruption_row(action, kinds.get(ClaimName(action.claim.name), "")) for action in disruptions(plan)]
     given_up = (action for action in plan.actions if isinstance(action, DeleteClaim))
     rows += [("-", "delete", f"NodeClaim {a.claim.name}", "", "", a.reason.message) for a in given_up]
+    rows += [
+        ("+", "builder", describe_builder(b), money(b.price_nano_usd), "", f"at most that price; {b.reason.message}")
+        for b in builder_launches(plan)
+    ]
     rows += _placement_rows(plan)
     rows += _kept_rows(snapshot, plan)
     rows += refusal_rows(refusal for refusal in plan.refusals if not request_of(refusal.pod))

@@ -9,11 +9,13 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from agent.aws.baked_images import BakedImages
 from agent.aws.ec2 import Ec2
 from agent.aws.ssm import Ssm
 from agent.aws.templates import Templates
 from agent.daemon.act import Actor, EffectContext
 from agent.daemon.admitting import Admission
+from agent.daemon.bakery import Bakery
 from agent.daemon.batch import BatchWindow
 from agent.daemon.buffers import CapacityBuffers
 from agent.daemon.chores import Chores
@@ -135,6 +137,8 @@ class Process:
         resolver: Any = world.resolver
         self.classes = Classes(resolver, lambda: self.cache.items(CLASSES), RenderOptions(), self.clock)
         self.classes.facts = world.facts
+        images = BakedImages(session, world.settings.cluster_name, world.identity.uid)
+        self.bakery = Bakery(world.settings, (images, self.ec2), self.classes, self.machines, self.clock)
         self.buffers = CapacityBuffers(self.api)
         lease = self._lock("joinery", world.settings.lease_duration_seconds)
         self.leadership = Leadership(lease, self._wake)
@@ -170,6 +174,8 @@ class Process:
         self.spawn(lambda: self._job(60.0, self._tend_token), "token")
         self.spawn(lambda: self._job(60.0, self._read_buffers), "buffers")
         self.spawn(lambda: self._job(600.0, self.chores.list_templates), "templates")
+        if self.world.settings.bake_images or self.world.images.builders:
+            self.spawn(lambda: self._job(20.0, lambda: self.bakery.refresh() and self._look_soon()), "baking")
         self.spawn(self.loop.run, "loop")
         if self.interruptions._queue is not None:
             self.spawn(lambda: self._every(self._read_notices), "interruptions")
@@ -280,6 +286,7 @@ class Process:
             clock=self.clock,
             fence=self.leadership.fence,
             learn=self._learn,
+            bakery=self.bakery,
             capacity_error_seconds=world.settings.capacity_error_seconds,
             checkpoint=self.line.at,
             random=self.random,
@@ -297,6 +304,7 @@ class Process:
             limits=world.settings.limits,
             busy=self.actor.busy,
             drafts=self.actor.drafts,
+            baking=self.bakery.view,
         )
         return Loop(
             observer=observer,

@@ -14,6 +14,7 @@ import msgspec
 from agent.model import names
 from tests.virtual.job_queue import Queue
 from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, Json
+from tests.virtual.baking import ON, rebaked
 from tests.virtual.land import Joining
 from tests.virtual.work import Work
 from tests.virtual.world import CLASS, World
@@ -216,6 +217,7 @@ SCENARIOS: dict[str, Scenario] = {
     "requested": Scenario(requested),
     "half_requested": Scenario(half_requested),
     "rotated": Scenario(rotated),
+    "rebaked": Scenario(rebaked, ON),
 }
 
 
