@@ -18,6 +18,8 @@ from agent.wire.jobs import job
 
 POOLS, CLASSES = "nodepools", "ec2nodeclasses"
 REQUESTS, POD_TEMPLATES = "provisioningrequests", "podtemplates"
+_REQUESTS_KEPT_SECONDS = 600.0
+"""How long requests still count once they can no longer be read. After that, no nodes are kept for them."""
 
 
 class LiveToken(msgspec.Struct, frozen=True):
@@ -109,9 +111,10 @@ def watched_requests(cache: Cache, *, observing: bool) -> tuple[ProvisioningRequ
     Starts to watch PodTemplates once a request needs them. With ``observing``, nobody will accept the requests, so they
     are returned as if that had happened.
     """
-    requests: tuple[ProvisioningRequest, ...] = cache.items(REQUESTS)
     if cache.is_awaited(REQUESTS):
         return None
+    is_lost = cache.trouble(REQUESTS) and cache.age(REQUESTS) > _REQUESTS_KEPT_SECONDS
+    requests: tuple[ProvisioningRequest, ...] = () if is_lost else cache.items(REQUESTS)
     if not any(request.provisioning_class and not request.is_finished for request in requests):
         return requests
     cache.demand(POD_TEMPLATES)

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from agent.kube import paths
-from agent.kube.errors import NotFound
+from agent.kube.errors import Denied, NotFound
 from agent.kube.install import karpenter_running
 from agent.kube.rbac import Rule, grants
 from agent.kube.versions import control_plane_versions
@@ -59,18 +59,24 @@ def answers(site: Site) -> Iterator[Finding]:
 
 
 def kinds(site: Site) -> Iterator[Finding]:
-    """Check that the CRDs of NodePool, NodeClaim and EC2NodeClass are installed."""
+    """Check that the CRDs of NodePool, NodeClaim, EC2NodeClass and ProvisioningRequest are installed."""
     missing = []
     for name, path in (
         ("NodePool", paths.node_pools()),
         ("NodeClaim", paths.node_claims()),
         ("EC2NodeClass", paths.node_classes()),
+        ("ProvisioningRequest", paths.provisioning_requests()),
     ):
         try:
             site.api.get(path, {"limit": "1"})
         except NotFound:
             missing.append(name)
-    if missing:
+        except Denied:
+            continue  # The check of the rights reports it.
+    if missing == ["ProvisioningRequest"]:
+        sentence = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot ask for nodes"
+        yield Finding("crds", "warn", sentence, "joinery install")
+    elif missing:
         yield Finding("crds", "fail", f"the cluster has no {', '.join(missing)}", "joinery install")
     else:
         yield Finding("crds", "ok", "the CRDs are installed")

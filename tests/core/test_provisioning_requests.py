@@ -173,6 +173,17 @@ def test_while_other_pods_are_pending_one_node_is_opened_at_a_time() -> None:
     assert len(opened(decide(provisioned(pods=(*its_pods(4), pod("rival", cpu="3")))))) == 1
 
 
+def test_an_opening_that_was_cut_short_is_finished() -> None:
+    asked = provisioned(count=2)
+    first, second = asked.nodes
+    pods = (
+        pod("a", cpu="3", gang="train", node=first.name),
+        pod("b", cpu="3", gang="train", nominated_node=first.name),
+    )
+    plan = decide(replace(asked, nodes=(replace(first, unschedulable=False, taints=()), second), pods=pods))
+    assert (opened(plan), disrupted(plan)) == ([[], ["b"]], [])
+
+
 def test_a_node_waits_a_moment_for_the_rest_of_its_pods() -> None:
     first = provisioned(2, "500m", its_pods(1, "500m"))
     assert len(first.claims) == 1

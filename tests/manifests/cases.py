@@ -52,6 +52,15 @@ OVERLAY: dict[str, Any] = {
         "priceAdjustment": "-10%",
     },
 }
+REQUEST: dict[str, Any] = {
+    "apiVersion": "autoscaling.x-k8s.io/v1",
+    "kind": "ProvisioningRequest",
+    "metadata": {"name": "request", "namespace": "default"},
+    "spec": {
+        "provisioningClassName": "best-effort-atomic-scale-up.autoscaling.x-k8s.io",
+        "podSets": [{"podTemplateRef": {"name": "worker"}, "count": 2}],
+    },
+}
 BUFFER: dict[str, Any] = {
     "apiVersion": "autoscaling.x-k8s.io/v1beta1",
     "kind": "CapacityBuffer",
@@ -589,4 +598,10 @@ BUFFER_CASES = (
     Case('spec.limits.cpu: "many" is not a quantity', changed(BUFFER, ("spec.limits", {"cpu": "many"}))),
 )
 
-CASES = (*POOL_CASES, *CLASS_CASES, *CLAIM_CASES, *OVERLAY_CASES, *BUFFER_CASES)
+REQUEST_CASES = (
+    Case("spec.podSets[0].count: must be 1..2147483647", changed(REQUEST, ("spec.podSets.0.count", 0))),
+    Case("spec.podSets: is required", changed(REQUEST, ("spec.podSets", None))),
+    Case("spec.provisioningClassName: is required", changed(REQUEST, ("spec.provisioningClassName", None))),
+)
+
+CASES = (*POOL_CASES, *CLASS_CASES, *CLAIM_CASES, *OVERLAY_CASES, *BUFFER_CASES, *REQUEST_CASES)

@@ -60,15 +60,18 @@ def preempting(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey]:
     """Return the pods for which kube-scheduler is making room by preemption, judging by their nominated node.
 
     A nomination does not count if the node is gone or no longer takes the pod. Joinery also nominates pods itself, to
-    the nodes that it bought for them. Those nominations do not count either: such a pod needs its room until it runs.
+    the nodes that it bought or booked for them. Those do not count either: such a pod needs its room until it runs.
     """
     nominated = [pod for pod in pods if pod.nominated_node is not None]
     if not nominated:
         return frozenset()
     wanted = {pod.nominated_node for pod in nominated}
     ours = {(key, c.node_name) for c in snapshot.claims if c.node_name in wanted for key in promised_pods(c)}
+    booked = {claim.node_name for claim in snapshot.claims if names.BOOKED_FOR in claim.meta.annotations}
     taints: dict[str | None, tuple[Taint, ...]] = {
-        node.name: node.taints for node in snapshot.nodes if node.meta.deleted_at is None and not node.unschedulable
+        node.name: node.taints
+        for node in snapshot.nodes
+        if node.meta.deleted_at is None and not node.unschedulable and node.name not in booked
     }
     return frozenset(
         pod.key

@@ -1,0 +1,69 @@
+"""ProvisioningRequests as the daemon watches them, also without their CRD or the right to read them."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from agent.daemon.kinds import POD_TEMPLATES, REQUESTS, kinds, watched_requests
+from agent.kube import paths
+from agent.kube.api import KubeApi
+from agent.kube.cache import Cache
+from tests.cluster.processes import wait_until
+from tests.kube.apiserver import ApiServer
+from tests.manifests.cases import REQUEST
+
+
+@pytest.fixture
+def server() -> Iterator[ApiServer]:
+    running = ApiServer()
+    running.put(paths.provisioning_requests("default", "request"), REQUEST)
+    running.put(paths.pod_templates("default", "worker"), {"template": {"spec": {"containers": []}}})
+    yield running
+    running.close()
+
+
+@contextmanager
+def watching(server: ApiServer, folder: Path) -> Iterator[Cache]:
+    """Yield a cache once it knows the requests, or knows that it cannot."""
+    with KubeApi.from_kubeconfig(server.kubeconfig(folder), patience_seconds=0) as api:
+        watched = tuple(kind for kind in kinds("joinery-system") if kind.name in {REQUESTS, POD_TEMPLATES})
+        cache = Cache(api, watched, wake=lambda: None, on_fault=lambda _: None)
+        assert watched_requests(cache, observing=False) is None, "booked nodes would look abandoned"
+        cache.start()
+        try:
+            wait_until("list", lambda: watched_requests(cache, observing=False) is not None)
+            yield cache
+        finally:
+            cache.stop()
+
+
+def test_a_request_counts_as_accepted_only_for_a_daemon_that_observes(server: ApiServer, tmp_path: Path) -> None:
+    with watching(server, tmp_path) as cache:
+        for observing in (False, True):
+            [request] = watched_requests(cache, observing=observing) or ()
+            assert (request.fault, request.is_accepted) == (None, observing)
+
+
+@pytest.mark.parametrize("code", [403, 404])
+def test_without_the_crd_or_the_right_decisions_go_on(server: ApiServer, tmp_path: Path, code: int) -> None:
+    for _ in range(100):
+        server.fail("GET", "/provisioningrequests", code)
+    with watching(server, tmp_path) as cache:
+        assert watched_requests(cache, observing=False) == ()
+        assert server.count("GET", "/podtemplates") == 0
+
+
+def test_a_server_that_is_busy_for_a_moment_is_waited_for(server: ApiServer, tmp_path: Path) -> None:
+    server.fail("GET", "/provisioningrequests", 500)
+    with watching(server, tmp_path) as cache:
+        assert len(watched_requests(cache, observing=False) or ()) == 1
+
+
+def test_templates_that_may_not_be_read_are_not_called_missing(server: ApiServer, tmp_path: Path) -> None:
+    for _ in range(100):
+        server.fail("GET", "/podtemplates", 403)
+    with watching(server, tmp_path) as cache:
+        [request] = watched_requests(cache, observing=False) or ()
+        assert str(request.fault).startswith("PodTemplate default/worker cannot be read: ")
