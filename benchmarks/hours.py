@@ -3,7 +3,8 @@
 Each seed is most of a day of one cluster: pods come and go, EC2 runs out, answers are lost, watches stall, the daemon
 is killed; then all heals, and the cluster must come to rest. Every invariant of `tests/virtual/invariants.py` is
 looked at in every history, among them that work which cannot be repeated is not evicted (`work-finishes`), and that no
-pod is moved for a saving within an hour of its last move (`moves-once`).
+pod is moved for a saving within an hour of its last move (`moves-once`). Every fourth history has gangs, whose half
+sets must be given back in time (`half-sets-go`).
 """
 
 import os
@@ -13,7 +14,8 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 
 from benchmarks.report import machine
-from tests.virtual.chaos import Lived, live_long
+from tests.virtual.__main__ import live_long
+from tests.virtual.chaos import Lived
 
 HOURS, FIRST_SEED = 10_000.0, 1
 AT_ONCE = 2

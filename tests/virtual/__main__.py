@@ -1,15 +1,22 @@
-"""`python -m tests.virtual [long] SEED…`: live these random histories, tell what was done and what did not hold."""
+"""`python -m tests.virtual [long|gangs] SEED…`: live random histories, tell what was done and what did not hold."""
 
 import sys
+from collections.abc import Callable
 
-from tests.virtual.chaos import live, live_long
+from tests.virtual import chaos, gangs
+
+
+def live_long(seed: int) -> chaos.Lived:
+    """Live most of a day. Every fourth seed has gangs instead of Jobs and CI runners."""
+    return chaos.live_long(seed) if seed % 4 else gangs.live_long(seed)
 
 
 def main(arguments: list[str]) -> int:
     """1 when an invariant was violated."""
     bad = 0
-    lives = live_long if arguments[:1] == ["long"] else live
-    arguments = arguments[lives is live_long :]
+    kinds: dict[str, Callable[[int], chaos.Lived]] = {"long": live_long, "gangs": gangs.live}
+    lives = kinds.get(arguments[0], chaos.live) if arguments else chaos.live
+    arguments = [text for text in arguments if text not in kinds]
     for text in arguments:
         first, _, last = text.partition("-")
         for seed in range(int(first), int(last or first) + 1):

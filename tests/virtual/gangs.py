@@ -1,0 +1,215 @@
+"""Gangs in virtual time: their scheduler and controller, a check of half sets, and random histories with them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import msgspec
+
+from agent.model import names
+from agent.model.quantity import parse_resources
+from tests.virtual import chaos, workloads
+from tests.virtual.history import Evicted
+from tests.virtual.invariants import Violation
+from tests.virtual.kubernetes import NODES, PODS, Json, path_of
+from tests.virtual.land import requests_of
+from tests.virtual.record import is_true
+from tests.virtual.world import World
+
+LABEL = "scheduling.x-k8s.io/pod-group"
+LOOK_SECONDS = 20.0
+SLACK_SECONDS = 120.0
+"""Time for the daemon to start again, win the Lease, store the pause and delete the claims."""
+
+
+@dataclass
+class Job:
+    """A gang, and how often it has started."""
+
+    name: str
+    size: int
+    cpu: str
+    minimum: int
+    starts: int = 0
+    round: int = 0
+    """The number of the set of pods that exists now. All pods are replaced if one of them is lost."""
+
+
+class Gangs:
+    """Binds the pods of each gang all at once, and creates all of them again if one is lost."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._due = world, False
+        self.jobs: dict[str, Job] = {}
+        self.spread: set[str] = set()
+        """The pods that have run in a gang on more than one node."""
+        world.land.objects_to = lambda pod: "waiting for the gang" if LABEL in pod["metadata"]["labels"] else ""
+        world.cluster.watchers.append(self._changed)
+
+    def submit(self, name: str, size: int, cpu: str = "1500m", minimum: int | None = None) -> Job:
+        """Create a gang and its PodGroup. By default each pod needs a node to itself."""
+        job = self.jobs[name] = Job(name, size, cpu, minimum or size)
+        group = f"/apis/scheduling.x-k8s.io/v1alpha1/namespaces/default/podgroups/{name}"
+        self._world.cluster.put(group, {"metadata": {}, "spec": {"minMember": job.minimum}})
+        self._create(job)
+        return job
+
+    def cancel(self, name: str) -> None:
+        for pod in self.pods(self.jobs.pop(name).name):
+            self._world.cluster.remove(path_of(PODS, pod))
+
+    def pods(self, name: str) -> list[Json]:
+        return [pod for pod in self._world.cluster.items(PODS) if pod["metadata"]["labels"].get(LABEL) == name]
+
+    def _create(self, job: Job) -> None:
+        job.round += 1
+        for number in range(job.size):
+            pod = workloads.Deployment(job.name, cpu=job.cpu, owner="StatefulSet").pod()
+            pod["metadata"]["labels"][LABEL] = job.name
+            self._world.cluster.put(f"/api/v1/namespaces/default/pods/{job.name}-{job.round}-{number}", pod)
+
+    def _changed(self, collection: str, _kind: str, _body: Json) -> None:
+        if collection in {PODS, NODES} and not self._due:
+            self._due = True
+            self._world.fibers.after(0.5, self._tick)
+
+    def _tick(self) -> None:
+        self._due = False
+        for job in self.jobs.values():
+            pods = self.pods(job.name)
+            if len(pods) == job.size:
+                self._schedule(job, pods)
+                continue
+            for pod in pods:
+                self._world.cluster.remove(path_of(PODS, pod))
+            self._create(job)
+
+    def _schedule(self, job: Job, pods: list[Json]) -> None:
+        """Bind the waiting pods that fit, if the gang then has its minimum."""
+        waiting = [pod for pod in pods if "nodeName" not in pod["spec"]]
+        if not waiting:
+            return
+        nodes = {node["metadata"]["name"]: node for node in self._world.cluster.items(NODES)}
+        free = {name: parse_resources(node["status"]["allocatable"]) for name, node in nodes.items()}
+        for pod in self._world.cluster.items(PODS):
+            if (on := pod["spec"].get("nodeName")) in free:
+                free[on] -= requests_of(pod)
+        places = []
+        for pod in waiting:
+            need = requests_of(pod)
+            if on := next((n for n in nodes if workloads.admits(nodes[n], pod) and need.fits_in(free[n])), None):
+                free[on] -= need
+                places.append((pod, on))
+        if len(pods) - len(waiting) + len(places) < job.minimum:
+            return
+        job.starts += len(waiting) == len(pods)
+        if len({on for _, on in places}) > 1:
+            self.spread |= {f"default/{pod['metadata']['name']}" for pod, _ in places}
+        for pod, on in places:
+            self._world.land._bind(pod, on)
+
+
+class HalfSets:
+    """Checks that no unused node waits for its gang longer than the documentation says.
+
+    The time starts anew whenever a further node of the gang becomes ready. It runs only while ``is_calm`` says that
+    the daemon can reach its servers.
+    """
+
+    def __init__(self, world: World, is_calm: Callable[[], bool] = lambda: True) -> None:
+        self._world, self._is_calm = world, is_calm
+        self._waited = Counter[str]()
+        """How many looks have found each claim waiting, by its name."""
+        self._ready = set[str]()
+        self.violations: list[Violation] = []
+        self._look()
+
+    def _look(self) -> None:
+        world, waiting = self._world, self._waiting_claims()
+        ready = {name for name, (_, claim) in waiting.items() if is_true(claim, "Initialized")}
+        advanced = {waiting[name][0] for name in ready - self._ready}
+        step, self._ready = int(self._is_calm()), ready
+        self._waited = Counter({n: self._waited[n] + step for n, (gang, _) in waiting.items() if gang not in advanced})
+        limit = 2 * world.settings.registration_timeout_seconds + SLACK_SECONDS + 2 * world.record.skew.total_seconds()
+        for name, looks in self._waited.items():
+            if step and looks == int(limit / LOOK_SECONDS) + 1:
+                sentence = f"{name} has waited for the other nodes of gang {waiting[name][0]} for {limit:.0f} s"
+                self.violations.append(Violation("half-sets-go", world.fibers.now, sentence))
+        world.fibers.after(LOOK_SECONDS, self._look)
+
+    def _waiting_claims(self) -> dict[str, tuple[str, Json]]:
+        """Return the claims that run no pod and were bought for a gang that has not started, each with that gang."""
+        pods = self._world.cluster.items(PODS)
+        gang_of = {f"default/{pod['metadata']['name']}": pod["metadata"]["labels"].get(LABEL) for pod in pods}
+        bound = [pod for pod in pods if "nodeName" in pod["spec"]]
+        used = {pod["spec"]["nodeName"] for pod in bound}
+        started = {None, *(pod["metadata"]["labels"].get(LABEL) for pod in bound)}
+        waiting = {}
+        for claim in self._world.claims():
+            meta = claim["metadata"]
+            keys = msgspec.json.decode(meta.get("annotations", {}).get(names.PODS, "[]"))
+            gangs = {gang_of.get(key) for key in keys} - started
+            if gangs and "deletionTimestamp" not in meta and claim.get("status", {}).get("nodeName") not in used:
+                waiting[meta["name"]] = min(map(str, gangs)), claim
+        return waiting
+
+
+class GangChaos(chaos.Chaos):
+    """A random history in which gangs come and go beside other pods, and EC2 often has only a few instances."""
+
+    def __init__(self, world: World, seed: int, prepare: chaos.Prepare) -> None:
+        super().__init__(world, seed, prepare)
+        self.gangs = Gangs(world)
+        self.half_sets = HalfSets(world, lambda: not self.rate and not world.weather.stalled)
+        self._submitted = 0
+
+    def heal(self) -> None:
+        for name in list(self.gangs.jobs):
+            self.gangs.cancel(name)
+        self.world.cloud.capacity.clear()
+        super().heal()
+
+    def _work(self) -> None:
+        if self.random.random() < 0.3:
+            super()._work()
+            return
+        if self.gangs.jobs and self.random.random() < 0.4 * len(self.gangs.jobs):
+            name = self.random.choice(sorted(self.gangs.jobs))
+            self.tell(f"deploy no gang {name}")
+            self.gangs.cancel(name)
+        self._submitted += 1
+        name, size, left = f"gang{self._submitted}", self.random.randint(2, 5), self.random.choice((None, None, 1, 2))
+        minimum = self.random.choice((size, size, size, 2))
+        self.tell(f"deploy {name}: {minimum} of {size} pods; instances that EC2 has left: {left or 'plenty'}")
+        self.world.cloud.capacity.pop(("*", "*", "*"), None)
+        self.world.cloud.capacity |= {("*", "*", "*"): left} if left else {}
+        self.gangs.submit(name, size, self.random.choice(("1", "1500m", "3")), minimum)
+
+    def violations(self) -> list[Violation]:
+        """Return the half sets that were kept too long, and the evictions that restarted a gang for a saving."""
+        evicted = (r for r in self.world.record.history if isinstance(r, Evicted) and r.pod in self.gangs.spread)
+        moved = [Violation("gangs-stay", r.at, f"{r.pod} was moved") for r in evicted if r.why == "Underutilized"]
+        return [*self.half_sets.violations, *moved]
+
+
+def live(
+    seed: int, seconds: float = 3600.0, prepare: chaos.Prepare = lambda _: None, pace_seconds: float = 120.0
+) -> chaos.Lived:
+    """Live one history with gangs to its end, and check it."""
+    with World(seed=seed, idle_seconds=60.0, **chaos.SETTINGS) as world:
+        history = GangChaos(world, seed, prepare)
+        history.live(seconds, pace_seconds)
+        history.heal()
+        lived = chaos.outcome(history, seed)
+        lived.counts["nodes given back for half gangs"] = sum(
+            event.get("reason") == "DisruptionTerminating" and "was bought for gang" in event.get("message", "")
+            for event in world.cluster.events
+        )
+        return lived._replace(violations=[*lived.violations, *history.violations()])
+
+
+def live_long(seed: int) -> chaos.Lived:
+    """Most of a day with gangs, with something every quarter of an hour."""
+    return live(seed, 20 * 3600.0, pace_seconds=900.0)

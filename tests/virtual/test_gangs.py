@@ -1,0 +1,191 @@
+"""Gangs with the real daemon: half sets are given back and tried again, and a running gang restarts only once."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from tests.virtual import gangs
+from tests.virtual.cloud import Instance
+from tests.virtual.gangs import Gangs, HalfSets
+from tests.virtual.history import Disrupted, Ended, GivenUp, Launched
+from tests.virtual.land import Joining
+from tests.virtual.line import Call, Mishap
+from tests.virtual.process import Process
+from tests.virtual.test_drift import nodes, roll
+from tests.virtual.world import World
+
+MINUTE, HOUR = 60.0, 3600.0
+ANY = ("*", "*", "*")
+
+
+def with_instances_for_only(world: World, most: int) -> None:
+    """Let EC2 run only so many of our instances at a time."""
+    world.cloud.capacity[ANY] = most
+    ended = world.cloud.on_end
+
+    def on_end(instance: Instance) -> None:
+        if isinstance(left := world.cloud.capacity.get(ANY), int):
+            world.cloud.capacity[ANY] = left + 1
+        ended(instance)
+
+    world.cloud.on_end = on_end
+
+
+def lifetimes(world: World) -> list[tuple[float, float]]:
+    """Return when each of our instances was launched and when it ended, or the present time if it still runs."""
+    ends = {r.instance: r.at for r in world.record.history if isinstance(r, Ended)}
+    launched = (r for r in world.record.history if isinstance(r, Launched) and r.ours)
+    return [(r.at, ends.get(r.instance, world.fibers.now)) for r in launched]
+
+
+def attempts(world: World) -> list[float]:
+    """Return when each batch of launches began."""
+    times = sorted(start for start, _ in lifetimes(world))
+    return [times[0], *(later for earlier, later in pairwise(times) if later - earlier > MINUTE)]
+
+
+@pytest.mark.parametrize("crash_at", ["", "write_holds", "set_condition", "delete_claim"])
+def test_half_a_set_is_given_back_within_minutes_and_tried_again_ever_later(crash_at: str) -> None:
+    crashes: list[str] = []
+
+    def mishap(call: Call) -> Mishap | None:
+        """Kill the daemon at this write, in every attempt once."""
+        is_paused = call.effect == "write_holds" or "GangIncomplete" in str(world.cluster.items("api/v1/configmaps"))
+        if call.write and call.effect == crash_at and is_paused and len(crashes) < len(attempts(world)):
+            crashes.append(crash_at)
+            return Mishap("cut")
+        return None
+
+    def prepare(process: Process) -> None:
+        process.line.mishap = mishap
+
+    with World(seed=1) as world:
+        world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "Never"})
+        with_instances_for_only(world, 2)
+        world.supervise("one", prepare)
+        world.run(20)
+        job = Gangs(world).submit("train", 4)
+        world.run(100 * MINUTE)
+        assert bool(crashes) == bool(crash_at)
+        assert max(end - start for start, end in lifetimes(world)) < 4 * MINUTE
+        waits = [(later - earlier) / MINUTE for earlier, later in pairwise(attempts(world))]
+        assert len(waits) == 5
+        assert all(pause <= wait < pause + 4 for wait, pause in zip(waits, (3, 6, 12, 24, 30), strict=True))
+        del world.cloud.capacity[ANY]
+        world.until(lambda: job.starts == 1, 35 * MINUTE, 10)
+        world.settle()
+        assert (world.fleet().total(), world.violations()) == (4, [])
+
+
+def test_a_gang_keeps_its_nodes_while_one_that_did_not_join_is_bought_again() -> None:
+    with World(seed=1) as world:
+        world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "0s"})
+        boots = [None]
+        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else 40.0)
+        world.supervise("one")
+        world.run(20)
+        job = Gangs(world).submit("train", 4)
+        world.until(lambda: job.starts == 1, 20 * MINUTE, 10)
+        assert len(lifetimes(world)) == 5
+
+
+def test_a_gang_whose_last_node_never_joins_keeps_the_others_for_half_an_hour() -> None:
+    with World(seed=1) as world:
+        boots = [40.0] * 3
+        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
+        world.supervise("one")
+        world.run(20)
+        Gangs(world).submit("train", 4)
+        half_sets = HalfSets(world)
+        world.run(34 * MINUTE)
+        assert (world.fleet().total(), half_sets.violations) == (0, [])
+
+
+def test_the_check_notices_a_half_set_that_is_kept() -> None:
+    with World(seed=1) as world:
+        boots = [40.0]
+        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
+        process = world.start("one")
+        world.run(20)
+        Gangs(world).submit("train", 2)
+        half_sets = HalfSets(world)
+        world.run(2 * MINUTE)
+        process.kill()
+        world.run(35 * MINUTE)
+        assert {violation.invariant for violation in half_sets.violations} == {"half-sets-go"}
+
+
+def test_the_launch_rate_spreads_large_gangs_over_minutes_and_an_elastic_one_takes_what_is_left() -> None:
+    with World(seed=1, launchesPerMinute=2) as world:
+        world.pool(limits={"nodes": 9})
+        world.supervise("one")
+        world.run(20)
+        scheduler = Gangs(world)
+        large = scheduler.submit("large", 7)
+        world.until(lambda: large.starts == 1, 6 * MINUTE, 10)
+        elastic = scheduler.submit("elastic", 4, minimum=2)
+        world.until(lambda: elastic.starts == 1, 4 * MINUTE, 10)
+        assert (len(lifetimes(world)), world.violations()) == (9, [])
+
+
+@pytest.mark.parametrize("cause", ["drift", "expiry"])
+def test_a_gang_restarts_once_when_all_of_its_nodes_are_replaced(cause: str) -> None:
+    with World(seed=1, launchesPerMinute=4) as world:
+        world.pool(
+            disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "30s", "budgets": [{"nodes": "4"}]}
+        )
+        world.template(expireAfter="1h" if cause == "expiry" else "Never")
+        boots = [40.0, 100.0, 200.0, 300.0] * 2
+        world.land.joining = lambda _: Joining(boot_seconds=boots.pop())
+        world.supervise("one")
+        world.run(20)
+        job = Gangs(world).submit("train", 4)
+        world.run(10 * MINUTE)
+        old = nodes(world)
+        if cause == "drift":
+            roll(world, 2)
+        world.run(HOUR + 10 * MINUTE)
+        assert (job.starts, job.round, len(lifetimes(world)), old & nodes(world)) == (2, 2, 8, set())
+        assert world.violations() == []
+
+
+def test_a_gang_stays_and_its_replacements_go_if_ec2_has_only_some_of_them() -> None:
+    with World(seed=1) as world:
+        world.pool(
+            disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "Never", "budgets": [{"nodes": "4"}]}
+        )
+        with_instances_for_only(world, 6)
+        world.supervise("one")
+        world.run(20)
+        job = Gangs(world).submit("train", 4)
+        world.run(5 * MINUTE)
+        roll(world, 2)
+        world.run(80 * MINUTE)
+        assert (job.round, world.fleet().total(), world.violations()) == (1, 4, [])
+        assert max(end - start for start, end in lifetimes(world)[4:]) < 4 * MINUTE
+        assert [round((later - earlier) / 10 / MINUTE) for earlier, later in pairwise(attempts(world)[1:])] == [1, 2, 4]
+
+
+def test_repairs_are_checked_against_budgets() -> None:
+    with World(seed=1) as world:
+        world.pool(
+            disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "30s", "budgets": [{"nodes": "1"}]}
+        )
+        world.supervise("one")
+        world.run(20)
+        world.land.deploy("web", 8, cpu="1500m")
+        world.run(3 * MINUTE)
+        for name in sorted(nodes(world))[:2]:
+            world.land.make_unready(name)
+        world.run(HOUR)
+        assert sum(isinstance(record, GivenUp) for record in world.record.history) == 2
+        assert sum(isinstance(record, Disrupted) for record in world.record.history) == 2
+        assert world.violations() == []
+
+
+@pytest.mark.parametrize("seed", range(1, 3))
+def test_whatever_goes_wrong_no_half_set_is_kept_and_no_invariant_is_violated(seed: int) -> None:
+    lived = gangs.live(seed)
+    assert [str(v) for v in lived.violations] == [], f"replay it with: python -m tests.virtual gangs {seed}"
