@@ -17,7 +17,7 @@ from agent.core.verification import PlanInvalid
 from agent.core.verification.gangs import check_whole_gangs
 from agent.model import names
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import Budget
+from agent.model.kubernetes import DISRUPTED, Budget
 from agent.model.plan import Approvals, Backoff, DecisionSettings, Holds, Memory, Plan, Snapshot
 from agent.model.reasons import Reason
 from agent.wire.pod_groups import gang_size
@@ -181,3 +181,9 @@ def test_the_check_refuses_nodes_for_half_of_a_gang() -> None:
     cluster = ClusterState.of(limited(2, *PODS))
     with pytest.raises(PlanInvalid, match="nodes are bought for gang default/a, but only for 2 of 4"):
         check_whole_gangs(pending_gangs(cluster, PODS), schedule(scheduling_input(cluster, PODS)))
+
+
+def test_a_node_whose_disruption_may_still_be_cancelled_counts_against_the_limit() -> None:
+    tainted = own(1, taints=(DISRUPTED,))
+    asked = world(tainted, pods=gang("a", 2), pools=(pool(limits={"nodes": 2}),), busy=(tainted.claim.name,))
+    assert decide(asked).launches == ()

@@ -82,7 +82,7 @@ class SchedulingInput(msgspec.Struct, frozen=True):
         A node that is being removed does not count. Otherwise a full pool could never replace a node, and a blocked
         drain would keep pods waiting. The cluster-wide limits still cover the cost of all nodes.
         """
-        staying = (node for node in self.nodes if not node.is_leaving and self.without.isdisjoint(node.names))
+        staying = (node for node in self.nodes if not _is_removed(node) and self.without.isdisjoint(node.names))
         return (*(node.claim for node in staying if node.claim is not None), *self.coming, *self.strays)
 
     @property
@@ -108,3 +108,10 @@ class SchedulingInput(msgspec.Struct, frozen=True):
         fields = ", ".join(pod.unsupported)
         sentence = f"Joinery does not support pods with {fields}, so no node is bought for it"
         return Reason("UnsupportedConstraint", sentence)
+
+
+def _is_removed(pair: StateNode) -> bool:
+    """Return whether the node is being removed. The disruption taint alone does not count: it may be lifted again."""
+    if pair.claim is not None and (pair.claim.is_leaving or pair.claim.interruption is not None):
+        return True
+    return pair.node is not None and pair.node.meta.deleted_at is not None
