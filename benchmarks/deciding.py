@@ -6,6 +6,8 @@ import time
 import tracemalloc
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from agent.core.decide import decide
 from agent.model.plan import Plan, Snapshot
 from benchmarks import mixes
@@ -23,10 +25,11 @@ MEMORY_MIB = 150
 GROWTH = (1_000, 5_000, 10_000, 20_000)
 IMPOSSIBLE, DELAY_SECONDS = 1_000, 0.5
 SEEDS = (1, 2, 3)
+GANG_COUNT, GANG_RATIO = 100, 2.0
 
 
 def measure() -> Iterator[Row]:
-    """A small cluster; each mix on several seeds; growth, memory, impossible pods; all types there are; room there."""
+    """A small cluster; each mix on several seeds; growth, memory, impossible pods; gangs; all types; room there."""
     # First, because the daemon of a small cluster has no more in its memory than that.
     yield _every_type(SMALL_PENDING, SMALL_NODES)
     for mix in (*mixes.MIXES, *mixes.LARGER):
@@ -36,9 +39,35 @@ def measure() -> Iterator[Row]:
         peak = _peak_mib(mixes.snapshot(name, POD_COUNT))
         yield Row(f"decide, {POD_COUNT:,} pods, {name}: memory at its highest", (peak,), "MiB", MEMORY_MIB, 0)
     yield _impossible()
+    yield from _gangs()
     yield _every_type(POD_COUNT, 0)
     large = mixes.with_nodes(mixes.snapshot("diverse", POD_COUNT), LARGE_NODES)
     yield Row(f"decide, {LARGE_NODES:,} nodes + {POD_COUNT:,} pods, diverse", _runs(large), "s")
+
+
+def _gangs() -> Iterator[Row]:
+    """Yield the processor time for pods in gangs, as a multiple of that for the same pods without gangs."""
+    mix, size = mixes.snapshot("micro", POD_COUNT), POD_COUNT // GANG_COUNT
+    pods = tuple(replace(pod, requests=mix.pods[number // size].requests) for number, pod in enumerate(mix.pods))
+    in_gangs = tuple(replace(pod, gang=f"gang-{number // size}") for number, pod in enumerate(pods))
+    half = (replace(mix.pools[0], limits={"cpu": sum(pod.requests.cpu_milli for pod in pods) // 2}),)
+    cases = {
+        "all fit": replace(mix, pods=pods),
+        "half fit": replace(mix, pods=pods, pools=half),
+        "20 launches a minute": replace(mix, pods=pods, limits=replace(mix.limits, launches_per_minute=20)),
+    }
+    for name, plain in cases.items():
+        decide(plain)
+        ratios = tuple(_cpu_seconds(replace(plain, pods=in_gangs)) / _cpu_seconds(plain) for _ in range(RUNS))
+        what = f"decide, {POD_COUNT:,} pods in {GANG_COUNT} gangs, {name}: time against no gangs"
+        yield Row(what, ratios, "times", GANG_RATIO)
+
+
+def _cpu_seconds(snapshot: Snapshot) -> float:
+    gc.collect()
+    began = time.process_time()
+    decide(snapshot)
+    return time.process_time() - began
 
 
 def _mix(mix: mixes.Mix) -> Iterator[Row]:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from agent.core.cluster import ClusterState
 from agent.core.disruption.budgets import next_change
 from agent.core.disruption.candidates import BudgetUse, Candidate, Hold
-from agent.core.scheduling.gangs import gang_name, pause_in_force, pending_gangs, replacement_pause
+from agent.core.scheduling.gangs import gang_name, pause_in_force, pending_gangs, replacement_pause, unused_claims
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName
 
@@ -94,6 +94,6 @@ def kept_for_gangs(cluster: ClusterState, pods: Iterable[Pod]) -> dict[ClaimName
             f"Pod {next(iter(gang.pods))}",
             f"it was bought for gang {gang.name}, and is given back if the gang does not get its other nodes",
         )
-        for gang in pending_gangs(cluster, pods)
+        for gang in (pending_gangs(cluster, pods) if unused_claims(cluster) else ())
         for claim in gang.claims
     }

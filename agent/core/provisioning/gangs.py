@@ -122,15 +122,16 @@ def _schedule_whole_gangs(
 
 def _likely_to_fit(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
     """Return the first gangs by rank that request no more than ``result`` gave to all of these gangs together."""
-    placed, chosen = {placement.pod for placement in result.placements}, set[Gang]()
+    placed, chosen = {placement.pod for placement in result.placements}, list[Gang]()
     left = Resources.total(pod.requests for gang in incomplete for key, pod in gang.pods.items() if key in placed)
     for gang in sorted((gang for gang, reasons in incomplete.items() if _is_contested(reasons)), key=_gang_rank):
         requests = Resources.total(pod.requests for pod in gang.pods.values())
         if not requests.fits_in(left):
             break
         left -= requests
-        chosen.add(gang)
-    return chosen
+        chosen.append(gang)
+    # The launch rate counts nodes, and fewer pods are often packed onto smaller ones. So leave a margin for it.
+    return set(chosen[: len(chosen) * 3 // 4] if result.next_at is not None else chosen)
 
 
 def _retry_alone(
