@@ -23,6 +23,7 @@ from agent.model.names import PoolName
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import count
 from agent.model.resources import ALLOCATIONS, ZERO, Resources
+from agent.report import baking
 from agent.report import fleet as f
 from agent.report.json_text import dollars
 from agent.report.pending_pods import pending_pods
@@ -122,6 +123,7 @@ def _fleet_nodes(cluster: ClusterState, plan: Plan, prices: Prices) -> Iterator[
         if machine is not None and machine.alive and machine_id not in shown:
             shown.add(machine_id)
             yield _orphaned_instance(machine, prices, held=machine_id in plan.holds.instances)
+    yield from baking.builder_nodes(cluster, lambda kind, zone: _price(prices, kind, zone))
     machines = {m.provider_id: m for m in cluster.snapshot.machines or ()}
     for node in cluster.snapshot.nodes:
         if node.name not in shown:
@@ -299,7 +301,7 @@ def _fleet_costs(cluster: ClusterState, nodes: Sequence[f.FleetNode], prices: Pr
     return f.Money(
         per_hour=whole,
         per_month=round(whole * f.HOURS_PER_MONTH, 2),
-        own_per_hour=_cost(n for n in bought if n.node_claim or n.phase == "Orphaned"),
+        own_per_hour=_cost(n for n in bought if n.node_claim or n.phase in {"Orphaned", baking.PHASE}),
         spot_saves_per_hour=_rounded(max(0.0, saved)),
         idle_per_hour=_idle_cost(bought),
         unpriced_nodes=sum(n.price_per_hour is None for n in bought),
@@ -419,6 +421,9 @@ def _steps(plan: Plan) -> Iterator[f.Step]:
             dollars(launch.price_nano_usd),
             f"for {count(len(pending), 'pending pod')}" if pending else launch.reason.message,
         )
+    for builder in baking.builder_launches(plan):
+        price = dollars(builder.price_nano_usd)
+        yield f.Step("launch", baking.describe_builder(builder), baking.BUILDERS, price, builder.reason.message)
     for action in disruptions(plan):
         name = action.node.name if action.node is not None else action.claim.name
         yield f.Step("disrupt", name, action.pool, -dollars(action.savings_nano_usd), action.reason.message)
