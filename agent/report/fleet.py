@@ -69,7 +69,10 @@ class FleetNode(_Part, frozen=True):
     name: str
     """The node's name, or the NodeClaim's name until the node exists."""
     phase: str
-    """Launching, Joining, Starting, Booked, Ready, NotReady, Cordoned, Replacing, Draining, Terminating or Orphaned."""
+    """Launching, Joining, Starting, Booked, Ready, NotReady, Cordoned, Replacing, Draining, Terminating or Orphaned.
+
+    Baking is the phase of a builder, a machine that prepares an image and never becomes a node.
+    """
     since: datetime | None = None
     """When the phase began, if that is known."""
     reason: str = ""
