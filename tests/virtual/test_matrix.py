@@ -33,6 +33,8 @@ CASES = {
     "finished": "taint_finishing",
     "protected": "protect_pool write_holds",
     "rewritten": "delete_template",
+    "requested": "sync_node write_request_status nominate uncordon end_booking",
+    "half_requested": "delete_claim",
     "rotated": "publish-facts create-secret publish-token retire-secret revoke-secret",
 }
 """Scenario to the effects and steps that are disturbed in it."""
