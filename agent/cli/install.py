@@ -11,7 +11,11 @@ import click
 import yaml
 
 from agent import wire
+from agent.aws.baked_images import BakedImages
+from agent.aws.ec2 import Ec2
+from agent.aws.errors import AwsError
 from agent.cli.administrator import ADMIN_CONF, admin_kubeconfig, kubeconfig_option
+from agent.cli.aws import aws_session
 from agent.cli.groups import Group
 from agent.cli.options import settings_option
 from agent.kube import paths, rbac
@@ -20,10 +24,11 @@ from agent.kube.errors import KubeError
 from agent.kube.identity import CredentialFiles, IdentityError, ensure
 from agent.kube.install import InstallError
 from agent.kube.install import install as install_objects
-from agent.kube.kinds import Manifest, raw_items
+from agent.kube.kinds import Manifest, items, raw_items
 from agent.kube.private_file import Owner
 from agent.kube.uninstall import uninstall as remove_objects
 from agent.model import names
+from agent.model.baking import RECORDS, TAG_BAKE
 from agent.report.amounts import usd
 from agent.report.cap import first_cap
 from agent.settings import SettingsError, load
@@ -114,13 +119,48 @@ def _print_price_cap(api: KubeApi, settings: str) -> None:
 @click.option(
     "--force", is_flag=True, help="Uninstall even if instances are running. They are listed and keep running."
 )
-def uninstall(kubeconfig: str | None, delete_crds: tuple[str, ...], force: bool) -> None:
+@settings_option
+def uninstall(kubeconfig: str | None, delete_crds: tuple[str, ...], force: bool, settings: str) -> None:
     """Remove the daemon's ServiceAccount and rights from the cluster.
 
-    CRDs and their objects stay, unless you name them with --delete-crd.
+    CRDs and their objects stay, unless you name them with --delete-crd. Baked images stay too, and are listed.
     """
     with _admin_api(kubeconfig) as api:
+        classes = items(api, paths.node_classes())
+        has_baked = any(RECORDS in (item["metadata"].get("annotations") or {}) for item in classes)
         _print_lines(remove_objects(api, delete_crds=delete_crds, force=force))
+        _print_lines(_left_by_baking(api, settings, has_baked=has_baked))
+
+
+def _left_by_baking(api: KubeApi, settings: str, *, has_baked: bool) -> list[str]:
+    """Return lines that name the builders, baked images and snapshots in EC2, as the commands that remove them.
+
+    If EC2 cannot be asked, the lines say how to find them. ``has_baked`` says that some class has had a bake.
+    """
+    try:
+        loaded = load(settings)
+    except SettingsError:
+        loaded = None
+    if not has_baked and (loaded is None or not loaded.bake_images):
+        return []
+    uid = wire.uid(api.get(paths.namespaces("kube-system")))
+    how = f"their tags are {names.TAG_CLUSTER_UID}={uid} and {TAG_BAKE}"
+    if loaded is None:
+        return [f"baked images and their snapshots may be left in EC2, where they cost money; {how}"]
+    try:
+        session = aws_session(loaded)
+        baked = BakedImages(session, loaded.cluster_name, uid)
+        machines = Ec2(session, loaded.cluster_name, uid).machines()
+        builders = (m.id for m in machines if m.bake and m.alive and m.is_ours(loaded.cluster_name, uid))
+        commands = [
+            *(f"terminate-instances --instance-ids {builder}" for builder in builders),
+            *(f"deregister-image --image-id {image.id}" for image in baked.images()),
+            *(f"delete-snapshot --snapshot-id {snapshot.id}" for snapshot in baked.snapshots()),
+        ]
+    except AwsError as error:
+        return [f"baked images and their snapshots may be left in EC2, which cannot be asked ({error}); {how}"]
+    heading = ["baking has left these in EC2, where they cost money until you remove them:"] if commands else []
+    return [*heading, *(f"  aws --region {loaded.region} ec2 {command}" for command in commands)]
 
 
 @click.group(name="credentials", cls=Group)

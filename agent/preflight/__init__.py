@@ -47,6 +47,7 @@ QUESTIONS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     ("hop-limit", isolation.hop_limits),
     ("kubelets", isolation.node_restriction),
     ("launch", launching.rights),
+    ("baking", launching.baking),
     ("nodepool", pools.usable),
     ("quota", quotas.enough),
     (queue.CHECK, queue.read),

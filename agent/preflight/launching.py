@@ -4,13 +4,17 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from agent import wire
+from agent.aws.baked_images import BakedImages
 from agent.aws.ec2 import Ec2
+from agent.aws.errors import Denied, NoCredentials
 from agent.kube import paths
 from agent.model import names
+from agent.model.baking import BAKED, WARNINGS
 from agent.model.reasons import count
 from agent.preflight.finding import Finding
 from agent.preflight.purchase import dry_run_finding, dry_run_launches
 from agent.preflight.site import Site
+from agent.preflight.statements import baking_statements
 
 if TYPE_CHECKING:
     from types_boto3_ec2.type_defs import TagTypeDef
@@ -83,3 +87,26 @@ def rights(site: Site) -> Iterator[Finding]:
         yield dry_run_finding(
             site, "ec2:TerminateInstances", lambda: ec2.terminate_instances(DryRun=True, InstanceIds=[own[0].id])
         )
+
+
+def baking(site: Site) -> Iterator[Finding]:
+    """Check the rights for baked images if baking is on, and report each class whose bakes fail."""
+    if not site.settings.bake_images:
+        return
+    try:
+        BakedImages(site.session, site.settings.cluster_name, "").snapshots()
+    except NoCredentials:
+        raise
+    except Denied as error:
+        fix = f"add to this machine's role: {baking_statements(site)}"
+        yield Finding("baking", "warn", f"no image is baked, so nodes start more slowly: {error}", fix)
+        return
+    conditions = [(m.meta.name, c) for m in site.classes for c in m.conditions if c.type == BAKED]
+    failing = [(name, condition) for name, condition in conditions if condition.reason in WARNINGS]
+    for name, condition in failing:
+        is_denied = "not allowed: " in condition.message
+        fix = f"add to this machine's role: {baking_statements(site)}" if is_denied else f"joinery bake {name}"
+        yield Finding("baking", "warn", f"EC2NodeClass {name}: {condition.message}", fix)
+    if not failing:
+        baked = sum(condition.status == "True" for _, condition in conditions)
+        yield Finding("baking", "ok", f"baked images are in use for {baked} of {len(site.classes)} EC2NodeClasses")

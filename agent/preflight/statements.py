@@ -53,6 +53,13 @@ def statements_for(action: str, site: Site, resource: str = "") -> str:
     return _to_json([{**s, "Action": action} for s in named or every])
 
 
+def baking_statements(site: Site) -> str:
+    """Return the statements of Joinery's standard IAM policy that baking needs beyond launches, as a JSON array."""
+    statements = _policy_statements(site)
+    listing = [{**s, "Sid": "SeeBaked", "Action": "ec2:DescribeSnapshots"} for s in statements if s["Sid"] == "See"]
+    return _to_json([*listing, *(s for s in statements if "Bak" in s["Sid"])])
+
+
 def allowing(action: str, resources: Sequence[str]) -> str:
     """Return a JSON array with one statement that allows the action on the resources."""
     return _to_json([{"Effect": "Allow", "Action": action, "Resource": resources}])

@@ -20,7 +20,12 @@ HOUR = 3600.0
 
 
 def edit_class(world: World, **spec: object) -> None:
-    world.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": spec})
+    """Change fields of the class's spec; None removes one."""
+    held = world.cluster.get(f"/{CLASSES}/{CLASS}")
+    assert held is not None
+    world.cluster.put(
+        f"/{CLASSES}/{CLASS}", {"spec": {k: v for k, v in (held["spec"] | spec).items() if v is not None}}
+    )
 
 
 def prepare(world: World) -> None:

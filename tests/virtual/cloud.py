@@ -125,9 +125,11 @@ class Cloud:
 
     # What others do, and what time does.
 
-    def start(self, kind: str, zone: str, tags: dict[str, str], capacity_type: str = "on-demand") -> Instance:
+    def start(
+        self, kind: str, zone: str, tags: dict[str, str], capacity_type: str = "on-demand", image: str = ""
+    ) -> Instance:
         self._count += 1
-        made = Instance(f"i-{self._count:017x}", kind, zone, capacity_type, self.fibers.now, tags)
+        made = Instance(f"i-{self._count:017x}", kind, zone, capacity_type, self.fibers.now, tags, image)
         made.states.append((self.fibers.now, "pending"))
         self.instances[made.id] = made
         self.fibers.after(3.0, lambda: self._pended(made))
@@ -271,8 +273,8 @@ class Cloud:
                 errors.append({"LaunchTemplateAndOverrides": echoed, "ErrorCode": code, "ErrorMessage": "injected"})
                 continue
             tags = {t["Key"]: t["Value"] for t in body["TagSpecifications"][1]["Tags"]}
-            made = self.start(override["InstanceType"], override["AvailabilityZone"], tags, kind)
-            made.image, made.subnet = override["ImageId"], override["SubnetId"]
+            made = self.start(override["InstanceType"], override["AvailabilityZone"], tags, kind, override["ImageId"])
+            made.subnet = override["SubnetId"]
             made.user_data, made.fleet = template["data"]["UserData"], body
             made.stops = template["data"]["InstanceInitiatedShutdownBehavior"] == "stop"
             made.placement = template["data"].get("Placement", {})

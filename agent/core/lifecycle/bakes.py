@@ -38,8 +38,8 @@ FAILED_JOINS: Final = 3
 """After this many failed joins in a row, even an image from which nodes have joined before is given up."""
 _BOOT_FAILURES: Final = frozenset({POWERED_OFF, "Client.InternalError", "Client.InvalidSnapshot.NotFound"})
 """The state reasons of a node's instance that its image may have caused."""
-_IMAGE_ERRORS: Final = ("InvalidAMI", "InvalidSnapshot", "InvalidBlockDeviceMapping", "UnauthorizedOperation")
-"""Prefixes of the launch errors that an image may have caused."""
+_IMAGE_ERRORS: Final = ("InvalidSnapshot", "InvalidBlockDeviceMapping", "UnauthorizedOperation")
+"""Prefixes of the launch errors that an image may have caused. An image that is gone is simply baked anew."""
 
 
 class Recipe(msgspec.Struct, frozen=True):

@@ -247,16 +247,15 @@ class _Planner:
         if not offerings:
             most = f"${BUILDER_PRICE / 1e9:.2f}/h"
             return Reason("NoBuilder", f"no on-demand instance type for a builder is available for {most} or less")
-        price, dearest = offerings[-1]
         usage = Usage.of(msgspec.structs.replace(scheduling_input(self._cluster, ()), decided=self._scheduled))
         ceiling = snapshot.limits.max_price_nano_usd
-        is_too_dear = ceiling is not None and usage.price + price > ceiling
-        if self._is_crowded or is_too_dear or usage.nodes >= snapshot.limits.max_nodes:
+        offerings = [(price, one) for price, one in offerings if ceiling is None or usage.price + price <= ceiling]
+        if self._is_crowded or not offerings or usage.nodes >= snapshot.limits.max_nodes:
             return Reason("Braked", "maxNodes or maxPricePerHour leaves no room for a builder")
         if usage.brake() is not None:
             self.plan.times.extend(filter(None, [usage.next_at()]))
         elif may_launch(snapshot) and self._is_free(node_class):
-            old = records.get(architecture)
+            old, (price, dearest) = records.get(architecture), offerings[-1]
             record = BakeRecord(
                 bake=f"{recipe.id}-{self._now:%Y%m%d%H%M%S}",
                 at=self._now,

@@ -1,0 +1,105 @@
+"""Baked images in the simulated EC2: made, listed and removed, and never confused with other images."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from agent.aws.baked_images import BakedImages
+from agent.aws.errors import AlreadyExists, Invalid, Throttled
+from agent.aws.images import Images
+from agent.aws.tags import tag_list
+from agent.model import names
+from agent.sim.embedded import AdminClient
+from tests.cluster.processes import wait_until
+from tests.sim.server import CLUSTER, UBUNTU, World, class_spec
+
+BAKE = "base-containers-20261125090000"
+TAGS = {names.TAG_CLASS: "default", "team": "ml"}
+
+
+@pytest.fixture
+def ec2(world: World) -> AdminClient:
+    admin = AdminClient(world.server.endpoint)
+    admin.delays(pending=0, image=3600)
+    return admin
+
+
+@pytest.fixture
+def builder(world: World, ec2: AdminClient) -> str:
+    instance = world.launch()
+    ec2.by_hand("stop", instance)
+    return instance
+
+
+@pytest.fixture
+def baked(world: World) -> BakedImages:
+    return BakedImages(world.session, CLUSTER, "uid")
+
+
+def test_an_image_is_made_once_and_launches_only_when_it_is_available(
+    world: World, ec2: AdminClient, builder: str, baked: BakedImages
+) -> None:
+    image = baked.create(builder, BAKE, UBUNTU, TAGS)
+    with pytest.raises(AlreadyExists):
+        baked.create(builder, BAKE, UBUNTU, TAGS)
+    request = world.request(msgspec.structs.replace(world.override("t3.large"), image_id=image), claim="b")
+    assert [(one.id, one.bake, one.node_class, one.state) for one in baked.images()] == [
+        (image, BAKE, "default", "pending")
+    ]
+    assert world.ec2.create_fleet(request, world.token("b")).instance is None
+    ec2.delays(image=0)
+    wait_until("the image", lambda: baked.images()[0].state == "available")
+    assert world.ec2.create_fleet(request, world.token("c")).instance is not None
+
+
+def test_a_failed_image_has_its_reason_and_a_throttled_call_makes_none(
+    ec2: AdminClient, builder: str, baked: BakedImages
+) -> None:
+    ec2.fault("CreateImage", code="RequestLimitExceeded", status=503)
+    with pytest.raises(Throttled):
+        baked.create(builder, BAKE, UBUNTU, TAGS)
+    assert baked.images() == ()
+    ec2.fail_images("the snapshot broke")
+    ec2.delays(image=0)
+    baked.create(builder, BAKE, UBUNTU, TAGS)
+    assert [(image.state, image.state_reason) for image in baked.images()] == [("failed", "the snapshot broke")]
+
+
+def test_a_snapshot_outlives_its_image_and_removing_either_twice_is_harmless(builder: str, baked: BakedImages) -> None:
+    image = baked.create(builder, BAKE, UBUNTU, TAGS)
+    [snapshot] = baked.snapshots()
+    with pytest.raises(Invalid, match=r"InvalidSnapshot\.InUse"):
+        baked.delete_snapshot(snapshot.id)
+    for _ in range(2):
+        baked.deregister(image)
+    assert (baked.images(), baked.snapshots()) == ((), (snapshot,))
+    for _ in range(2):
+        baked.delete_snapshot(snapshot.id)
+    assert baked.snapshots() == ()
+
+
+def test_neither_another_clusters_image_nor_a_backup_with_our_tags_is_ours(
+    world: World, ec2: AdminClient, builder: str, baked: BakedImages
+) -> None:
+    BakedImages(world.session, CLUSTER, "another").create(builder, BAKE, UBUNTU, TAGS)
+    own = baked.create(builder, BAKE, UBUNTU, TAGS)
+    tags = tag_list(next(image["tags"] for image in ec2.images() if image["id"] == own))
+    world.session.client("ec2").create_image(
+        InstanceId=builder, Name="backup", TagSpecifications=[{"ResourceType": "image", "Tags": tags}]
+    )
+    assert ([image.id for image in baked.images()], len(baked.snapshots())) == ([own], 1)
+
+
+def test_a_class_that_selects_images_by_its_own_tags_does_not_find_its_baked_image(
+    world: World, ec2: AdminClient, builder: str, baked: BakedImages
+) -> None:
+    ec2.delays(image=0)
+    plain = world.session.client("ec2").create_image(
+        InstanceId=builder, Name="own", TagSpecifications=[{"ResourceType": "image", "Tags": tag_list({"team": "ml"})}]
+    )["ImageId"]
+    spec = class_spec(amiSelectorTerms=[{"tags": {"team": "ml"}}])
+    assert [image.id for image in Images(world.session).resolve(spec, ())] == [plain]
+    baked.create(builder, BAKE, plain, TAGS)
+    world.session.client("ec2").deregister_image(ImageId=plain)
+    assert Images(world.session).resolve(spec, ()) == ()

@@ -1,0 +1,276 @@
+"""The daemon bakes images by itself, and neither pods nor nodes suffer from whatever goes wrong with that."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.join.formats import script_in
+from agent.model import names
+from agent.model.baking import RECORDS
+from agent.model.ec2 import Image
+from tests.faults.playing import HOUR, cluster, ours, running, settled, terminated
+from tests.virtual.baking import ON, ask, condition, daemonset, edit_class, prepare, until
+from tests.virtual.chaos import APPROVALS, live
+from tests.virtual.cloud import Instance
+from tests.virtual.kubernetes import CLASSES, CSRS, POOLS
+from tests.virtual.land import Joining
+from tests.virtual.world import CLASS, POOL, World
+
+
+@contextmanager
+def baking(**settings: Any) -> Iterator[World]:
+    """A world whose class is about to be baked. No promise may be broken in it."""
+    with cluster(**ON, **settings) as world:
+        prepare(world)
+        yield world
+        assert [str(violation) for violation in world.violations()] == []
+
+
+def new_node_image(world: World) -> str:
+    """Let one more node be bought, and return its image."""
+    before, app = {instance.id for instance in ours(world)}, f"app-{len(world.land.deployments)}"
+    world.land.deploy(app, 1, cpu="1500m")
+    world.until(lambda: running(world, app) == 1, HOUR)
+    [new] = [instance for instance in ours(world) if instance.id not in before]
+    return new.image
+
+
+def restart(world: World, **settings: Any) -> None:
+    world.settings = world.settings.model_copy(update=settings)
+    world.processes[-1].kill()
+    world.run(400)
+
+
+def template_of(world: World, instance_id: str) -> dict[str, Any]:
+    wanted = world.cloud.instances[instance_id].fleet["LaunchTemplateConfigs"][0]["LaunchTemplateSpecification"]
+    return next(t["data"] for t in world.cloud.templates.values() if t["id"] == wanted["LaunchTemplateId"])
+
+
+def test_nodes_start_from_the_plain_image_until_the_baked_one_is_ready_and_none_is_replaced() -> None:
+    with baking() as world:
+        assert new_node_image(world) == "ami-1"
+        assert (condition(world)["status"], condition(world)["reason"]) == ("False", "Baking")
+        until(world, "Baked")
+        [image] = world.images.own()
+        assert new_node_image(world) == image.id
+        assert settled(world) == []
+        assert (terminated(world), len(world.images.builders)) == ([], 1)
+
+
+def test_the_builder_is_small_has_no_role_and_no_token_and_pulls_what_runs_on_the_nodes() -> None:
+    with cluster(**ON) as world:
+        daemonset(world, "example.com/everywhere:1")
+        daemonset(world, "example.com/intolerant:1", "b", tolerations=[])
+        daemonset(world, "example.com/gpu:1", "c", nodeSelector={"karpenter.k8s.aws/instance-gpu-count": "1"})
+        daemonset(world, "example.com/pool:1", "d", nodeSelector={names.NODEPOOL: POOL, names.OS: "linux"})
+        ebs = {"volumeSize": "500Gi", "encrypted": True, "kmsKeyID": "alias/disks"}
+        disks = [{"deviceName": "/dev/sda1", "ebs": ebs}, {"deviceName": "/dev/sdb", "ebs": ebs}]
+        edit_class(world, bake=True, blockDeviceMappings=disks)
+        world.until(lambda: bool(world.images.builders))
+        [builder] = world.images.builders
+        data = template_of(world, builder.id)
+        script = script_in(base64.b64decode(data["UserData"]).decode())
+        assert (builder.kind, builder.capacity_type, "IamInstanceProfile" in data) == ("t3.medium", "on-demand", False)
+        assert world.settings.token_parameter not in script
+        assert [name in script for name in ("everywhere", "/pool:1", "intolerant", "/gpu:1")] == [
+            True,
+            True,
+            False,
+            False,
+        ]
+        [disk] = data["BlockDeviceMappings"]
+        assert disk["Ebs"] == {"Encrypted": True, "KmsKeyId": "alias/disks", "DeleteOnTermination": True}
+
+
+def test_a_builder_is_not_admitted_to_the_cluster() -> None:
+    with baking() as world:
+        world.until(lambda: bool(world.images.builders))
+        world.run(20)
+        token = world.cluster.user(world.cloud.parameters[world.settings.token_parameter][-1]) or ""
+        world.land.request_certificate(world.images.builders[0].id, token, lambda: None)
+        world.run(30)
+        [verdict] = world.cluster.items(CSRS)[-1]["status"]["conditions"]
+        assert (verdict["type"], "builder" in verdict["message"]) == ("Denied", True)
+
+
+def test_a_class_that_joins_by_its_own_script_or_opts_out_is_not_baked() -> None:
+    with cluster(**ON) as world:
+        until(world, "NotSuited")
+        assert "spec.bake: true" in condition(world)["message"]
+        edit_class(world, bake=False)
+        until(world, "OptedOut")
+        assert (settled(world), world.images.builders) == ([], [])
+
+
+def test_turning_baking_off_replaces_no_node_and_leaves_nothing() -> None:
+    with baking() as world:
+        until(world, "Baked")
+        assert new_node_image(world) != "ami-1"
+        edit_class(world, bake=None)
+        restart(world, bake_images=False)
+        assert (new_node_image(world), condition(world)) == ("ami-1", {})
+        world.run(2 * HOUR)
+        assert (terminated(world), len(world.images.own())) == ([], 1)
+        for app in list(world.land.deployments):
+            world.land.deploy(app, 0)
+        assert (settled(world), world.images.own()) == ([], [])
+        assert RECORDS not in (world.cluster.get(f"/{CLASSES}/{CLASS}") or {})["metadata"]["annotations"]
+
+
+def test_a_node_from_a_baked_image_drifts_with_the_plain_image_but_not_when_the_baked_one_is_lost() -> None:
+    with baking() as world:
+        until(world, "Baked")
+        del world.images.images[new_node_image(world)]
+        assert new_node_image(world) == "ami-1"
+        world.run(HOUR)
+        assert (terminated(world), condition(world)["reason"]) == ([], "Baked")
+        old = sorted(instance.id for instance in ours(world))
+        world.resolver.images = (Image("ami-2", "ubuntu"),)
+        world.run(HOUR)
+        assert (settled(world), sorted(terminated(world))) == ([], old)
+
+
+def test_after_an_upgrade_of_kubernetes_the_old_image_is_not_used_and_no_node_is_replaced() -> None:
+    with baking() as world:
+        until(world, "Baked")
+        old = new_node_image(world)
+        world.processes[-1].classes.facts = msgspec.structs.replace(world.facts, kubernetes_version="v1.37.0")
+        assert new_node_image(world) == "ami-1"
+        until(world, "Baked")
+        assert new_node_image(world) not in {old, "ami-1"}
+        assert (settled(world), terminated(world)) == ([], [])
+
+
+def test_daemonsets_that_keep_changing_cause_one_bake_an_hour_and_the_last_image_serves_meanwhile() -> None:
+    with baking() as world:
+        until(world, "Baked")
+        for number in range(12):
+            daemonset(world, f"flannel:{number}")
+            world.run(600)
+            assert condition(world)["status"] == "True"
+        assert len(world.images.builders) <= 3
+        assert (settled(world), len(world.images.own())) == ([], 1)
+
+
+def test_a_failed_bake_is_explained_from_the_console_and_repeated_ever_more_slowly_across_restarts() -> None:
+    with baking() as world:
+        world.images.build_failure = "apt-get could not reach pkgs.k8s.io"
+        until(world, "BakeFailed")
+        assert "apt-get could not reach pkgs.k8s.io; its log ends: E: no package" in condition(world)["message"]
+        assert new_node_image(world) == "ami-1"
+        for _ in range(3):
+            restart(world)
+            world.run(HOUR / 2)
+        starts = [builder.launched for builder in world.images.builders]
+        assert len(starts) == 4
+        assert starts[3] - starts[2] > 45 * 60
+        world.images.build_failure = ""
+        ask(world)
+        until(world, "Baked", 900)
+
+
+@pytest.mark.parametrize(
+    ("fault", "value", "said"),
+    [
+        ("build_seconds", None, "did not finish within 25m; it is in phase packages"),
+        ("image_failure", "the snapshot broke", "the snapshot broke"),
+        ("is_denied", lambda action: action == "CreateImage", "not allowed: ec2:CreateImage"),
+    ],
+)
+def test_a_bake_that_goes_wrong_says_why_and_leaves_nothing(fault: str, value: object, said: str) -> None:
+    with baking() as world:
+        good = getattr(world.images, fault)
+        setattr(world.images, fault, value)
+        until(world, "BakeFailed")
+        assert said in condition(world)["message"]
+        setattr(world.images, fault, good)
+        assert (settled(world), condition(world)["reason"]) == ([], "Baked")
+
+
+def test_no_image_is_made_of_a_builder_that_somebody_stopped() -> None:
+    with baking() as world:
+        world.until(lambda: any(builder.state == "running" for builder in world.images.builders))
+        world.cloud.stop(world.images.builders[0])
+        until(world, "BakeFailed")
+        assert ("was stopped before it had finished" in condition(world)["message"], world.images.own()) == (True, [])
+
+
+def test_without_the_rights_it_says_so_once_and_buys_no_builder() -> None:
+    with World(seed=1, **ON) as world:
+        world.images.is_denied = lambda action: action != "DescribeImages"
+        prepare(world)
+        world.supervise("one")
+        assert new_node_image(world) == "ami-1"
+        world.run(HOUR)
+        assert (condition(world)["reason"], world.images.builders) == ("NotAllowed", [])
+        assert sum(event["reason"] == "NotAllowed" for event in world.cluster.events) == 1
+
+
+@pytest.mark.parametrize("how", ["hangs", "powers off", "is refused"])
+def test_an_image_from_which_no_node_starts_is_given_up_for_the_plain_one(how: str) -> None:
+    with baking(registrationTimeoutSeconds=240) as world:
+        until(world, "Baked")
+        [bad] = world.images.own()
+
+        def joining(instance: Instance) -> Joining:
+            if how == "powers off" and instance.image == bad.id:
+                world.fibers.after(20, lambda: world.cloud.power_off(instance))
+            return Joining(boot_seconds=None if instance.image == bad.id else 40.0)
+
+        if how == "is refused":
+            world.cloud.refuses_image = lambda image: "InvalidSnapshot.NotFound" * (image == bad.id)
+        else:
+            world.land.joining = joining
+        assert new_node_image(world) == "ami-1"
+        restart(world)
+        assert (new_node_image(world), condition(world)["reason"]) == ("ami-1", "ImageRejected")
+        assert (settled(world), world.images.own(), len(world.images.builders)) == ([], [], 1)
+
+
+def test_one_failed_join_does_not_discredit_an_image_from_which_nodes_run() -> None:
+    with baking(registrationTimeoutSeconds=240) as world:
+        until(world, "Baked")
+        image, fates = new_node_image(world), [Joining(), Joining(boot_seconds=None)]
+        world.land.joining = lambda _: fates.pop()
+        assert (new_node_image(world), fates, condition(world)["reason"]) == (image, [], "Baked")
+
+
+@pytest.mark.parametrize("brake", [{"maxNodes": 1}, {"maxPricePerHour": 0.06}])
+def test_a_builder_counts_against_the_brakes_and_makes_room_for_a_pod(brake: dict[str, Any]) -> None:
+    with baking(**brake) as world:
+        world.images.build_seconds = None
+        world.until(lambda: bool(world.images.builders))
+        began = world.fibers.now
+        assert new_node_image(world) == "ami-1"
+        assert world.fibers.now - began < 120
+        until(world, "Braked")
+        assert (settled(world), len(world.images.builders)) == ([], 1)
+
+
+def test_nothing_is_baked_while_paused() -> None:
+    with cluster(**ON) as world:
+        world.cluster.put(APPROVALS, {"metadata": {}, "data": {"paused": "true"}})
+        prepare(world)
+        world.run(HOUR)
+        assert (condition(world)["reason"], world.images.builders) == ("Paused", [])
+
+
+def test_when_the_pool_and_the_class_are_deleted_in_the_middle_of_a_bake_nothing_is_left() -> None:
+    with baking() as world:
+        world.until(lambda: bool(world.images.own()))
+        world.cluster.remove(f"/{POOLS}/{POOL}")
+        world.cluster.remove(f"/{CLASSES}/{CLASS}")
+        assert (settled(world), world.images.leftovers(set())) == ([], [])
+
+
+@pytest.mark.parametrize("seed", range(1, 3))
+def test_whatever_goes_wrong_around_bakes_no_promise_is_broken(seed: int) -> None:
+    lived = live(seed, bakeImages=True)
+    assert [str(violation) for violation in lived.violations] == []
+    assert lived.counts["builders"]
