@@ -33,6 +33,10 @@ CASES = {
     "finished": "taint_finishing",
     "protected": "protect_pool write_holds",
     "rewritten": "delete_template",
+    "rebaked": (
+        "write_bake_records write_baked_condition create_builder create_image terminate_builder deregister_image "
+        "delete_snapshot"
+    ),
     "requested": "sync_node write_request_status nominate uncordon end_booking",
     "half_requested": "delete_claim",
     "rotated": "publish-facts create-secret publish-token retire-secret revoke-secret",

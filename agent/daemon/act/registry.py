@@ -60,7 +60,7 @@ class EffectContext:
     clock: Callable[[], datetime]
     fence: Callable[[], None]
     learn: Callable[[Lesson], None]
-    bakery: Bakery | None = None
+    bakery: Bakery
     namespace: str = NAMESPACE
     capacity_error_seconds: int = 180
     checkpoint: Callable[[str, str], None] = field(default=lambda _name, _moment: None)
