@@ -17,6 +17,7 @@ from agent.model.names import ClaimName
 from agent.model.plan import Notice, Plan
 from agent.model.reasons import count, duration
 from agent.report.amounts import clock
+from agent.report.baking import baking_troubles
 from agent.report.fleet import FleetNode, Trouble
 from agent.report.leading import START
 
@@ -142,6 +143,7 @@ def troubles(cluster: ClusterState, plan: Plan, nodes: Iterable[FleetNode]) -> t
             *_backoff_troubles(plan),
             *_slow_node_troubles(cluster, plan, nodes),
             *_limit_troubles(plan),
+            *baking_troubles(cluster.snapshot),
             *_capacity_troubles(cluster, plan),
         )
     )
