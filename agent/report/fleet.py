@@ -324,7 +324,9 @@ def verdict(fleet: Fleet) -> tuple[bool, str]:
         return True, "All is well" if daemon is not None else "Nothing in the cluster needs attention"
     more = [f"{len(needs) - NAMED + 1} more things need attention"] if len(needs) > NAMED else []
     sentence = "; ".join([*needs[: NAMED - len(more)], *more])
-    return False, sentence[0].upper() + sentence[1:]
+    # People copy a name such as i-0123, so its case stays.
+    begins_with_name = "-" in sentence.partition(" ")[0]
+    return False, sentence if begins_with_name else sentence[0].upper() + sentence[1:]
 
 
 def _problem_titles(fleet: Fleet) -> Iterator[str]:

@@ -202,6 +202,11 @@ def test_status_shows_the_median_of_the_nodes_that_have_become_ready() -> None:
     assert body["pools"][0]["startup"]["bakedNodes"] == 1
 
 
+def test_a_headline_that_begins_with_the_name_of_a_slow_node_spells_it_as_it_is() -> None:
+    slow = started(4, ends=first(2))
+    assert status(drawn(cluster(slow))[2], Screen()).startswith(f"{slow[1].name} takes long")
+
+
 def test_the_median_does_not_mix_joined_steps_of_old_nodes_with_the_steps_of_new_ones() -> None:
     claim, node, machine = started(2, labels={})
     old = replace(claim, meta=replace(claim.meta, created_at=at(-1))), node, machine
@@ -214,7 +219,7 @@ def test_the_page_shows_the_steps_of_pools_and_nodes() -> None:
     words = draw(drawn(pool_of_four())[2]).words
     assert "workers median of 3 nodes, 1 from a baked image 48s request 2s boot 15s" in words
     assert "t3.large, from a baked image 35s request 2s boot 15s userData 8s join 3s Ready 7s first pod 7s" in words
-    assert "not yet request 2s" in words
+    assert "not ready request 2s" in words
 
 
 def observed(*looks: Snapshot) -> dict[str, tuple[float, float]]:

@@ -43,7 +43,7 @@ def test_spot_that_is_short_while_on_demand_runs_the_pods_is_no_trouble_and_stan
 
 
 @pytest.mark.parametrize(
-    ("minutes", "said"), [(2, "All is well"), (6, "Workers-3 takes long to join")], ids=["usual", "long"]
+    ("minutes", "said"), [(2, "All is well"), (6, "workers-3 takes long to join")], ids=["usual", "long"]
 )
 def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minutes: float, said: str) -> None:
     instance = machine(3, claim="workers-3")
