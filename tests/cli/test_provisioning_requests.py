@@ -45,6 +45,12 @@ def test_the_plan_of_the_example_names_the_request_and_no_placeholder() -> None:
     assert closing.startswith("Plan: 0 to launch")
 
 
+def test_what_a_request_would_add_is_forecast_to_its_end() -> None:
+    text = joinery("plan", *EXAMPLE[:2], "--with", EXAMPLE[3]).stdout
+    assert "The edits launch 8 nodes and disrupt 0." in text
+    assert "goes on changing" not in text
+
+
 def test_a_request_is_explained() -> None:
     assert joinery("explain", "provreq/train", *EXAMPLE).stdout.startswith("provisioningrequest default/train: Provi")
     body = json.loads(joinery("explain", "provisioningrequest/default/train", *EXAMPLE, "-o", "json").stdout)

@@ -87,7 +87,7 @@ def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
         left = {action.node.name for e in begun if isinstance(action := e.action, DisruptNode) and action.node}
         moved |= {pod.key for pod in snapshot.pods if pod.node_name in left and not (pod.is_daemon or pod.is_mirror)}
         then = snapshot.now + CYCLE
-        if not begun and not plan.placements:
+        if not begun and not _has_pods_to_bind(snapshot, plan):
             then = max(then, plan.next_at) if plan.next_at is not None else until
         if then >= until:
             break
@@ -102,6 +102,12 @@ def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
         types=tuple(sorted(claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims)),
         rests=then >= until,
     )
+
+
+def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
+    """Return whether the plan places any pod, other than placeholders on existing nodes. Those are never bound."""
+    real = {pod.key for pod in snapshot.pods}
+    return any(placement.pod in real or placement.node is None for placement in plan.placements)
 
 
 class Difference(msgspec.Struct, frozen=True):

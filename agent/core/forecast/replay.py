@@ -101,7 +101,8 @@ def replay(world: Snapshot, stays: Iterable[Stay], began: datetime, ended: datet
     # Recorded pods have no names, so budgets' selectors and volume names cannot be matched to them.
     bare = {"pods": (), "claims": (), "machines": (), "pdbs": (), "attachments": (), "memory": Memory(), "busy": ()}
     numbered = {PodKey(f"{stay.pod.meta.namespace}/{number}"): stay for number, stay in enumerate(stays)}
-    return _Replaying(msgspec.structs.replace(world, **bare), numbered, began).play(ended)
+    # Today's ProvisioningRequests did not exist then. The pods of earlier ones are among the recorded pods.
+    return _Replaying(msgspec.structs.replace(world, requests=(), **bare), numbered, began).play(ended)
 
 
 class _Replaying:
