@@ -201,6 +201,8 @@ def _backoff_troubles(plan: Plan) -> Iterator[Trouble]:
             continue  # already reported by a notice
         if backoff.reason.code in {"GangIncomplete", "DevicesMissing"} and backoff.until <= plan.now:
             continue  # it is being tried again, or works by now
+        if backoff.reason.code == "GangIncomplete" and not _is_held_up(plan, backoff.pod):
+            continue  # the gang is gone, or its nodes no longer need replacing
         if backoff.reason.code in {"SchedulerRefuses", "GangIncomplete", "DevicesMissing"}:
             yield _titled_trouble(kind, name, backoff.reason.code, backoff.reason.message)
         elif backoff.tries >= TOO_MANY_BACKOFFS and not plan.memory.join_failures.get(backoff.pool):
@@ -209,6 +211,11 @@ def _backoff_troubles(plan: Plan) -> Iterator[Trouble]:
                 f"{backoff.reason}; the next is bought at {backoff.until:%H:%M} UTC, or at once after joinery resume"
             )
             yield _titled_trouble(kind, name, "BackOff", message)
+
+
+def _is_held_up(plan: Plan, pod: str) -> bool:
+    """Return whether the plan refuses the pod, or names it as the obstacle to a disruption."""
+    return any(refusal.pod == pod for refusal in plan.refusals) or any(b.blocker == f"Pod {pod}" for b in plan.blocked)
 
 
 def _why_class_not_ready(cluster: ClusterState, pool: NodePool) -> str | None:

@@ -1,9 +1,9 @@
-"""`python -m tests.virtual [long|gangs] SEED…`: live random histories, tell what was done and what did not hold."""
+"""`python -m tests.virtual [long|gangs|requests] SEED…`: live random histories, and tell what did not hold."""
 
 import sys
 from collections.abc import Callable
 
-from tests.virtual import chaos, gangs
+from tests.virtual import chaos, gangs, requests
 
 
 def live_long(seed: int) -> chaos.Lived:
@@ -14,7 +14,7 @@ def live_long(seed: int) -> chaos.Lived:
 def main(arguments: list[str]) -> int:
     """1 when an invariant was violated."""
     bad = 0
-    kinds: dict[str, Callable[[int], chaos.Lived]] = {"long": live_long, "gangs": gangs.live}
+    kinds: dict[str, Callable[[int], chaos.Lived]] = {"long": live_long, "gangs": gangs.live, "requests": requests.live}
     lives = kinds.get(arguments[0], chaos.live) if arguments else chaos.live
     arguments = [text for text in arguments if text not in kinds]
     for text in arguments:

@@ -48,6 +48,8 @@ _CONTESTED: Final = SCARCE | {"InsufficientCapacity"}
 """Refusal codes which mean that a gang might fit if other gangs did not take the room."""
 _TEMPORARY: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _TOO_FEW_PODS})
 """Refusal codes that usually end soon, so that a gang keeps the nodes that it has."""
+_WITH_TIME: Final = frozenset({"InsufficientCapacity", "BackOff"})
+"""Refusal codes whose message ends with the time of the next attempt. A gang's pause replaces that time."""
 _Reasons = tuple[tuple[str, Reason], ...]
 """Pairs of pool name and reason, as in a ``Refusal``."""
 
@@ -254,7 +256,8 @@ def _new_pause(snapshot: Snapshot, gang: Gang, reasons: _Reasons) -> Backoff:
     until = snapshot.now + pause(tries, FIRST, LONGEST)
     # Pools that the gang has no node from rarely explain anything.
     pools = {claim.pool for claim in gang.claims}
-    causes = [why.message for pool, why in reasons if pool in pools] or [why.message for _, why in reasons]
+    own = [why for pool, why in reasons if pool in pools] or [why for _, why in reasons]
+    causes = [why.message.rsplit("; ", 1)[0] if why.code in _WITH_TIME else why.message for why in own]
     sentence = (
         f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
         f"is tried again at {until:%H:%M} UTC, or at once after `joinery resume`"
