@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterable
 
 from benchmarks import (
+    claims,
     consolidating,
     deciding,
     idling,
@@ -26,6 +27,7 @@ SMALL_MEASURES: dict[str, Measure] = {
     "launch": launching.measure,
     "idle": idling.measure,
     "join": joining.measure,
+    "claims-memory": claims.memory,
 }
 LARGE_MEASURES: dict[str, Measure] = {
     "sync-large": syncing.measure,
@@ -34,6 +36,7 @@ LARGE_MEASURES: dict[str, Measure] = {
 }
 ALONE: dict[str, Callable[[], Iterable[Row]]] = {
     "decide": deciding.measure,
+    "claims": claims.measure,
     "consolidate": consolidating.measure,
     "beside": consolidating.waiting,
     "nominate": nominating.measure,
