@@ -8,14 +8,18 @@ from pathlib import Path
 from agent.model import names
 from tests.cluster.stack import Stack
 from tests.device_objects import (
+    GPU_PRESENT,
     NVIDIA,
+    SHARING,
     Json,
     claiming,
     gpu_class,
     gpu_slice,
     memory_at_least,
+    nvidia_driver,
     request,
     resource_claim,
+    shared_by,
     template,
 )
 from tests.karpenter.cluster import NODE_CLASS, cluster
@@ -24,12 +28,13 @@ from tests.report.plans import pool
 TYPES = ["m5.large", "g4dn.xlarge", "g4dn.2xlarge", "g5.xlarge"]
 
 
-def gpu_pool() -> Json:
+def gpu_pool(*, is_labelled: bool = True) -> Json:
     written = pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "Never"})
     written["spec"]["template"]["spec"]["requirements"] = [
         {"key": names.INSTANCE_TYPE, "operator": "In", "values": TYPES},
         {"key": names.CAPACITY_TYPE, "operator": "In", "values": ["on-demand"]},
     ]
+    written["spec"]["template"]["metadata"] = {"labels": {GPU_PRESENT: "true"} if is_labelled else {}}
     return written
 
 
@@ -39,15 +44,28 @@ def claims_that_are(stack: Stack, kind: str) -> int:
 
 
 def nodes_of_pods(stack: Stack) -> dict[str, str]:
-    return {pod["metadata"]["name"]: name for pod in stack.listed("pods") if (name := pod["spec"].get("nodeName"))}
+    """Return the node of each bound pod, except for the driver's pods."""
+    bound = (pod for pod in stack.listed("pods") if "nodeName" in pod["spec"] and not is_driver(pod))
+    return {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in bound}
 
 
-def start_driver(stack: Stack, number: int, instance_type: str) -> str:
-    """Wait until the node with this number has joined, and publish its GPUs. Return its name."""
-    stack.wait("a registered node", lambda: claims_that_are(stack, "Registered") == number)
+def is_driver(pod: Json) -> bool:
+    return bool(pod["metadata"]["name"].startswith(nvidia_driver()["metadata"]["name"]))
+
+
+def start_driver(stack: Stack, number: int, instance_type: str, sharing: str = "") -> str:
+    """Wait until the driver's pod is on the node with this number, and publish its GPUs. Return the node's name."""
+
+    def unpublished() -> set[str]:
+        running = {pod["spec"].get("nodeName", "") for pod in stack.listed("pods") if is_driver(pod)}
+        return running - {"", *(one["spec"]["nodeName"] for one in stack.listed("resourceslices.resource.k8s.io"))}
+
+    stack.wait("the driver on a new node", lambda: claims_that_are(stack, "Registered") == number and unpublished())
     assert claims_that_are(stack, "Initialized") < number, "it must wait for its slice"
-    [node] = [n["metadata"] for n in stack.our_nodes() if n["metadata"]["labels"][names.INSTANCE_TYPE] == instance_type]
-    stack.apply(gpu_slice(node["name"], instance_type))
+    [node] = [node["metadata"] for node in stack.our_nodes() if node["metadata"]["name"] in unpublished()]
+    assert node["labels"][names.INSTANCE_TYPE] == instance_type
+    published = gpu_slice(node["name"], instance_type)
+    stack.apply(shared_by(published, sharing) if sharing else published)
     return str(node["name"])
 
 
@@ -55,13 +73,17 @@ def test_each_pod_is_bound_to_the_node_bought_for_it_and_an_impossible_claim_buy
     with cluster(tmp_path / "cluster") as stack:
         stack.apply(
             NODE_CLASS,
-            gpu_pool(),
-            gpu_class(),
+            gpu_pool(is_labelled=False),
+            gpu_class(extendedResourceName="example.com/gpu"),
+            nvidia_driver(),
             template("large", request(memory_at_least("20Gi"))),
             template("huge", request(memory_at_least("1Ti"))),
             template("named", request(f"device.attributes['{NVIDIA}'].uuid == 'GPU-1'")),
             *(claiming(name, template=name) for name in ("large", "huge", "named")),
         )
+        stack.wait("an Event with the label", lambda: f"needs {GPU_PRESENT}=true" in json.dumps(stack.listed("events")))
+        assert stack.claims() == []
+        stack.apply(gpu_pool())
         first = start_driver(stack, 1, "g5.xlarge")
         stack.wait("the pod on its node", lambda: nodes_of_pods(stack) == {"large": first})
 
@@ -74,7 +96,12 @@ def test_each_pod_is_bound_to_the_node_bought_for_it_and_an_impossible_claim_buy
         stack.apply(claiming("by-class", **{f"deviceclass.resource.kubernetes.io/{NVIDIA}": "1"}))
         expected["by-class"] = start_driver(stack, 3, "g4dn.xlarge")
         stack.wait("all pods on their nodes", lambda: nodes_of_pods(stack) == expected)
-        stack.wait("all nodes initialized", lambda: claims_that_are(stack, "Initialized") == 3)
+
+        # No kubelet reports this name: only the class serves it.
+        stack.apply(claiming("by-name", **{"example.com/gpu": "1"}))
+        expected["by-name"] = start_driver(stack, 4, "g4dn.xlarge")
+        stack.wait("all pods on their nodes", lambda: nodes_of_pods(stack) == expected)
+        stack.wait("all nodes initialized", lambda: claims_that_are(stack, "Initialized") == 4)
 
         why = "it selects devices by uuid: no new node can promise that"
         stack.wait("an Event with the reason", lambda: why in json.dumps(stack.listed("events")))
@@ -82,5 +109,32 @@ def test_each_pod_is_bound_to_the_node_bought_for_it_and_an_impossible_claim_buy
         assert "Plan: 0 to launch" in planned
         assert why in planned
         assert "no instance type is known to have a device for which" in planned
-        assert len(stack.ec2.calls("CreateFleet")) == len(stack.claims()) == 3
+        assert len(stack.ec2.calls("CreateFleet")) == len(stack.claims()) == 4
         assert "claims.joinery.sh" not in json.dumps(stack.claims())
+
+
+def deployment(name: str, replicas: int, pod: Json) -> Json:
+    spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}}
+    spec["template"] = {
+        "metadata": {"labels": {"app": name}},
+        "spec": pod["spec"] | {"terminationGracePeriodSeconds": 0},
+    }
+    return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}
+
+
+def test_pods_share_a_gpu_and_get_their_shares_again_when_their_node_drifts(tmp_path: Path) -> None:
+    with cluster(tmp_path / "cluster") as stack:
+        node_class = NODE_CLASS | {"metadata": {"name": "default", "annotations": {SHARING: "memory"}}}
+        stack.apply(node_class, gpu_pool(), gpu_class(), nvidia_driver())
+        stack.apply(template("t", request(capacity={"requests": {"memory": "7Gi"}})))
+        stack.apply(deployment("infer", 3, claiming("infer", template="t")))
+        # One A10G holds all three, and costs less than two T4.
+        first = start_driver(stack, 1, "g5.xlarge", "memory")
+        stack.wait("all pods on one GPU", lambda: list(nodes_of_pods(stack).values()) == [first] * 3)
+
+        changed = gpu_pool()
+        changed["spec"]["template"]["metadata"]["labels"]["version"] = "2"
+        stack.apply(changed)
+        second = start_driver(stack, 2, "g5.xlarge", "memory")
+        stack.wait("all pods on the new GPU", lambda: list(nodes_of_pods(stack).values()) == [second] * 3)
+        assert len(stack.ec2.calls("CreateFleet")) == 2
