@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from agent.model import names
-from tests.core.device_plans import EFA, bought, gpu_node, gpu_pool, plan, refusals
+from tests.core.device_plans import EFA, actions, bought, gpu_node, gpu_pool, plan, refusals
 from tests.device_objects import (
     GPU_PRESENT,
     NVIDIA,
@@ -20,6 +20,7 @@ from tests.device_objects import (
     request,
     template,
 )
+from tests.report.plans import pod
 
 WANTED = (template("t", request()), claiming("p", template="t"))
 TAINT = {"key": "gpu", "effect": "NoSchedule"}
@@ -80,9 +81,17 @@ def test_a_daemonset_of_any_name_can_say_which_driver_it_runs(tmp_path: Path) ->
 def test_a_class_that_a_removed_driver_left_in_a_cluster_buys_nothing(tmp_path: Path) -> None:
     left = gpu_class()
     left["metadata"]["uid"] = "uid-class"
-    assert f"no DaemonSet of the DRA driver {NVIDIA} was found" in refusals(plan(tmp_path, left, *WANTED))
-    pods = (*WANTED, claiming("q", template="t"))
-    assert bought(plan(tmp_path, left, *gpu_node("n", "g4dn.xlarge"), *pods)) == ["g4dn.xlarge"]
+    there = (left, daemonset("kube-proxy"), *WANTED)
+    assert f"no DaemonSet of the DRA driver {NVIDIA} was found" in refusals(plan(tmp_path, *there))
+    assert bought(plan(tmp_path, *there, *gpu_node("n", "g4dn.xlarge"), claiming("q", template="t"))) == ["g4dn.xlarge"]
+
+
+def test_a_node_without_the_driver_does_not_wait_for_the_device_of_a_daemonset(tmp_path: Path) -> None:
+    watching = daemonset("watch", resourceClaims=claiming("d", template="t")["spec"]["resourceClaims"])
+    there = (nvidia_driver(), watching, WANTED[0], pod("plain"))
+    for pool, waits in ((gpu_pool("g4dn"), False), (labelled("default", "g4dn"), True)):
+        [launch] = actions(plan(tmp_path, pool, *there), "launch")
+        assert (f"devices.joinery.sh/{NVIDIA}" in launch["requests"]) == waits
 
 
 def test_a_pool_without_the_driver_still_serves_a_device_plugin(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from agent.core.devices.allocation import Inventory, Matcher, times
 from agent.core.devices.amounts import Amounts, impossible
 from agent.core.devices.inventories import Inventories
 from agent.core.devices.missing import Failures, foreseen, paused_resource, uninstalled
-from agent.core.devices.pods import ClaimingPods, on_types
+from agent.core.devices.pods import ClaimingPods, on_types, where_devices_are
 from agent.core.lifecycle.backoff import in_force
 from agent.core.scheduling.requirements import Requirements
 from agent.model import names
@@ -51,17 +51,8 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
     specs = {*(claim.spec for claim in objects.claims), *(template.spec for template in objects.templates)}
     amounts = Amounts(objects.classes, inventories, matches, requested=requested, specs=specs)
     claiming = ClaimingPods(cluster, objects, amounts)
-    failures, holds = (
-        Failures(cluster, inventories, amounts, claiming),
-        snapshot.memory.holds or snapshot.approvals.holds,
-    )
-    pauses = failures.pauses(in_force(cluster, holds.backoffs))
-    if not pauses.items() <= holds.backoffs.items():
-        # The decision stores the holds that it finds in the memory.
-        snapshot = replace(
-            snapshot, memory=replace(snapshot.memory, holds=replace(holds, backoffs=holds.backoffs | pauses))
-        )
-    pauses = {key: pause for key, pause in pauses.items() if pause.until > snapshot.now}
+    failures = Failures(cluster, inventories, amounts, claiming)
+    snapshot, pauses = _with_pauses(cluster, failures)
     amounts.paused = frozenset(map(paused_resource, pauses))
     pods, allocated = claiming.resolved()
     daemonsets = tuple(_counted_daemonset(one, claiming, inventories, matches) for one in snapshot.daemonsets)
@@ -70,9 +61,8 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
         replace(one, pod_sets=tuple(_with_counted_pod(pod_set, claiming) for pod_set in one.pod_sets))
         for one in snapshot.requests
     )
-    # Files need not show the driver. Objects that come from a cluster have a UID.
-    absent = uninstalled(snapshot, inventories) if all(one.meta.uid for one in objects.classes) else set()
-    missing = {p.name: tuple(foreseen(snapshot, p, inventories, amounts.drivers(), absent)) for p in snapshot.pools}
+    drivers, absent = amounts.drivers(), uninstalled(snapshot, objects, inventories)
+    missing = {pool.name: tuple(foreseen(snapshot, pool, inventories, drivers, absent)) for pool in snapshot.pools}
     overdue, unsuitable = failures.overdue(), failures.unsuitable()
     claims = (
         _counted_claim(claim, snapshot, amounts, inventories, _lacking(claim, missing, overdue))
@@ -83,7 +73,7 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
         pools=tuple(_with_missing_devices(pool, missing[pool.name], pauses) for pool in snapshot.pools),
         requests=requests,
         pods=tuple(pods.get(pod.key, pod) if pod.device_claims else pod for pod in snapshot.pods),
-        daemonsets=daemonsets,
+        daemonsets=tuple(replace(one, template=where_devices_are(one.template, missing)) for one in daemonsets),
         buffers=buffers,
         nodes=tuple(
             _counted_node(node, cluster, amounts, inventories.of_node.get(node.name), allocated.get(node.name, ZERO))
@@ -107,6 +97,20 @@ def _pods(snapshot: Snapshot) -> Iterator[Pod]:
 def _requested_extended_resources(snapshot: Snapshot) -> set[str]:
     requests = (*(pod.requests for pod in _pods(snapshot)), *(claim.requests for claim in snapshot.claims))
     return {name for amounts in requests for name, _ in amounts.extended if "/" in name}
+
+
+def _with_pauses(cluster: ClusterState, failures: Failures) -> tuple[Snapshot, dict[str, Backoff]]:
+    """Return the snapshot with the pauses that failed nodes cause, and those of the pauses that have not ended.
+
+    Changed pauses go into the unwritten holds of the memory, which the decision then stores in the cluster.
+    """
+    snapshot = cluster.snapshot
+    holds = snapshot.memory.holds or snapshot.approvals.holds
+    pauses = failures.pauses(in_force(cluster, holds.backoffs))
+    if not pauses.items() <= holds.backoffs.items():
+        holds = replace(holds, backoffs=holds.backoffs | pauses)
+        snapshot = replace(snapshot, memory=replace(snapshot.memory, holds=holds))
+    return snapshot, {key: pause for key, pause in pauses.items() if pause.until > snapshot.now}
 
 
 def _with_counted_pod(holder: _Holder, claiming: ClaimingPods) -> _Holder:

@@ -26,6 +26,7 @@ from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.core.scheduling.selectors import as_written
 from agent.core.scheduling.taints import DAEMON_TOLERATIONS, describe, untolerated
 from agent.model import names
+from agent.model.devices import DeviceObjects
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import DaemonSet, MissingDevices, Node, NodeClaim, NodePool, Taint
 from agent.model.labels import DECIDED
@@ -89,8 +90,13 @@ def foreseen(
         yield from (MissingDevices(resource, why, tuple(kinds)) for why, kinds in affected.items())
 
 
-def uninstalled(snapshot: Snapshot, inventories: Inventories) -> set[str]:
-    """Return the well-known drivers that have no DaemonSet and have published no device."""
+def uninstalled(snapshot: Snapshot, objects: DeviceObjects, inventories: Inventories) -> set[str]:
+    """Return the well-known drivers that have no DaemonSet and have published no device.
+
+    Files may leave the driver out. So the result is empty unless there are DaemonSets, and the DeviceClasses have UIDs.
+    """
+    if not snapshot.daemonsets or not all(one.meta.uid for one in objects.classes):
+        return set()
     running = {device.driver for devices in inventories.published.values() for device in devices}
     return {driver for driver in _USUAL_NAMES.keys() - running if not _daemonsets_of(driver, snapshot.daemonsets)}
 

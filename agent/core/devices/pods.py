@@ -15,8 +15,8 @@ from agent.core.scheduling.pods import budgets_of, is_active, is_pending
 from agent.model import names
 from agent.model.constraints import PodAffinityTerm, Requirement, named_value
 from agent.model.devices import Allocation, ClaimSpec, DeviceObjects, Terms
-from agent.model.kubernetes import RESOURCE_CLAIMS, Pod
-from agent.model.names import NodeName, PodKey
+from agent.model.kubernetes import RESOURCE_CLAIMS, MissingDevices, Pod
+from agent.model.names import NodeName, PodKey, PoolName
 from agent.model.resources import ZERO, Resources
 
 _SHARES: Final = "joinery.sh/shares-claims"
@@ -107,7 +107,9 @@ class ClaimingPods:
             key, template = (f"{pod.meta.namespace}/{name}" for name in (wanted.claim, wanted.template))
             claim = self._claims.get(key)
             source = claim or self._templates.get(template)
-            if source is None:
+            if not (wanted.claim or wanted.template):
+                use.fault = "an entry of its resourceClaims has neither resourceClaimName nor resourceClaimTemplateName"
+            elif source is None:
                 what = f"ResourceClaimTemplate {template}" if wanted.template else f"ResourceClaim {key}"
                 use.fault = f"its {what} does not exist; create it, or correct the pod's resourceClaims"
             elif claim is not None and claim.meta.deleted_at is not None and not wanted.template:
@@ -157,6 +159,15 @@ class ClaimingPods:
 def on_types(pod: Pod, kinds: Iterable[str]) -> Pod:
     """Return the pod, restricted to these instance types."""
     return _restricted_to(pod, ((Requirement(names.INSTANCE_TYPE, "In", tuple(sorted(kinds))),),))
+
+
+def where_devices_are(pod: Pod, missing: Mapping[PoolName, Iterable[MissingDevices]]) -> Pod:
+    """Return the pod, kept off the types of each pool whose nodes would lack the devices that it claims."""
+    for pool, entries in missing.items() if pod.device_claims else ():
+        if kinds := sorted({kind for one in entries if pod.requests.amount(one.resource) for kind in one.types}):
+            other_pool = Requirement(names.NODEPOOL, "NotIn", (pool,))
+            pod = _restricted_to(pod, ((other_pool,), (Requirement(names.INSTANCE_TYPE, "NotIn", tuple(kinds)),)))
+    return pod
 
 
 def _restricted_to(pod: Pod, terms: Terms) -> Pod:
