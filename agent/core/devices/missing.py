@@ -257,7 +257,7 @@ class Failures:
 
 def paused_resource(key: str) -> str:
     """Return the resource that a pause is about, from its key in ``Holds.backoffs``."""
-    return key.split("/", 2)[2]
+    return key.split("/", 2)[-1]
 
 
 def _new_pause(cluster: ClusterState, pool: NodePool, failure: Failure, *, is_proven: bool) -> Backoff:
