@@ -151,7 +151,7 @@ def _non_candidate_state(
     if not claim.is_true("Initialized"):
         return "Starting", "it has not taken pods yet"
     wanted = [p.pod for p in plan.placements if p.claim == claim.name or (node is not None and p.node == node.name)]
-    if wanted and (request := claim.meta.annotations.get("joinery.sh/booked-for")):
+    if wanted and (request := claim.meta.annotations.get(names.BOOKED_FOR)):
         return "Stays", f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
     if wanted and (candidate is None or len(wanted) > len(candidate.headroom)):
         more = f" (+{len(wanted) - 1})" if len(wanted) > 1 else ""
