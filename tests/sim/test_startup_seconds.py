@@ -1,0 +1,35 @@
+"""The seconds of a node's start, from a simulated machine through the real daemon to `joinery explain`."""
+
+import json
+
+from click.testing import CliRunner
+
+from agent.cli import root
+from agent.kube import paths
+from agent.kube.kinds import items
+from agent.sim.examples import example
+from agent.sim.sandbox import apply, claims
+from tests.cluster.processes import wait_until
+from tests.sim.rig import brisk_sandbox
+from tests.sim.test_first_pool import WEB
+
+
+def test_every_step_is_known_and_stays_so_when_the_daemon_and_the_pod_are_gone(server, tmp_path):
+    with brisk_sandbox(tmp_path, server) as sandbox:
+        here = sandbox.environment | {"KUBECONFIG": str(sandbox.kubeconfig), "JOINERY_SETTINGS": str(sandbox.settings)}
+
+        def conditions():
+            return {c["type"] for claim in claims(sandbox.api) for c in claim.get("status", {}).get("conditions", ())}
+
+        daemon = sandbox.start_daemon()
+        apply(sandbox.api, [*example("general.yaml"), WEB])
+        wait_until("the first pod is recorded", lambda: "PodStarted" in conditions())
+        daemon.stop()
+        sandbox.api.merge_patch("/apis/apps/v1/namespaces/default/deployments/web", {"spec": {"replicas": 0}})
+        wait_until("the pod is gone", lambda: not items(sandbox.api, paths.pods("default")))
+        [claim] = claims(sandbox.api)
+        done = CliRunner().invoke(root, ["explain", f"node/{claim['status']['nodeName']}", "-o", "json"], env=here)
+        startup = json.loads(done.stdout)["startup"]
+        assert list(startup["steps"]) == ["request", "boot", "userData", "join", "ready", "firstPod"]
+        assert startup["readySeconds"] == sum(startup["steps"].values()) - startup["steps"]["firstPod"]
+        assert startup["baked"] is False
