@@ -225,7 +225,7 @@ def place_on_ready_nodes(
             failed[shape] = _no_room(one, room, tried.refusals)
         if shape in failed:
             refusals += [Refusal(pod.key, (("", failed[shape]),)) for pod in one.placeholders]
-    decided = {one.pod for one in (*result.placements, *refusals)}
+    decided = {placement.pod for placement in result.placements} | {refusal.pod for refusal in refusals}
     waiting = tuple(pod.key for one in checks for pod in one.placeholders if pod.key not in decided)
     # Pods that got no place here are scheduled with all others, unless they are listed as waiting or refused.
     return SchedulingResult(placements=result.placements, refusals=tuple(refusals), waiting=waiting)
