@@ -15,11 +15,12 @@ from agent.kube.errors import KubeError
 from agent.kube.kinds import items
 from agent.kube.times import utc_now
 from agent.manifests import ParsedNodeClass, parse_node_class
-from agent.model.baking import BAKED, OFF, REQUEST, bake_records
+from agent.model.baking import BAKED, REQUEST, bake_records
 from agent.model.kubernetes import Condition
 from agent.report.leading import START, no_leader_since
 
 POLL_SECONDS: Final = 1.0
+CONDITION_SECONDS: Final = 10.0
 _NEVER_BAKED: Final = frozenset({"OptedOut", "NotSuited", "NoNodePool"})
 """The reasons of the condition for a class that has nothing to bake."""
 _HINDERED: Final = _NEVER_BAKED | {"Disabled", "NotAllowed", "Paused", "Braked", "NoBuilder"}
@@ -77,13 +78,22 @@ def _read_classes(api: KubeApi) -> dict[str, ParsedNodeClass]:
 
 
 def _chosen(api: KubeApi, named: Sequence[str]) -> list[ParsedNodeClass]:
-    """Return the named classes, or all if none is named. Raises ``ClickException`` if one does not exist."""
-    known = _read_classes(api)
-    if missing := [name for name in named if name not in known]:
-        raise click.ClickException(f"there is no EC2NodeClass {missing[0]}; there are: {', '.join(known) or 'none'}")
-    if not known:
-        raise click.ClickException("there is no EC2NodeClass, so there is nothing to bake")
-    return [known[name] for name in dict.fromkeys(named or sorted(known))]
+    """Return the named classes, or all if none is named. Raises ``ClickException`` if one does not exist.
+
+    Gives the daemon some seconds to set the condition of a class that is new or has just been changed.
+    """
+    until = time.monotonic() + CONDITION_SECONDS
+    while True:
+        known = _read_classes(api)
+        if missing := [name for name in named if name not in known]:
+            others = ", ".join(known) or "none"
+            raise click.ClickException(f"there is no EC2NodeClass {missing[0]}; there are: {others}")
+        if not known:
+            raise click.ClickException("there is no EC2NodeClass, so there is nothing to bake")
+        chosen = [known[name] for name in dict.fromkeys(named or sorted(known))]
+        if time.monotonic() >= until or all(_condition(c).observed_generation == c.meta.generation for c in chosen):
+            return chosen
+        time.sleep(POLL_SECONDS)
 
 
 def _condition(node_class: ParsedNodeClass) -> Condition:
@@ -93,8 +103,8 @@ def _condition(node_class: ParsedNodeClass) -> Condition:
     if ready is None or ready.status != "True":
         why = ready.message if ready is not None else "the daemon has not resolved it yet"
         return Condition(BAKED, "False", "NoBuilder", f"it is not ready: {why}")
-    how = "set `bakeImages: true` there and restart the daemon"
-    return conditions.get(BAKED) or Condition(BAKED, "False", "Disabled", f"{OFF.message}; {how}")
+    how = "the daemon does not bake; set `bakeImages: true` in its settings and restart it"
+    return conditions.get(BAKED) or Condition(BAKED, "False", "Disabled", how)
 
 
 def _follow(api: KubeApi, waiting: dict[str, str], namespace: str) -> bool:
@@ -128,11 +138,12 @@ def _progress(node_class: ParsedNodeClass, request: str) -> tuple[str, bool | No
     if condition.reason in _HINDERED:
         return condition.message, False
     # A later request, by somebody else, starts the same bakes.
-    if any(record.request < request for record in records) or not records:
-        return condition.message if condition.reason == "Baking" else "", None
-    if any(not record.image and not record.failure for record in records) or condition.reason == "Baking":
-        return condition.message if condition.reason == "Baking" else "", None
-    failures = [record.failure for record in records if record.failure]
-    if not all((record.failure or record.image) in condition.message for record in records):
-        return "", None  # the condition lags behind the records
-    return condition.message, not failures
+    is_taken_up = bool(records) and all(record.request >= request for record in records)
+    if condition.reason in {"Baking", "ImagesUnreadable"}:
+        return condition.message, None
+    if not is_taken_up or any(not record.image and not record.failure for record in records):
+        return "", None
+    if failures := [record.failure for record in records if record.failure]:
+        return f"failed: {'; '.join(failures)}", False
+    # The condition may lag behind the records.
+    return (condition.message, True) if all(record.image in condition.message for record in records) else ("", None)

@@ -1,6 +1,7 @@
 """Keeps what decisions about baking need: EC2's baked images, the builders' consoles and each class's script."""
 
 import hashlib
+import re
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -40,6 +41,8 @@ RESTING: Final = timedelta(minutes=1)
 DENIED_REST: Final = timedelta(minutes=10)
 MOST_TAGS: Final = 39
 """The most tags of a class that is baked. EC2 allows an instance 50, and Joinery needs 11 of them."""
+_URL_CREDENTIALS: Final = re.compile(r"://[^/\s]*@")
+"""The user and password in the URL of a proxy or mirror, which must not get into the class's condition."""
 _LONGEST_FAILURE: Final = 600
 """How many characters of a builder's console go into the condition."""
 
@@ -111,7 +114,8 @@ class Bakery:
                 return BuilderConsole(progress.phase)
             logged = [line.partition("joinery: log: ")[2] for line in progress.lines if "joinery: log: " in line]
             said = progress.sentence.removeprefix("it ") + (f"; its log ends: {' | '.join(logged[-3:])}" * bool(logged))
-            return BuilderConsole(progress.phase, "".join(filter(str.isprintable, said))[:_LONGEST_FAILURE])
+            shown = _URL_CREDENTIALS.sub("://", "".join(filter(str.isprintable, said)))
+            return BuilderConsole(progress.phase, shown[:_LONGEST_FAILURE])
         return last.consoles.get(builder, BuilderConsole())
 
     def created(self, image: BakedImage) -> None:

@@ -114,5 +114,5 @@ def _instances_without_proof(site: Site) -> Iterator[str]:
         tags = machine.tags
         ours = tags.get(names.TAG_CLUSTER_UID) in {None, site.facts.cluster_uid}
         joins = ours and machine.alive and tags.get(names.TAG_ROLE) != "control-plane" and machine.id not in joined
-        if joins and names.TAG_ATTESTED not in tags:
+        if joins and names.TAG_ATTESTED not in tags and not machine.bake:
             yield f"instance {machine.id}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from agent.model import names
 from agent.model.baking import BAKED, REQUEST, TAG_BAKE, TAG_PLAIN_IMAGE
@@ -15,7 +15,8 @@ from tests.virtual.world import CLASS, World
 if TYPE_CHECKING:
     from tests.virtual.chaos import Chaos
 
-ON = {"bakeImages": True}
+ON: dict[str, Any] = {"bakeImages": True, "leaseDurationSeconds": 300}
+"""The settings of these stories. They last for hours, in which a short Lease would be most of the work."""
 HOUR = 3600.0
 
 

@@ -160,9 +160,9 @@ def test_daemonsets_that_keep_changing_cause_one_bake_an_hour_and_the_last_image
 
 def test_a_failed_bake_is_explained_from_the_console_and_repeated_ever_more_slowly_across_restarts() -> None:
     with baking() as world:
-        world.images.build_failure = "apt-get could not reach pkgs.k8s.io"
+        world.images.build_failure = "apt-get could not reach http://me:secret@proxy"
         until(world, "BakeFailed")
-        assert "apt-get could not reach pkgs.k8s.io; its log ends: E: no package" in condition(world)["message"]
+        assert "apt-get could not reach http://proxy; its log ends: E: no package" in condition(world)["message"]
         assert new_node_image(world) == "ami-1"
         for _ in range(3):
             restart(world)
@@ -251,6 +251,26 @@ def test_a_builder_counts_against_the_brakes_and_makes_room_for_a_pod(brake: dic
         assert world.fibers.now - began < 120
         until(world, "Braked")
         assert (settled(world), len(world.images.builders)) == ([], 1)
+
+
+def test_builders_are_limited_even_if_something_keeps_erasing_the_records() -> None:
+    with baking() as world:
+        for _ in range(100):
+            world.run(30)
+            world.cluster.change(f"/{CLASSES}/{CLASS}", {"metadata": {"annotations": {RECORDS: "rubbish"}}})
+        assert (len(world.images.builders), condition(world)["reason"]) == (8, "Braked")
+
+
+def test_after_a_week_the_image_is_baked_anew_and_serves_meanwhile() -> None:
+    with baking() as world:
+        until(world, "Baked")
+        world.run(HOUR)
+        [old] = world.images.own()
+        old.at -= 7 * 24 * HOUR
+        until(world, "Baking")
+        assert new_node_image(world) == old.id
+        until(world, "Baked")
+        assert new_node_image(world) == world.images.own()[-1].id != old.id
 
 
 def test_nothing_is_baked_while_paused() -> None:

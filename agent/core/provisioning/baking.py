@@ -34,7 +34,7 @@ from agent.model.baking import (
     base_of,
     recipe_of,
 )
-from agent.model.ec2 import Image, NodeClass, Override
+from agent.model.ec2 import Image, Machine, NodeClass, Override
 from agent.model.kubernetes import Condition
 from agent.model.names import ClassName
 from agent.model.reasons import Reason
@@ -44,13 +44,15 @@ FIRST_RETRY: Final = timedelta(minutes=5)
 LONGEST_RETRY: Final = timedelta(days=1)
 """The longest wait after a failed bake. It applies at once if nodes did not start from the image."""
 REBAKE_AFTER: Final = timedelta(hours=1)
-"""The least age of an image before it is replaced for the sake of other container images."""
+"""The least time between successful bakes of one plain image and script, unless somebody asks."""
 FRESH_FOR: Final = timedelta(days=7)
 """An older image is baked anew, so that nodes get the security updates of its packages. It stays in use meanwhile."""
 UNUSED_FOR: Final = timedelta(hours=1)
 """How long nothing must have needed an image before it is deregistered."""
 SNAPSHOT_AGE: Final = timedelta(minutes=10)
 """A younger snapshot is never deleted, because EC2 may list it earlier than its image."""
+BUILDERS_PER_HOUR: Final = 8
+"""The most builders for one class in an hour. This holds even if something keeps erasing the class's records."""
 BUILDER_TYPES: Final = 5
 """How many instance types EC2 may choose from for a builder."""
 BUILDER_PRICE: Final = 500_000_000
@@ -183,7 +185,9 @@ class _Planner:
         image = bakes.usable_image(self._baking, recipe, record)
         if image is not None and (why := bakes.why_rejected(self._cluster, image)):
             rejected = (*(i.id for i in self._baking.images if i.id in record.rejected), image.id)
-            record = replace(record, image=image.id, failure=why, at=self._now, rejected=rejected)
+            record = replace(record, rejected=rejected)
+            if not bakes.is_open(record):
+                record = replace(record, image=image.id, failure=why, at=self._now)
         if not bakes.is_open(record):
             return record
         has_image = bakes.image_of(self._baking, record.bake) is not None
@@ -211,12 +215,13 @@ class _Planner:
             if self._waits_until(record.at + wait):
                 again = f"it is baked again at {record.at + wait:%Y-%m-%d %H:%M} UTC, or with `joinery bake`"
                 return Reason("ImageRejected" if record.image else "BakeFailed", f"{record.failure}; {again}")
-        if image is not None and self._waits_until(image.created_at + REBAKE_AFTER):
-            at = image.created_at + REBAKE_AFTER
-            return Reason("Outdated", f"the DaemonSets have other images now; it is baked again at {at:%H:%M} UTC")
-        if image is None:
-            return self._launch(node_class, recipe, records, f"it has none for {recipe.plain.id} and this Kubernetes")
-        why = f"{image.id} is {FRESH_FOR.days} days old" if is_same else "the DaemonSets have other images"
+        last = record if record is not None and not record.failure and base_of(record.bake) == recipe.base else None
+        if image is not None:
+            why = f"{image.id} is {FRESH_FOR.days} days old" if is_same else "the DaemonSets have other images now"
+        else:
+            why = f"{last.image} is gone" if last else f"it has none for {recipe.plain.id} and this Kubernetes release"
+        if last is not None and self._waits_until(last.at + REBAKE_AFTER):
+            return Reason("Outdated", f"{why}; it is baked again at {last.at + REBAKE_AFTER:%H:%M} UTC")
         return self._launch(node_class, recipe, records, why)
 
     def _waits_until(self, time: datetime) -> bool:
@@ -243,6 +248,9 @@ class _Planner:
         snapshot, architecture = self._cluster.snapshot, recipe.plain.architecture
         if snapshot.approvals.paused:
             return Reason("Paused", "nothing is baked until `joinery resume`")
+        ends = sorted(builder.launched_at + timedelta(hours=1) for builder in self._builders_of(node_class))
+        if len(ends) >= BUILDERS_PER_HOUR and self._waits_until(ends[-BUILDERS_PER_HOUR]):
+            return Reason("Braked", f"the class has had {BUILDERS_PER_HOUR} builders in the last hour")
         offerings = _builder_offerings(self._cluster, node_class, recipe.plain)
         if not offerings:
             most = f"${BUILDER_PRICE / 1e9:.2f}/h"
@@ -290,8 +298,11 @@ class _Planner:
                 isinstance(action, a.WriteBakeRecords) and action.name == node_class.name
             ):
                 return False
-        own = (m for m in self._cluster.machine.values() if m.tags.get(names.TAG_CLASS) == node_class.name)
-        return all(m.bake in self._open_bakes for m in own if m.bake and m.alive)
+        return all(builder.bake in self._open_bakes for builder in self._builders_of(node_class) if builder.alive)
+
+    def _builders_of(self, node_class: NodeClass) -> list[Machine]:
+        """Return the class's builders, including the terminated ones, which EC2 lists for about an hour."""
+        return [m for m in self._cluster.machine.values() if m.bake and m.tags.get(names.TAG_CLASS) == node_class.name]
 
     def _write_condition(self, node_class: NodeClass, known: ClassBaking, wanted: Condition | None) -> None:
         """Plan a write of the condition if it differs from the stored one."""

@@ -156,6 +156,7 @@ def make_image(context: EffectContext, action: a.CreateImage) -> None:
 
 def _record_failure(context: EffectContext, node_class: str, bake: str, failure: str) -> None:
     """Store on the class that a bake has failed. Does nothing if the class is gone."""
+    log.warning("bake.refused", node_class=node_class, why=failure)
     held = context.cache.get(CLASSES, node_class)
     if isinstance(held, ParsedNodeClass):
         records = {
