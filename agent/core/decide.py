@@ -105,7 +105,8 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     )
     prices = (scheduled.price_nano_usd, scheduled.lower_bound_nano_usd)
     price = parts.of("the price", Price(), _plan_price, cluster, actions, *prices)
-    times = [part.next_at for part in (*steps.values(), scheduled, disrupted, waiting, answers, baking)]
+    times = [step.next_at for step in steps.values()]
+    times += [scheduled.next_at, disrupted.next_at, waiting.next_at, answers.next_at, baking.next_at]
     return Plan(
         now=snapshot.now,
         actions=with_baked_images(cluster, baking, actions),
