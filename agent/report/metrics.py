@@ -344,9 +344,6 @@ class _Gauges(Collector):
             families += [
                 *_cost_gauges(fleet),
                 *_node_gauges(fleet),
-                _unlabelled_gauge(
-                    "cluster_state_node_count", "Nodes, including those being launched.", len(fleet.nodes)
-                ),
                 *_pool_gauges(plan, fleet),
                 *_pod_gauges(snapshot, fleet, by_node=self._prefix == PER_NODE),
             ]
@@ -552,7 +549,8 @@ def _disruption_gauges(plan: Plan, fleet: f.Fleet) -> Iterator[Family]:
 
 
 def _per_node_gauges(snapshot: Snapshot, fleet: f.Fleet) -> Iterator[Family]:
-    """Yield the per-node gauges of allocatable and requested resources, which Karpenter's dashboard needs."""
+    """Yield the gauges that only Karpenter's dashboards need: the number of nodes, and each node's resources."""
+    yield _unlabelled_gauge("cluster_state_node_count", "Nodes, including those being launched.", len(fleet.nodes))
     labels = ("node_name", *_MACHINE, "resource_type")
     daemons: defaultdict[str, Count[str]] = defaultdict(Count)
     for pod in snapshot.pods:
