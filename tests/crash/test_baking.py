@@ -33,6 +33,10 @@ def test_an_image_is_baked_nodes_start_from_it_and_uninstall_names_it(tmp_path: 
         sandbox.ec2.delays(image=0)
         [image] = sandbox.ec2.images()
         assert f"amd64 nodes start from {image['id']}: it is up to date" in sandbox.joinery("bake", *settings)
+        sandbox.ec2.fail_images("the snapshot broke")
+        with pytest.raises(SandboxFailed):
+            sandbox.joinery("bake", "--again", *settings)
+        assert [one["state"] for one in sandbox.ec2.images()] == ["available", "failed"]
 
         pod = {"containers": [{"name": "web", "image": "nginx", "resources": {"requests": {"cpu": "1"}}}]}
         sandbox.api.create(paths.pods("default"), {"metadata": {"name": "web"}, "spec": pod})

@@ -10,14 +10,20 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.aws.shipped import price_table
 from agent.join.formats import script_in
 from agent.model import names
 from agent.model.baking import RECORDS
 from agent.model.ec2 import Image
+from agent.model.plan import Plan, Snapshot
+from agent.report import plan_json, plan_text
+from agent.report.baking import builder_launches
+from agent.report.fleet import Fleet, verdict
+from agent.report.summary import summary
 from tests.faults.playing import HOUR, cluster, ours, running, settled, terminated
 from tests.virtual.baking import ON, ask, condition, daemonset, edit_class, prepare, until
 from tests.virtual.chaos import APPROVALS, live
-from tests.virtual.cloud import Instance
+from tests.virtual.cloud import REGION, Instance
 from tests.virtual.kubernetes import CLASSES, CSRS, POOLS
 from tests.virtual.land import Joining
 from tests.virtual.world import CLASS, POOL, World
@@ -95,8 +101,8 @@ def test_a_builder_is_not_admitted_to_the_cluster() -> None:
         token = world.cluster.user(world.cloud.parameters[world.settings.token_parameter][-1]) or ""
         world.land.request_certificate(world.images.builders[0].id, token, lambda: None)
         world.run(30)
-        [verdict] = world.cluster.items(CSRS)[-1]["status"]["conditions"]
-        assert (verdict["type"], "builder" in verdict["message"]) == ("Denied", True)
+        [answer] = world.cluster.items(CSRS)[-1]["status"]["conditions"]
+        assert (answer["type"], "builder" in answer["message"]) == ("Denied", True)
 
 
 def test_a_class_that_joins_by_its_own_script_or_opts_out_is_not_baked() -> None:
@@ -271,6 +277,29 @@ def test_after_a_week_the_image_is_baked_anew_and_serves_meanwhile() -> None:
         assert new_node_image(world) == old.id
         until(world, "Baked")
         assert new_node_image(world) == world.images.own()[-1].id != old.id
+
+
+def test_the_plan_announces_the_builder_and_the_status_counts_it_and_tells_of_its_failure() -> None:
+    def status() -> Fleet:
+        decided = world.processes[-1].journal.last()
+        assert decided is not None
+        return summary(*decided, price_table(REGION))
+
+    with cluster(**ON) as world:
+        plans: list[tuple[Snapshot, Plan]] = []
+        journal, publish = world.processes[-1].journal, world.processes[-1].journal.publish
+        vars(journal)["publish"] = lambda *told: plans.append(told[:2]) or publish(*told)
+        world.images.build_failure = "apt-get failed"
+        prepare(world)
+        world.run(60)
+        snapshot, plan = next(pair for pair in plans if builder_launches(pair[1]))
+        assert "+ builder  on-demand t3.medium ap-northeast-2a  $0.104/h" in plan_text.render(snapshot, plan)
+        assert plan_json.document(plan)["builders"][0]["instanceTypes"] == ["t3.medium", "t3.large"]
+        assert (status().money.own_per_hour, verdict(status())[0]) == (0.052, True)
+        until(world, "BakeFailed")
+        world.run(60)
+        assert [("apt-get failed" in one.message, one.handled) for one in status().trouble] == [(True, True)]
+        assert status().money.own_per_hour == 0
 
 
 def test_nothing_is_baked_while_paused() -> None:

@@ -1,0 +1,39 @@
+"""`joinery check` says whether images can be baked, and which statements are missing."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+
+from agent.manifests import ParsedNodeClass
+from agent.model.kubernetes import Condition, Meta
+from agent.preflight import launching
+from agent.preflight.finding import Finding
+from agent.preflight.site import Site
+from agent.sim.policies import several
+from tests.preflight.test_launching import server, session, site, world
+from tests.sim.server import World, class_spec
+
+__all__ = ["server", "session", "site", "world"]
+
+
+def checked(site: Site, *conditions: Condition) -> list[Finding]:
+    baking = dataclasses.replace(site, settings=site.settings.model_copy(update={"bake_images": True}))
+    vars(baking).update(classes=(ParsedNodeClass(Meta("default"), class_spec(), conditions),), node_roles={})
+    return list(launching.baking(baking))
+
+
+def test_without_the_rights_it_warns_and_prints_all_that_baking_needs(site: Site, world: World) -> None:
+    world.server.fault("DescribeSnapshots", code="UnauthorizedOperation", status=403, times=-1)
+    assert list(launching.baking(site)) == []
+    [found] = checked(site)
+    statements = json.loads(found.fix.partition(": ")[2])
+    actions = {action.removeprefix("ec2:") for statement in statements for action in several(statement["Action"])}
+    assert found.level == "warn"
+    assert actions == {"DescribeSnapshots", "CreateImage", "CreateTags", "DeregisterImage", "DeleteSnapshot"}
+
+
+def test_a_failing_bake_is_a_warning_with_its_reason(site: Site) -> None:
+    assert [found.level for found in checked(site, Condition("Baked", "True", "Baked"))] == ["ok"]
+    [found] = checked(site, Condition("Baked", "False", "BakeFailed", "apt-get failed"))
+    assert (found.level, found.message) == ("warn", "EC2NodeClass default: apt-get failed")
