@@ -133,6 +133,18 @@ def test_a_large_gang_of_high_priority_is_not_overtaken_while_the_launch_rate_de
     assert placed(decide(asked)) == {"a": 3}
 
 
+def test_a_gang_that_needs_no_new_node_does_not_wait_for_one_that_the_launch_rate_delays() -> None:
+    free = own(9, labels={"for": "b"})
+    pods = (*PODS, *gang("b", 2, cpu="300m", node_selector={"for": "b"}))
+    asked = half(bought(0), free, pods=pods, memory=Memory(), limits=DecisionSettings(launches_per_minute=1))
+    assert placed(decide(asked)) == {"a": 2, "b": 2}
+
+
+def test_many_gangs_that_can_never_fit_do_not_keep_a_small_one_waiting() -> None:
+    large = [one for size in range(5, 15) for one in gang(f"large{size}", size, priority=10)]
+    assert placed(decide(limited(4, *large, *gang("small", 2)))) == {"small": 2}
+
+
 @pytest.mark.parametrize(
     ("spec", "minimum"),
     [

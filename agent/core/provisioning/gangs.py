@@ -111,9 +111,7 @@ def _schedule_whole_gangs(
         return result, {}
     kept, left_out, estimates = list(gangs), dict[Gang, _Reasons](), ESTIMATES
     while incomplete := _why_incomplete(inputs, kept, result):
-        if any(gang.claims and _is_contested(reasons) for gang, reasons in incomplete.items()):
-            behind = Reason("LimitExceeded", "what is left goes first to gangs that have some of their nodes")
-            incomplete = {gang: (("", behind),) for gang in kept if not gang.claims} | incomplete
+        incomplete = _overtaking(kept, incomplete, result) | incomplete
         hopeful = _likely_to_fit(incomplete, result) if estimates > 0 else ()
         left_out |= {gang: reasons for gang, reasons in incomplete.items() if gang not in hopeful}
         kept, estimates = [gang for gang in kept if gang not in left_out], estimates - 1
@@ -122,12 +120,32 @@ def _schedule_whole_gangs(
     return msgspec.structs.replace(result, next_at=result.next_at or first.next_at), incomplete
 
 
+def _overtaking(
+    gangs: Iterable[Gang], incomplete: Mapping[Gang, _Reasons], result: SchedulingResult
+) -> dict[Gang, _Reasons]:
+    """Return the gangs that must wait for an incomplete gang that already has nodes, each with the reason.
+
+    These are the gangs without nodes of their own that ``result`` puts on new nodes, or on that gang's nodes.
+    """
+    begun = [gang for gang, reasons in incomplete.items() if gang.claims and _is_contested(reasons)]
+    if not begun:
+        return {}
+    names = {name for gang in begun for claim in gang.claims for name in (claim.name, claim.node_name) if name}
+    taking = {p.pod for p in result.placements if p.launch is not None or (p.node or p.claim) in names}
+    code = next(why.code for _, why in incomplete[begun[0]] if why.code in _CONTESTED)
+    behind = Reason(code, f"what can be launched goes first to gang {begun[0].name}, which has some of its nodes")
+    return {gang: (("", behind),) for gang in gangs if not gang.claims and gang.room(taking)}
+
+
 def _likely_to_fit(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
     """Return the first gangs by rank that request no more than ``result`` gave to all of these gangs together."""
     placed, chosen = {placement.pod for placement in result.placements}, list[Gang]()
     left = Resources.total(pod.requests for gang in incomplete for key, pod in gang.pods.items() if key in placed)
-    for gang in sorted((gang for gang, reasons in incomplete.items() if _is_contested(reasons)), key=_gang_rank):
+    ranked, total = sorted((g for g, reasons in incomplete.items() if _is_contested(reasons)), key=_gang_rank), left
+    for gang in ranked:
         requests = Resources.total(pod.requests for pod in gang.pods.values())
+        if len(ranked) > TRIES and result.next_at is None and not requests.fits_in(total):
+            continue  # gangs that are too large for the limits would use up all retries, in every decision
         if not requests.fits_in(left):
             break
         left -= requests
