@@ -11,7 +11,7 @@ import msgspec
 from agent.model import names
 from agent.model.quantity import parse_resources
 from tests.virtual import chaos, workloads
-from tests.virtual.history import Evicted
+from tests.virtual.history import Evicted, Said
 from tests.virtual.invariants import Violation
 from tests.virtual.kubernetes import NODES, PODS, Json, path_of
 from tests.virtual.land import requests_of
@@ -171,6 +171,10 @@ class GangChaos(chaos.Chaos):
         self.world.cloud.capacity.clear()
         super().heal()
 
+    def _shape(self) -> None:
+        super()._shape()
+        self.world.pool(limits={"cpu": self.random.choice((16, 28))})
+
     def _work(self) -> None:
         if self.random.random() < 0.3:
             super()._work()
@@ -180,7 +184,7 @@ class GangChaos(chaos.Chaos):
             self.tell(f"deploy no gang {name}")
             self.gangs.cancel(name)
         self._submitted += 1
-        name, size, left = f"gang{self._submitted}", self.random.randint(2, 5), self.random.choice((None, None, 1, 2))
+        name, size, left = f"gang{self._submitted}", self.random.randint(2, 5), self.random.choice((None, 1, 2))
         minimum = self.random.choice((size, size, size, 2))
         self.tell(f"deploy {name}: {minimum} of {size} pods; instances that EC2 has left: {left or 'plenty'}")
         self.world.cloud.capacity.pop(("*", "*", "*"), None)
@@ -203,10 +207,8 @@ def live(
         history.live(seconds, pace_seconds)
         history.heal()
         lived = chaos.outcome(history, seed)
-        lived.counts["nodes given back for half gangs"] = sum(
-            event.get("reason") == "DisruptionTerminating" and "was bought for gang" in event.get("message", "")
-            for event in world.cluster.events
-        )
+        logged = (r.text for r in world.record.history if isinstance(r, Said) and r.text.startswith("DisruptNode"))
+        lived.counts["nodes given back for half gangs"] = sum("GangIncomplete" in text for text in logged)
         return lived._replace(violations=[*lived.violations, *history.violations()])
 
 
