@@ -104,4 +104,6 @@ class BakedImages:
         if state is None or created is None or image.get("Name") != self._name_prefix + bake:
             return None
         why = image.get("StateReason", {}).get("Message", "")
-        return BakedImage(image["ImageId"], bake, ClassName(tags.get(names.TAG_CLASS, "")), state, created, why)
+        disks = (mapping.get("Ebs", {}).get("SnapshotId") for mapping in image.get("BlockDeviceMappings", ()))
+        node_class = ClassName(tags.get(names.TAG_CLASS, ""))
+        return BakedImage(image["ImageId"], bake, node_class, state, created, why, tuple(filter(None, disks)))

@@ -61,6 +61,8 @@ class BakedImage(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     created_at: datetime
     state_reason: str = ""
     """EC2's explanation, if the image has failed."""
+    snapshot_ids: tuple[str, ...] = ()
+    """The snapshots that it uses. Empty while EC2 does not name them."""
 
 
 class BakedSnapshot(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -69,6 +69,7 @@ def test_a_failed_image_has_its_reason_and_a_throttled_call_makes_none(
 def test_a_snapshot_outlives_its_image_and_removing_either_twice_is_harmless(builder: str, baked: BakedImages) -> None:
     image = baked.create(builder, BAKE, UBUNTU, TAGS)
     [snapshot] = baked.snapshots()
+    assert baked.images()[0].snapshot_ids == (snapshot.id,)
     with pytest.raises(Invalid, match=r"InvalidSnapshot\.InUse"):
         baked.delete_snapshot(snapshot.id)
     for _ in range(2):

@@ -134,6 +134,7 @@ class Images:
                 "ImageId": image.id,
                 "Name": image.name,
                 "State": image.state,
+                "BlockDeviceMappings": [{"Ebs": {"SnapshotId": image.snapshot}}] * (image.state == "available"),
                 "StateReason": {"Message": self.image_failure},
                 "CreationDate": (EPOCH + timedelta(seconds=image.at)).isoformat(),
                 "Tags": _listed(image.tags),
@@ -164,7 +165,7 @@ class Images:
         return [image for image in self.images.values() if not image.is_foreign]
 
     def leftovers(self, in_use: set[str]) -> list[str]:
-        """Return the builders, images and snapshots that should be gone when all is at rest.
+        """Return the builders, their templates, the images and the snapshots that should be gone when all is at rest.
 
         ``in_use`` are the images that new nodes start from. Others may stay while instances run them.
         """
@@ -172,6 +173,11 @@ class Images:
         used = {image.snapshot for image in own}
         return [
             *(builder.id for builder in self.builders if builder.alive),
+            *(
+                t["id"]
+                for t in self.cloud.templates.values()
+                if t["data"]["InstanceInitiatedShutdownBehavior"] == "stop"
+            ),
             *(image.id for image in own if image.id not in running | in_use),
             *(one.id for one in self.snapshots.values() if not one.is_foreign and one.id not in used),
         ]

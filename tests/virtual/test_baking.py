@@ -302,6 +302,14 @@ def test_the_plan_announces_the_builder_and_the_status_counts_it_and_tells_of_it
         assert status().money.own_per_hour == 0
 
 
+def test_an_image_that_somebody_deregisters_while_it_is_pending_is_made_again_and_leaves_no_snapshot() -> None:
+    with baking() as world:
+        world.until(lambda: bool(world.images.own()))
+        del world.images.images[world.images.own()[0].id]
+        until(world, "Baked")
+        assert (settled(world), len(world.images.builders), len(world.images.own())) == ([], 1, 1)
+
+
 def test_nothing_is_baked_while_paused() -> None:
     with cluster(**ON) as world:
         world.cluster.put(APPROVALS, {"metadata": {}, "data": {"paused": "true"}})

@@ -336,9 +336,15 @@ class _Planner:
             if not self._waits_until(since[image.id] + UNUSED_FOR):
                 reason = Reason("Unused", f"no class and no node needs the baked image {image.id}")
                 self.plan.actions.append(a.DeregisterImage(reason, image.id))
-        listed = needed | {image.bake for image in self._baking.images}
+        # A bake has two snapshots if its image was deregistered while it was pending, and then made again.
+        used = {snapshot for image in self._baking.images for snapshot in image.snapshot_ids}
+        unsure = self._open_bakes | {image.bake for image in self._baking.images if not image.snapshot_ids}
         for snapshot in self._baking.snapshots:
-            if snapshot.bake not in listed and not self._waits_until(snapshot.created_at + SNAPSHOT_AGE):
+            if (
+                snapshot.id not in used
+                and snapshot.bake not in unsure
+                and not self._waits_until(snapshot.created_at + SNAPSHOT_AGE)
+            ):
                 reason = Reason("Unused", f"the baked image of snapshot {snapshot.id} is gone")
                 self.plan.actions.append(a.DeleteSnapshot(reason, snapshot.id))
 
