@@ -41,9 +41,16 @@ def refusal(form: Form, image: Any) -> Refused | None:  # noqa: ANN401 - moto's 
 
 
 def with_root(form: Form, image: Any) -> Form:  # noqa: ANN401 - moto's own
-    """Return the RunInstances request with the image's root disk added, if it maps only other disks."""
+    """Return the RunInstances request with the image's root disk added, if it maps only other disks.
+
+    A root disk that is mapped without a size gets the image's, as in EC2. Moto would refuse it.
+    """
     mappings = list(numbered(form, "BlockDeviceMapping"))
-    if not mappings or image.root_device_name in {m.get("DeviceName") for m in mappings}:
+    for number, mapping in enumerate(mappings, 1):
+        if mapping.get("DeviceName") == image.root_device_name:
+            is_sized = "Ebs.VolumeSize" in mapping or "Ebs.SnapshotId" in mapping
+            return form if is_sized else form | {f"BlockDeviceMapping.{number}.Ebs.VolumeSize": str(IMAGE_GIB)}
+    if not mappings:
         return form
     own = f"BlockDeviceMapping.{len(mappings) + 1}"
     return form | {
