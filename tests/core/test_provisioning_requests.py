@@ -17,7 +17,7 @@ from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import Condition, DaemonSet, Node, Pod
+from agent.model.kubernetes import Condition, DaemonSet, Node, Pod, Taint
 from agent.model.plan import Approvals, DecisionSettings, Memory, Plan, Snapshot
 from agent.model.reasons import Reason
 from agent.model.requests import ACCEPTED, BOOKING, CHECK_CAPACITY, PodSet, ProvisioningRequest, request_of
@@ -106,6 +106,13 @@ def test_it_is_provisioned_only_when_the_last_node_is_ready() -> None:
     every = decide(with_nodes(asked))
     assert written(every) == {"train": ("Provisioned", "True", "CapacityIsProvisioned")}
     assert (every.launches, disrupted(every), opened(every)) == ((), [], [])
+
+
+def test_a_ready_node_that_is_tainted_as_not_ready_for_a_moment_is_waited_for() -> None:
+    asked = with_nodes(snapshot(requests=(request(),), pools=(pool(limits={"nodes": 4}),)))
+    late = replace(asked.nodes[0], taints=(UNSCHEDULABLE, Taint("node.kubernetes.io/not-ready", "NoExecute")))
+    plan = decide(replace(asked, nodes=(late, *asked.nodes[1:])))
+    assert (written(plan), plan.holds.backoffs) == ({"train": ("Provisioned", "False", "NodesStarting")}, {})
 
 
 def test_a_condition_that_is_as_it_should_be_is_not_written_again() -> None:

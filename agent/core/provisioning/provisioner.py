@@ -18,7 +18,7 @@ from agent.core.provisioning.static_pools import as_written, missing_replicas
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
 from agent.core.scheduling.offerings import overrides
 from agent.core.scheduling.pods import displaced, is_expendable, pending
-from agent.core.scheduling.taints import awaits_agent, is_startup_taint
+from agent.core.scheduling.taints import awaits_agent, is_passing
 from agent.core.scheduling.volume_limits import VolumeLimits
 from agent.core.scheduling.volumes import Storage
 from agent.model import names
@@ -161,7 +161,7 @@ def _without_startup_taints(pair: StateNode, starting: Collection[str]) -> State
     """Return the node without its startup taints if its name is in ``starting``, or else unchanged."""
     if pair.node is None or pair.node.meta.name not in starting:
         return pair
-    taints = tuple(taint for taint in pair.node.taints if not is_startup_taint(taint.key))
+    taints = tuple(taint for taint in pair.node.taints if not is_passing(taint, pair.node))
     return StateNode(msgspec.structs.replace(pair.node, taints=taints), pair.claim)
 
 

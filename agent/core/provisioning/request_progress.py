@@ -175,14 +175,14 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
     waiting, on_node = {pod.key: pod for pod in pending(cluster.snapshot)}, defaultdict[str | None, list[PodKey]](list)
     for placement in placements:
         on_node[placement.node].append(placement.pod)
-    placed = {placement.pod for placement in placements}
+    placed, ready = {placement.pod for placement in placements}, ready_nodes(cluster)
     complete = {key for key, one in active.items() if placed.issuperset(one.keys)}
     due, times = defaultdict[str, list[BookedNode]](list), list[datetime]()
     for claim, node in _booked_nodes(cluster):
         key = booked_for(claim)
         pods = [waiting[pod] for pod in on_node[node.name] if pod in waiting]
         if key in active and node.unschedulable:
-            if not (active[key].request.is_true("Provisioned") and claim.is_true("Initialized")):
+            if not (active[key].request.is_true("Provisioned") and node.name in ready):
                 continue
             if not pods and (on_node[node.name] or key not in complete):
                 continue

@@ -82,11 +82,17 @@ def is_new(node: Node, now: datetime) -> bool:
 
 
 def awaits_agent(node: Node, now: datetime) -> bool:
-    """Return whether the node is new and still has a well-known startup taint.
+    """Return whether the node is new and still has a taint that is about to be removed."""
+    return bool(node.taints) and is_new(node, now) and any(is_passing(taint, node) for taint in node.taints)
 
-    Even an initialized node can have one. For example, Cilium's operator sets its taint only once it sees the node.
+
+def is_passing(taint: Taint, node: Node) -> bool:
+    """Return whether a taint of a new node is about to be removed: a startup taint, or not-ready on a ready node.
+
+    Even an initialized node can get one. Cilium's operator sets its taint only once it sees the node, and
+    kube-controller-manager may taint a node as not ready some seconds after it has become ready.
     """
-    return bool(node.taints) and is_new(node, now) and any(is_startup_taint(taint.key) for taint in node.taints)
+    return is_startup_taint(taint.key) or (taint.key == "node.kubernetes.io/not-ready" and node.ready == "True")
 
 
 def lasting_taints(taints: Iterable[Taint], claim: NodeClaim) -> tuple[Taint, ...]:
