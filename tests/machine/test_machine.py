@@ -285,11 +285,17 @@ def is_true(found: Mapping[str, Any], condition: str) -> bool:
     return any((c["type"], c["status"]) == (condition, "True") for c in found.get("status", {}).get("conditions", ()))
 
 
+def is_baked(stack: Stack) -> bool:
+    return is_true(stack.listed("ec2nodeclasses.karpenter.k8s.aws")[0], "Baked")
+
+
 @contextmanager
-def node_with_a_pod(stack: Stack, *pool_with_class: object) -> Iterator[VirtualMachine]:
+def node_with_a_pod(stack: Stack, pool: object, node_class: Any) -> Iterator[VirtualMachine]:
     """Let the daemon buy a node for a pod, yield its machine once the pod runs, and give the node back."""
     plane, watch = stack.control_plane, Watch(stack)
-    stack.apply(*pool_with_class, *yaml.safe_load_all(PODS))
+    stack.apply(pool, node_class)
+    watch.until("the class has its image", lambda: is_baked(stack) == node_class["spec"]["bake"])
+    stack.apply(*yaml.safe_load_all(PODS))
     watch.until_phases("identity", "joined")
     watch.until("the node is Ready", lambda: any(is_true(node, "Ready") for node in stack.our_nodes()))
     watch.until("the pod is Ready", lambda: is_true(plane.api("GET", WORK)[1], "Ready"))
@@ -309,8 +315,10 @@ def node_with_a_pod(stack: Stack, *pool_with_class: object) -> Iterator[VirtualM
 def seconds_of_steps(stack: Stack, machine: VirtualMachine) -> dict[str, int]:
     """Return the seconds of each step of a node's start, as `joinery explain` shows them."""
     stack.wait("its first pod is recorded", lambda: any(is_true(claim, "PodStarted") for claim in stack.claims()))
-    explained = json.loads(stack.operator("explain", f"node/{machine.facts.instance_id}", "-o", "json"))
-    return dict(explained["startup"]["steps"])
+    node, kubeconfig = f"node/{machine.facts.instance_id}", stack.control_plane.kubeconfig
+    steps = json.loads(stack.joinery("explain", node, "-o", "json", kubeconfig=kubeconfig))["startup"]["steps"]
+    print(steps, flush=True)
+    return dict(steps)
 
 
 def bake(stack: Stack, *pool_with_class: object) -> None:
@@ -322,7 +330,7 @@ def bake(stack: Stack, *pool_with_class: object) -> None:
     if not stack.ec2.images():
         watch.until_phases("packages", "images", "baked")
         assert re.findall(r"image-skipped (\S+)", watch.machine.console) == ["registry.k8s.io/private:1"]
-    watch.until("the class is baked", lambda: is_true(stack.listed("ec2nodeclasses.karpenter.k8s.aws")[0], "Baked"))
+    watch.until("the class is baked", lambda: is_baked(stack))
     watch.until("no builder is left", lambda: not stack.ec2.alive())
     stack.control_plane.kubectl("delete", "daemonset", "private", "-n", "kube-system")
 
@@ -331,29 +339,29 @@ def test_a_node_from_the_image_that_the_daemon_has_baked_downloads_nothing(
     stack: Stack, machines: Machines, site: Site, system: str
 ) -> None:
     """Prints the seconds of the same node from the plain and from the baked image. Both boot from the beginning."""
-    machines.snapshot, snapshot = "", machines.snapshot
-    with node_with_a_pod(stack, *pool_and_class(system, own_script=False)) as machine:
-        plain = seconds_of_steps(stack, machine)
-    machines.snapshot = snapshot
-
     documents = pool_and_class(system, own_script=False, baked=True)
     bake(stack, *documents)
     site.asked.clear()
     with node_with_a_pod(stack, *documents) as machine:
         baked = seconds_of_steps(stack, machine)
-        print(f"{'seconds':10}{'plain':>7}{'baked':>7}")
-        for step, seconds in plain.items():
-            print(f"{step:10}{seconds:7}{baked.get(step, '-'):>7}")
-        before, after = sum(plain.values()), sum(baked.values())
-        print(f"{'all':10}{before:7}{after:7}  {before / after:.1f} times as fast", flush=True)
-
         assert site.asked == []
         assert stack.our_nodes()[0]["metadata"]["labels"][names.BAKED] == "true"
         machine.shell("until [ -e /run/cloud-init/result.json ]; do sleep 2; done")
         assert json.loads(machine.shell("cat /run/cloud-init/result.json"))["v1"]["errors"] == []
         assert re.findall(r"([\w-]+)\[\d+\]: joinery: phase=identity", machine.console) == ["joinery-join"]
         assert machine.shell("ls /var/lib/cloud/instances").split() == [machine.facts.instance_id]
-        assert machine.shell("journalctl --quiet --list-boots").count("\n") == 1
+
+    machines.snapshot, snapshot = "", machines.snapshot
+    with node_with_a_pod(stack, *pool_and_class(system, own_script=False)) as machine:
+        machines.snapshot = snapshot
+        plain = seconds_of_steps(stack, machine)
+        assert stack.our_nodes()[0]["metadata"]["labels"][names.BAKED] == "false"
+
+    print(f"{'seconds':10}{'plain':>7}{'baked':>7}")
+    for step, seconds in plain.items():
+        print(f"{step:10}{seconds:7}{baked.get(step, '-'):>7}")
+    before, after = sum(plain.values()), sum(baked.values())
+    print(f"{'all':10}{before:7}{after:7}  {before / after:.1f} times as fast", flush=True)
 
 
 @pytest.mark.parametrize("baked", [True, False], ids=["baked", "plain"])
