@@ -264,12 +264,15 @@ class Watch:
         return next((m for name, m in [*self._stack.room.booted.items()] if name not in self._earlier), None)
 
     def until(self, what: str, condition: Callable[[], object]) -> None:
-        """Wait for the condition; fail as soon as the machine's script has failed."""
+        """Wait for the condition; fail as soon as the machine's script or a bake has failed."""
 
         def holds() -> bool:
             time.sleep(1)  # asking more often would take processor time from the machine
             console = self.machine.console if self.machine is not None else ""
             assert "joinery: phase=failed" not in console, console[-6000:]
+            for node_class in self._stack.listed("ec2nodeclasses.karpenter.k8s.aws"):
+                conditions = node_class.get("status", {}).get("conditions", ())
+                assert not [c["message"] for c in conditions if c.get("reason") in {"BakeFailed", "ImageRejected"}]
             return bool(condition())
 
         self._stack.wait(what, holds, PATIENCE)
