@@ -68,9 +68,10 @@ class BakedImages:
         return tuple(sorted(found, key=lambda snapshot: snapshot.id))
 
     def create(self, builder: str, bake: str, plain_image: str, tags: Mapping[str, str]) -> str:
-        """Make an image of a stopped builder, and return its ID. ``tags`` are the class's own, and its name.
+        """Make an image of a stopped builder instance, and return the image's ID.
 
-        Raises ``AlreadyExists`` if the bake has an image already, because EC2 allows each name only once.
+        ``tags`` are put on the image and its snapshot, in addition to the cluster's tags. Raises ``AlreadyExists`` if
+        this bake already has an image.
         """
         named = {names.TAG_NAME: self._name_prefix + bake, TAG_BAKE: bake, TAG_PLAIN_IMAGE: plain_image}
         listed = tag_list({**tags, **self._owner_tags, **named})

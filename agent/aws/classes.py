@@ -76,7 +76,7 @@ class ResolvedClass(msgspec.Struct, frozen=True):
         return any(c.type == "Ready" and c.status == "True" for c in self.conditions)
 
     def of(self, node_class: NodeClass) -> NodeClass:
-        """Return a copy of the node class with these resources and conditions filled in."""
+        """Return a copy of ```node_class``` with this object's subnets, images, other resources and conditions."""
         return msgspec.structs.replace(
             node_class,
             subnets=self.subnets,
@@ -108,16 +108,17 @@ class Resolver:
         faults: tuple[str, ...],
         previous: "ResolvedClass | None" = None,
     ) -> ResolvedClass:
-        """Find all AWS resources that the class selects. Failures are reported in the conditions, never raised.
+        """Look up all AWS resources that the class selects, and return them with the class's conditions.
 
-        If EC2 does not answer, the result keeps the pinned images. Otherwise the pins would be lost for good.
+        A failed lookup raises nothing. It shows in the conditions. If the images cannot be looked up, the result keeps
+        the ``pinned`` images.
 
         Args:
             spec: The class's spec, or None if it cannot be read.
             pinned: The images recorded in the class's status. They are preferred to newer images.
             faults: The validation errors of the class's manifest.
-            previous: The last result for the same generation of the class. Its parts are reused while AWS is
-                throttling or unreachable.
+            previous: The last result for this version of the class. It is reused while AWS is throttling or
+                unreachable.
         """
         validity = self._validation_condition(spec, faults)
         if spec is None:
@@ -210,8 +211,10 @@ class Resolver:
     def _instance_profile(self, spec: EC2NodeClassSpec) -> str:
         """Return the name of the class's instance profile, or "" if there is none.
 
-        IAM is usually unreachable without internet access. ``spec.instanceProfile`` is then returned unchecked, and IAM
-        is not asked again for an hour. If the class names only a role, an ``AwsError`` is raised instead.
+        Clusters without internet access usually cannot reach IAM. In that case ``spec.instanceProfile`` is returned
+        unchecked, and IAM is not asked again for an hour.
+
+        Raises ``AwsError`` if IAM is needed to find the profile of ``spec.role``, and cannot be reached.
         """
         if spec.instance_profile and time.monotonic() < self._skip_iam_until:
             return spec.instance_profile
@@ -301,13 +304,13 @@ class _PartResolver:
     def ask(
         self, kind: str, ask: Callable[[], T], missing: tuple[str, str] | None, old: T
     ) -> tuple[T | None, Condition]:
-        """Resolve one part by calling ``ask``, and return the part (None on failure) and its condition.
+        """Call ``ask`` to read one part from AWS. Return the part, or None on failure, and a status condition.
 
         Args:
-            kind: The type of the condition.
+            kind: The type of the condition, such as SubnetsReady.
             ask: Reads the part from AWS.
-            missing: The condition's reason and message if nothing is found; None if the part is optional.
-            old: The previous result. It is reused if it was ready and AWS is throttling or unreachable.
+            missing: The reason and message to report if nothing is found. None means that the part is optional.
+            old: The part's last good value. It is returned while AWS is throttling or unreachable.
         """
         try:
             part = ask()

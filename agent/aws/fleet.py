@@ -206,15 +206,14 @@ def fleet_answer(request: LaunchRequest, result: "CreateFleetResultTypeDef") -> 
 
 
 def offerings_to_leave_out(request: LaunchRequest, error: FleetError, until: datetime) -> tuple[CapacityError, ...]:
-    """Return the offerings that launches should avoid after EC2 reported a lack of capacity.
+    """Return the offerings to avoid until ``until``, after EC2 reported a lack of capacity.
 
-    Normally these are the refused instance types in the refused zones, and they are avoided until ``until``.
-    Special cases:
+    Normally these are the refused instance types in the refused zones. There are four special cases:
 
     * An exceeded quota applies in every zone.
-    * A missing service-linked role for spot applies to all spot offerings.
-    * A type that AWS's Free plan excludes is avoided for both spot and on-demand, and for ``PLAN_REST`` longer.
-    * A shortage within a placement group applies to that group only.
+    * If the account lacks the service-linked role for spot, all spot offerings are avoided.
+    * If AWS's Free plan excludes a type, it is avoided as spot and on-demand, and for a longer time.
+    * A shortage within a placement group applies only to that group.
     """
     kind, reservation, group = str(request.capacity_type), request.reservation, request.placement_group
     if error.code == SPOT_ROLE_MISSING:

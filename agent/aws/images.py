@@ -53,9 +53,8 @@ class Images:
     def resolve(self, spec: EC2NodeClassSpec, pinned: Iterable[Image]) -> tuple[Image, ...]:
         """Return the class's images, one per architecture and set of requirements, newest first.
 
-        ``pinned`` are the images recorded in the class's status. A pinned image is kept as long as it exists and a
-        selector term still matches it. So publishing a newer image never replaces nodes, but changing a term does.
-        Terms with an ID or an SSM parameter ignore pinned images.
+        ``pinned`` are the images recorded in the class's status. They are preferred to newer images, as long as they
+        exist and the selector terms still match them. So the release of a newer image never replaces nodes.
 
         Raises:
             AwsError: EC2 or Parameter Store did not answer or refused.
@@ -132,7 +131,7 @@ class Images:
     def _describe_images(self, filters: "list[FilterTypeDef]", owners: list[str]) -> tuple[Image, ...]:
         """Return the available images that match the filters and owners, including deprecated ones.
 
-        Baked images are left out. They carry their class's tags, so the class could otherwise select its own product.
+        Images that Joinery has baked are left out, so that a class cannot select them by their tags.
         """
         images: list[Image] = []
         filters = [{"Name": "state", "Values": ["available"]}, *filters]
@@ -163,7 +162,7 @@ def _parse_image(description: "ImageTypeDef") -> Image | None:
 def _best_per_architecture(images: Iterable[Image], pinned: frozenset[str] = frozenset()) -> tuple[Image, ...]:
     """Return the best image for each architecture.
 
-    Preferences, most important first: the image's ID is in ``pinned``, it is not deprecated, it is the newest.
+    An image whose ID is in ``pinned`` always wins. Otherwise the newest image wins, and deprecated images come last.
     """
     oldest = datetime.min.replace(tzinfo=UTC)
 

@@ -46,9 +46,10 @@ class ShippedTypes(msgspec.Struct, frozen=True):
 def types_of_class(
     facts: Sequence[InstanceTypeFacts], market: Market, node_class: NodeClass
 ) -> tuple[InstanceType, ...]:
-    """Return the instance types, with resources and offerings computed for this node class.
+    """Return the instance types that this node class can use, with their allocatable resources and offerings.
 
-    If the class's status lists no subnets, every zone is allowed. If it lists no images, every architecture is allowed.
+    A class whose status lists no subnets may use every zone. A class whose status lists no images may use every
+    architecture.
     """
     subnets = node_class.subnets
     if not subnets:

@@ -17,10 +17,9 @@ _SPOT_P5: Final = 5
 
 @functools.cache
 def quota_group(instance_type: str, capacity_type: str) -> str:
-    """Return the name of the vCPU quota group that the instance type belongs to, such as "Standard" or "G and VT".
+    """Return the name of the instance type's vCPU quota group, such as "Standard" or "G and VT".
 
-    An unknown family gets a group of its own, which is the safer guess. If a group is too small, EC2 merely refuses one
-    more request. If a group is too large, available offerings are avoided.
+    An unknown family gets a group of its own. That way, its quota errors never rule out other families.
     """
     match = _FAMILY.match(instance_type)
     if match is None:

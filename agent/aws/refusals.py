@@ -51,10 +51,10 @@ def after_failed_request(
 def after_failed_offerings(
     request: LaunchRequest, errors: Sequence[FleetError], now: datetime, until: datetime
 ) -> tuple[CapacityError, ...]:
-    """Return the offerings that launches should avoid until ``until``, after EC2 refused them with these errors.
+    """Return the offerings to avoid until ``until``, because EC2 refused to launch them with these errors.
 
-    If every requested offering was refused, the pool also briefly stops using the request's capacity type. An error
-    that names no instance type is treated as a failure of the whole request.
+    If EC2 refused the whole request, the result also pauses the pool's use of that capacity type (spot or on-demand)
+    for a short time.
     """
     refused: dict[Override, CapacityError] = {}
     for one in errors:

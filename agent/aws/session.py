@@ -52,6 +52,7 @@ class AwsSession:
         connect_timeout_seconds: float = CONNECT_TIMEOUT_SECONDS,
         read_timeout_seconds: float = READ_TIMEOUT_SECONDS,
     ) -> None:
+        """Create the botocore session. Clients are created on first use. Raises ``AwsError``."""
         self.region = region
         self._timeouts = (connect_timeout_seconds, read_timeout_seconds)
         self._lock = threading.Lock()  # making a client is not thread-safe in boto3, using one is

@@ -110,7 +110,8 @@ class Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's signature
         """Import and return the named command, or None if there is no such command.
 
-        Also turns garbage collection back on, except for the short-lived commands in ``BRIEF``.
+        Garbage collection is off during startup. This turns it back on, unless the command is listed in ``BRIEF`` as
+        short-lived.
         """
         module = MODULES.get(cmd_name)
         if module is None:

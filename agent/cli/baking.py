@@ -108,9 +108,9 @@ def _condition(node_class: ParsedNodeClass) -> Condition:
 
 
 def _follow(api: KubeApi, waiting: dict[str, str], namespace: str) -> bool:
-    """Print each change of the classes' bakes until all have ended, and return whether all have succeeded.
+    """Print the progress of the classes' bakes until all have ended. Return whether all have succeeded.
 
-    ``waiting`` has the request that each class's bakes must answer, by the name of the class.
+    ``waiting`` maps each class name to the ID of the bake request to wait for.
     """
     began, said, is_well = time.monotonic(), dict[str, str](), True
     while waiting:
@@ -130,9 +130,10 @@ def _follow(api: KubeApi, waiting: dict[str, str], namespace: str) -> bool:
 
 
 def _progress(node_class: ParsedNodeClass, request: str) -> tuple[str, bool | None]:
-    """Return a sentence on the class's bakes, and whether they have succeeded; None while they go on.
+    """Return (progress sentence, outcome) for the bakes that ``request`` asked of this class.
 
-    The condition counts only once the daemon has taken up the request. Until then it tells of earlier bakes.
+    The outcome is True for success, False for failure, and None while they are still running. The class's condition is
+    ignored until the daemon has picked up the request.
     """
     condition, records = _condition(node_class), bake_records(node_class.meta.annotations).values()
     if condition.reason in _HINDERED:

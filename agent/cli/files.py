@@ -17,9 +17,9 @@ _SUFFIXES: Final = (".yaml", ".yml", ".json")
 
 
 def named(files: Iterable[str], *more: str | None) -> tuple[str, ...]:
-    """Return the files to read, with each folder replaced by the manifests in it, as kubectl does.
+    """Return the paths in ``files``, with each folder replaced by the manifests in it, as kubectl does.
 
-    ``more`` are the command's other file arguments. They count for the errors below, but are not returned.
+    ``more`` are the command's other file arguments. They are only validated, not returned.
 
     Raises:
         click.UsageError: standard input is named twice, or a name is empty.

@@ -133,9 +133,10 @@ def uninstall(kubeconfig: str | None, delete_crds: tuple[str, ...], force: bool,
 
 
 def _left_by_baking(api: KubeApi, settings: str, *, has_baked: bool) -> list[str]:
-    """Return lines that name the builders, baked images and snapshots in EC2, as the commands that remove them.
+    """Return lines with the commands that remove the builders, baked images and snapshots left in EC2.
 
-    If EC2 cannot be asked, the lines say how to find them. ``has_baked`` says that some class has had a bake.
+    If EC2 cannot be asked, the lines explain how to find these resources. ``has_baked`` says whether any class was ever
+    baked.
     """
     try:
         loaded = load(settings)

@@ -90,12 +90,12 @@ def _print_commitments(found: list[Commitment], region: str) -> None:
 
 
 def _print_manifests(session: AwsSession, found: list[Commitment], chosen: ChosenPool, share: float) -> None:
-    """Print NodePool and NodeOverlay manifests that make Joinery prefer the instances that are already paid for.
+    """Print NodePools and NodeOverlays that make Joinery use up prepaid instances first.
 
-    ``found`` are the account's Reserved Instances and Savings Plans. ``share`` is the fraction of each (0 to 1) that
-    this cluster may use. The new pools are copies of the chosen NodePool.
+    ``found`` are the account's Reserved Instances and Savings Plans. This cluster may use the fraction ``share`` (0 to
+    1) of each. The printed pools are copies of the ``chosen`` NodePool.
 
-    Prints a note for each commitment that does not suit the pool. Raises ``ClickException`` if no commitment does.
+    Prints a note for each commitment that the pool cannot use. Raises ``ClickException`` if it can use none.
     """
     node_class = chosen.node_class or NodeClass(Meta(""), "")
     types = Offered.of(live_types(session), node_class, "").types if found else ()

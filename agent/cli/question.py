@@ -53,10 +53,12 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def seen_by_daemon(question: Question) -> Snapshot | None:
-    """Return the local daemon's last snapshot, so that a plan has the same prices and reasons as the daemon's Events.
+    """Fetch the local daemon's last snapshot, or return None if no daemon answers.
 
-    In the returned snapshot, any pause is lifted and consolidation is turned on. Returns None if no daemon answers, or
-    if an option such as -f or --kubeconfig asks for other input.
+    Planning from this snapshot gives the same prices and reasons that the daemon reports. The snapshot is changed so
+    that Joinery is not paused and consolidation runs.
+
+    Also returns None if an option such as -f or --kubeconfig asks for other input.
     """
     if (body := ask_daemon(question, "/api/v1/snapshot")) is None:
         return None

@@ -121,8 +121,10 @@ def _replay_before_and_after(
 ) -> tuple[Replay, Replay, tuple[int, int]]:
     """Simulate the recorded pods twice: with the current manifests, and with the edits applied.
 
-    Returns both replays and a pair of prices: what the fixed nodes cost per hour in each replay, in nano-dollars. Fixed
-    nodes are those that Joinery did not launch. With ``replace_fixed``, the second replay keeps only the control plane.
+    Returns (replay before, replay after, fixed costs). The fixed costs are the hourly prices, before and after, of the
+    nodes that Joinery did not launch. They are in nano-dollars.
+
+    With ``replace_fixed``, the second replay starts without those nodes, except for the control plane.
     """
     try:
         demand = read_demand(path, since)

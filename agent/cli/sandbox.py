@@ -94,7 +94,7 @@ def _require_sandbox_packages() -> None:
 def temporary_folder() -> Iterator[Path]:
     """Yield a temporary folder that is removed afterwards, even if a signal ends the process.
 
-    For that, it makes SIGINT, SIGTERM and SIGHUP raise ``KeyboardInterrupt``. The old handlers are not restored.
+    To that end, SIGINT, SIGTERM and SIGHUP raise ``KeyboardInterrupt`` from now on, also after the block.
     """
 
     def end(_number: int, _frame: FrameType | None) -> NoReturn:

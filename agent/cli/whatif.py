@@ -39,6 +39,7 @@ F = TypeVar("F", bound=Callable[..., None])
 
 
 def _parse_now(_context: click.Context, _parameter: click.Parameter, text: str | None) -> datetime | None:
+    """Parse the value of --now; None if it was not given. Raises ``BadParameter`` unless it is an RFC 3339 time."""
     if text is None:
         return None
     time = parse_time(text)
@@ -143,10 +144,10 @@ def plan_options(question: Question, *, disrupt: bool = True) -> Answer:
 
 
 def only_disruption(answer: Answer) -> Answer:
-    """Return the answer with its plan reduced to what concerns disruption.
+    """Return a copy of the answer whose plan shows only disruptions and their replacements.
 
-    This removes the launches for pending pods and for static pools, and the reasons why pending pods get no node. They
-    cannot be skipped during planning, because a disruption has to leave room for pending pods too.
+    Everything about pending pods and static pools is removed. This is done after planning, because a disruption must
+    leave room for pending pods.
     """
     plan, running = answer.plan, {pod.key for pod in answer.snapshot.pods if pod.node_name is not None}
     left_out = {

@@ -84,7 +84,7 @@ def _wanted_conditions(cluster: ClusterState, claim: NodeClaim) -> tuple[Conditi
 def _delay_reason(cluster: ClusterState, claim: NodeClaim) -> Reason | None:
     """Return why the claim is stuck on its way to Ready, or None if it is progressing normally.
 
-    It is stuck if its launch failed, or if it has waited long for its class or for its node to initialize.
+    There are three causes: the launch failed, the class has been unready for long, or the node is slow to initialize.
     """
     now, node = cluster.snapshot.now, cluster.node_of(claim)
     if claim.provider_id is None:

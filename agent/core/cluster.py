@@ -145,10 +145,10 @@ class ClusterState(msgspec.Struct, frozen=True):
         return (*ours, *(StateNode(node) for node in self.snapshot.nodes if node.name not in taken))
 
     def _without_cancelled_disruption(self, claim: NodeClaim) -> StateNode:
-        """Return the claim paired with its node.
+        """Return the claim paired with its node, as they will be after a cancelled disruption is undone.
 
-        If this cycle cancels the node's disruption, the result lacks the disruption taint and condition. The node then
-        counts as staying, so the room that it needs is not given to other nodes.
+        If the disruption is being cancelled, the copies lack its taint and condition. So the plan counts the node as
+        staying. Otherwise both are returned unchanged.
         """
         node = self.node_of(claim)
         if node is None or not self.is_kept(claim):
@@ -162,8 +162,8 @@ class ClusterState(msgspec.Struct, frozen=True):
     def machine_of(self, claim: NodeClaim) -> Machine | None:
         """Return the claim's EC2 instance, or None if the snapshot does not list it.
 
-        The instance is found by the claim's provider ID, or else by its adoption annotation. If the claim has neither,
-        the instances tagged with the claim's UID count: the oldest live one, or else the newest dead one.
+        The instance ID comes from the claim's provider ID, or else from its adoption annotation. A claim with neither
+        is matched by the UID in the instances' tags. A live instance is then preferred to a terminated one.
         """
         if claim.provider_id is not None:
             return self.machine.get(InstanceId(claim.provider_id.rpartition("/")[2]))
@@ -188,11 +188,11 @@ class ClusterState(msgspec.Struct, frozen=True):
         return self._node_by_claim[claim.name]
 
     def node_and_impostors(self, claim: NodeClaim) -> tuple[Node | None, tuple[Node, ...]]:
-        """Return the claim's node (or None), and the impostors: nodes with the same provider ID but the wrong name.
+        """Return the claim's node (or None), and any impostors.
 
-        The provider ID alone proves nothing, because a node sets it itself. The name can be trusted, because the node's
-        certificate was approved for that name. The expected name is the one recorded on the claim, or before
-        registration the instance's ID or private DNS name.
+        An impostor is a node with the claim's provider ID but the wrong name. Any node can set any provider ID, whereas
+        its name is certified. The right name is the one recorded on the claim. Before registration, it is the
+        instance's ID or private DNS name.
         """
         if claim.provider_id is None:
             return None, ()
@@ -230,10 +230,10 @@ class ClusterState(msgspec.Struct, frozen=True):
         )
 
     def is_kept(self, claim: NodeClaim) -> bool:
-        """Return whether the claim's node is marked for disruption, but the disruption must be cancelled.
+        """Return whether the disruption of the claim's node has begun and must now be cancelled.
 
-        That is the case if the marking was left half done or a replacement has failed. It is also the case if a node
-        under repair has been annotated do-not-repair.
+        There are three causes: a replacement has failed, a crash left the node half marked, or a node under repair was
+        annotated do-not-repair.
         """
         # The taint of an interrupted node is that of its notice.
         if claim.meta.deleted_at is not None or claim.interruption is not None or claim.name in self.snapshot.busy:

@@ -144,8 +144,8 @@ def _provision_and_disrupt(
 def _provision_with_retries(cluster: ClusterState, parts: FaultBarrier) -> tuple[ClusterState, Provisioned]:
     """Plan nodes for the pending pods, and return (cluster, result).
 
-    If the result fails verification and ``parts`` is tolerant, the affected pods are dropped and the rest is planned
-    again. The returned cluster then lacks those pods.
+    A bug can make the result fail verification. If ``parts.tolerant`` is set, the affected pods are then removed from
+    the cluster state and planning is repeated. The returned cluster lacks those pods.
     """
     for _ in range(WRONG_ANSWERS if parts.tolerant else 0):
         try:

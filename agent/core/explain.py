@@ -155,9 +155,9 @@ def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> PoolExplained | N
 
 
 def _state(snapshot: Snapshot, pod: Pod, placement: Placement | None, refusal: Refusal | None) -> tuple[State, str]:
-    """Return the pod's state and a sentence that explains it.
+    """Return the pod's state, such as Running or Refused, and a phrase that explains it.
 
-    The sentence is empty if the placement or the refusal says everything.
+    The phrase is empty if ``placement`` or ``refusal`` already holds the explanation.
     """
     if pod.is_finished:
         return "Finished", f"has ended ({pod.phase}) and needs no node"

@@ -119,9 +119,9 @@ def _explain_fixed_node(node: Node) -> NodeExplained:
 
 
 def _leaving_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[State, str] | None:
-    """Return the state and the message for a node that is leaving or that the plan removes, else None.
+    """Return (state, message) if the node is already leaving or this plan removes it. Otherwise return None.
 
-    If the removal only waits because Joinery is paused, the state is Stays.
+    A removal that is postponed because Joinery is paused gets the state Stays.
     """
     said = claim.condition("DisruptionReason")
     because = f": {said.message}" if said is not None and said.status == "True" and said.message else ""

@@ -142,9 +142,9 @@ def _nearest_hit(budget: Scheduled, now: datetime, time_zone: str, *, later: boo
 
 
 def _hits(budget: Scheduled, now: datetime, time_zone: str, *, later: bool = False) -> Iterator[datetime] | None:
-    """Return the times at which the cron schedule matches, going backwards from this second.
+    """Return an iterator over the times at which the cron schedule fires, going backwards from now.
 
-    With ``later``, they go forwards instead. Returns None if the schedule or the time zone is invalid.
+    With ``later``, it goes forwards instead. Returns None if the schedule or the time zone is invalid.
     """
     try:
         zone = ZoneInfo(time_zone) if time_zone else UTC

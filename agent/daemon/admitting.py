@@ -90,9 +90,10 @@ class Admission:
         self._lookups = deque[datetime](maxlen=UNLISTED_LOOKUPS)
 
     def __call__(self, request: CertificateRequest) -> Verdict:
-        """Return the verdict on a certificate request.
+        """Review a certificate request, and return the verdict.
 
-        The approval of a joining machine is remembered until the cache shows its request as decided.
+        An approval is remembered until the cache shows it, so that no second request for the same node is approved
+        meanwhile.
         """
         if is_from_kubelet(request):
             return review_serving(request, self._find_instance(asked_name(request), self._listing()), self._cluster)
@@ -105,10 +106,10 @@ class Admission:
         return verdict
 
     def _review_instance(self, request: CertificateRequest) -> Verdict:
-        """Return the verdict on a joining machine's request, based on the daemon's instance list.
+        """Find the instance that a joining machine's request names, and return the verdict on the request.
 
-        Before any approval, the instance is read from EC2 again. An instance that is not in the list may be looked
-        up in EC2 too, but only at a limited rate. Beyond that rate, the verdict is to wait.
+        The instance is first looked up in the daemon's cached list, and read again from EC2 before any approval.
+        Lookups of unlisted instances are rate-limited. If that limit is reached, the verdict is to wait.
         """
         name, look = asked_name(request), self._listing()
         listed = self._find_instance(name, look)
@@ -214,7 +215,7 @@ class AdmissionHealth:
         self._proves_itself = lru_cache(maxsize=256)(proves_itself)
 
     def probe(self, wake: Callable[[], None]) -> bool:
-        """Make a test call to STS, and return whether it answered. Call ``wake`` when an outage begins or ends."""
+        """Make a test call to STS, and return whether it answered. Calls ``wake`` if an outage has begun or ended."""
         fault = ""
         for _ in range(_ATTEMPTS):
             try:
@@ -245,7 +246,7 @@ class AdmissionHealth:
         self._callers.roles.refresh({*living, *(node_class.instance_profile for node_class in classes)})
 
     def obstacle(self, profile: str, user_data: str) -> str:
-        """Return why machines with this instance profile and userData would not be admitted; empty if they would."""
+        """Return why machines with this instance profile and userData would be refused, or "" if they can join."""
         if not self._proves_itself(user_data):
             why = "its machines cannot prove which instance they are, and attestedOnly is set"
             return why if self._attested_only else ""

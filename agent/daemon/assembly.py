@@ -321,9 +321,10 @@ class Daemon:
         self.leadership.fence()
 
     def _report_progress(self, sentence: str) -> None:
-        """Ping systemd's watchdog and set the service's status line to ``sentence``.
+        """Ping systemd's watchdog, and show ``sentence`` as the service's status line.
 
-        A standby puts its role in front of the sentence. Once the caches are synced, readiness is reported too.
+        A daemon that is not the leader says so in that line. Once the caches are synced, this also tells systemd that
+        the service is ready.
         """
         if not self.options.dry_run and not self.leadership.leading():
             sentence = f"{self.leadership.role()}; {sentence}"
@@ -346,6 +347,7 @@ class Daemon:
         return True
 
     def _resolve_classes(self) -> None:
+        """Look up the node classes in AWS where that is due, and wake the loop if any has changed."""
         if self.admission_health is not None:
             self.admission_health.wait_for_first_probe()
         if self.classes.refresh():

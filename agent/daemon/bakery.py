@@ -94,7 +94,10 @@ class Bakery:
         return self._listed != before
 
     def _list(self, last: Baking) -> tuple[Baking, timedelta]:
-        """Return a new listing and how long it holds. If EC2 cannot be read, return ``last`` with the fault."""
+        """List the baked images and snapshots in EC2. Return the listing and the time until the next one is due.
+
+        If EC2 cannot be read, the listing is a copy of ``last`` with its ``fault`` set.
+        """
         try:
             # Snapshots first: otherwise a new one could be listed without its image.
             snapshots = self.images.snapshots()
@@ -107,7 +110,7 @@ class Bakery:
             return msgspec.structs.replace(last, fault=fault), DENIED_REST if is_denied else RESTING / 4
 
     def _console(self, builder: InstanceId, last: Baking) -> BuilderConsole:
-        """Return what a builder has said. If EC2 cannot be read, return what it had said before."""
+        """Return the builder's progress according to its console output. If EC2 cannot be read, return the last one."""
         with suppress(aws.AwsError):
             progress = joining.read(self._ec2.console_output(builder))
             if not progress.failed:
@@ -129,7 +132,10 @@ class Bakery:
             self._removed[resource_id] = self._clock()
 
     def view(self) -> Baking | None:
-        """Return the latest listing with this process's own writes and the classes, or None before the first."""
+        """Return what decisions need to know about baking, or None until EC2 has been listed once.
+
+        That is the latest listing, updated with this process's own recent changes, plus the baking state of each class.
+        """
         with self._lock:
             listed, created, removed = self._listed, dict(self._created), dict(self._removed)
         if listed is None:
@@ -174,7 +180,7 @@ class Bakery:
         )
 
     def _class_baking(self, manifest: ParsedNodeClass, held: ClassResolution | None) -> ClassBaking:
-        """Return the digest of the class's builder, or why it is not baked, together with its stored condition."""
+        """Return the class's baking state: its stored condition, and its builder's digest or why it is not baked."""
         name, facts, known = ClassName(manifest.meta.name), self._classes.facts, ClassBaking()
         if not self._is_on:
             is_asked = manifest.spec is not None and manifest.spec.bake
@@ -188,7 +194,10 @@ class Bakery:
         return msgspec.structs.replace(known, condition=next((c for c in manifest.conditions if c.type == BAKED), None))
 
     def _digest(self, held: ClassResolution, facts: JoinFacts) -> ClassBaking:
-        """Return the digest of a class's builder, or why the class is not baked. Both are empty if it is not ready."""
+        """Return the digest of the script and disk of the class's builder, or the reason why the class is not baked.
+
+        The result has neither while the class is not ready.
+        """
         spec, content = held.manifest.spec, held.content
         if spec is not None and spec.bake is False:
             return ClassBaking(refusal=Reason("OptedOut", "spec.bake is false"))
@@ -204,7 +213,7 @@ class Bakery:
         return ClassBaking(hashlib.sha256(script.encode() + disk).hexdigest()[:16])
 
     def _why_not_suited(self, spec: EC2NodeClassSpec, content: TemplateContent) -> str:
-        """Return why the class's image, disks, tags or script stand against baking, or an empty string."""
+        """Return why the class cannot be baked because of its image, disks, tags or userData; "" if it can."""
         if BY_NAME[spec.family].package_manager == "none":
             return f"nodes of amiFamily {spec.family} install no packages, so there is nothing to bake"
         if _root_disk(spec.family, content).snapshot_id:

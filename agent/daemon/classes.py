@@ -225,13 +225,11 @@ class Classes:
     def _images_to_pin(
         self, manifest: ParsedNodeClass, held: ClassResolution | None, now: datetime
     ) -> tuple[Image, ...]:
-        """Return the images that the class should be pinned to.
+        """Return the images that the class should keep using, even if newer ones exist.
 
-        Normally these are the images from the last resolution, which may not be in the status yet. If somebody else has
-        pinned other images in the status, those win.
-
-        When the class's amiRefresh schedule fires, the newest images are fetched from AWS instead. As with cron, a
-        scheduled time is skipped if no daemon was running.
+        Normally these are the images that this process resolved last. If somebody has pinned other images in the
+        class's status, those win. If the class's amiRefresh schedule has just fired, the newest images are fetched from
+        AWS instead.
         """
         pinned = manifest.pinned
         known = held is not None and held.manifest.meta.uid == manifest.meta.uid and not held.is_moved(pinned)

@@ -156,7 +156,7 @@ class Consolidating:
             self._running.add_done_callback(lambda _: self._wakeup())
 
     def told(self, plan: Plan) -> Plan:
-        """Return the plan with the last search's faults added, and with a notice if that search failed."""
+        """Return a copy of the plan that also reports the problems of the last consolidation search."""
         notices, faults = plan.notices, tuple(fault for fault in self._faults if fault not in plan.faults)
         if self._failure:
             sentence = (

@@ -27,9 +27,9 @@ class Faults:
         """The path of the saved snapshot for each current fault; empty if it could not be written."""
 
     def told(self, snapshot: Snapshot, plan: Plan) -> Plan:
-        """Log each new fault of the plan, and save the snapshot to a file for it.
+        """Log each new fault of the plan, and save the snapshot that reproduces it to a file.
 
-        Returns a copy of the plan in which each fault names its file and has a notice for the user.
+        Returns a copy of the plan with the file names added to the faults, and with a notice for each fault.
         """
         now = {_file_name(fault): fault for fault in plan.faults}
         self._files = {name: file for name, file in self._files.items() if name in now}

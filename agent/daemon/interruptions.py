@@ -263,9 +263,8 @@ class Interruptions:
     def _apply_notice(self, claim: NodeClaim, found: Interruption) -> None:
         """Apply one notice to a claim: annotate the claim, taint its node and publish an Event.
 
-        If the notice means that EC2 is short of the claim's offering, that offering is avoided for a while.
-
-        Two kinds of notice are reported but not acted on:
+        If the notice means that EC2 is short of capacity, the claim's offering is avoided for a while. Two kinds of
+        notice only get the Event:
 
         * a rebalance recommendation, if the settings say ``report``;
         * a failed status check on a node that is exempt from repair.
@@ -311,7 +310,8 @@ class Interruptions:
     def _avoid_offering(self, claim: NodeClaim, found: Interruption) -> None:
         """Mark the claim's offering as unavailable for a while, so that its replacement is launched elsewhere.
 
-        Only for spot, rebalance and reservation notices, which mean that EC2 is short of that capacity.
+        This happens only for notices that signal a shortage: spot interruptions, rebalance recommendations and ending
+        reservations.
         """
         labels = claim.meta.labels
         if found.kind not in {"spot", "rebalance", "reservation"} or names.INSTANCE_TYPE not in labels:

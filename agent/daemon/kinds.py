@@ -106,10 +106,10 @@ def kinds(namespace: str) -> tuple[Kind, ...]:
 
 
 def watched_requests(cache: Cache, *, observing: bool) -> tuple[ProvisioningRequest, ...] | None:
-    """Return the ProvisioningRequests with their pods, or None if they or their templates are still being listed.
+    """Return the ProvisioningRequests with their pods, or None while requests or PodTemplates are still being listed.
 
-    Starts to watch PodTemplates once a request needs them. With ``observing``, nobody will accept the requests, so they
-    are returned as if that had happened.
+    PodTemplates are watched only once a request needs them. ``observing`` means a dry run, in which all requests are
+    treated as already accepted.
     """
     if cache.is_awaited(REQUESTS):
         return None

@@ -162,7 +162,7 @@ class Loop:
         )
 
     def _learnt(self) -> Memory:
-        """Return the memory updated with the queued lessons (what actions have found out), and empty the queue."""
+        """Add the queued results of actions to the memory, empty the queue, and return the new memory."""
         with self._lock:
             lessons, self._lessons = self._lessons, []
         memory = self.memory

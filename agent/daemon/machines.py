@@ -58,7 +58,7 @@ class Machines:
         self._due.set()
 
     def view(self) -> InstanceListing:
-        """Return the latest instance list, with this process's recent launches and terminations overlaid."""
+        """Return the latest instance list, updated with the launches and terminations that EC2 does not list yet."""
         with self._lock:
             look = self._latest
             if look.machines is None:

@@ -40,7 +40,7 @@ class Market:
         """Why the last read of the catalogue failed; empty if it succeeded."""
 
     def refresh(self) -> bool:
-        """Read the instance types and prices that are due, and return whether prices or offerings have changed.
+        """Refresh any outdated instance types and prices from AWS, and return whether anything has changed.
 
         AWS errors are not raised. If the types cannot be read, the error is stored in ``fault``.
         """

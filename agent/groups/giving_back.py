@@ -15,8 +15,9 @@ def commands(node: Node, session: AwsSession | None, before: Collection[str] = (
 
     Args:
         node: The empty node.
-        session: Used to look up the instance's group. If it is None or AWS fails, a group is assumed to exist.
-        before: IDs of the instances whose commands were already printed; some may still be in the group.
+        session: Used to look up the instance's group. Without an answer from AWS, the instance is assumed to have a
+            group.
+        before: IDs of instances for which commands were printed earlier. The group's size may still include them.
     """
     instance = (node.provider_id or "").rpartition("/")[2]
     forget = f"kubectl delete node {node.name}"

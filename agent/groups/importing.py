@@ -142,10 +142,10 @@ def _pool_manifests(
     node_class: NodeClass,
     notes: list[str],
 ) -> Iterable[dict[str, Any]]:
-    """Yield the NodePool manifests for one launch template of the group.
+    """Yield the NodePool manifests for one launch template of the group, and append to ``notes``.
 
-    Usually there is one NodePool. An on-demand base beside spot instances gets a second NodePool. A NodeOverlay follows
-    if the group's tags declare extra resources. Appends to ``notes``.
+    Usually there is one NodePool. A group with both spot instances and on-demand base capacity gets two. If the group's
+    tags declare extra resources, a NodeOverlay is yielded too.
     """
     labels, taints = _labels(tags, node_class, notes), _taints(tags, node_class, notes)
     requirements = _instance_type_requirements(template, overrides, node_class, notes)
@@ -207,10 +207,10 @@ def _instance_type_requirements(
 
 
 def _capacity_shares(group: Description, node_class: NodeClass, notes: list[str]) -> list[_Share]:
-    """Split the group's maximum size into shares. Each share becomes a NodePool with its own capacity types.
+    """Split the group's maximum size into shares, one for each NodePool to create. Appends to ``notes``.
 
-    Usually there is a single share. A group with spot instances and an on-demand base gets two: the base, then the
-    rest. Appends to ``notes``.
+    Usually there is a single share. A group with both spot instances and on-demand base capacity gets two. The first is
+    the on-demand base, and the second is the rest.
     """
     max_size = int(group.get("MaxSize") or 0)
     policy = (group.get("MixedInstancesPolicy") or {}).get("InstancesDistribution")

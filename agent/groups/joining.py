@@ -65,10 +65,10 @@ class JoinRewriter:
     """
 
     def __init__(self, sources: Sequence[Source]) -> None:
-        """Analyse all scripts and files of the userData before any is rewritten.
+        """Analyse all scripts and files of the userData, in preparation for rewriting them.
 
-        Finds their shell variables, their steps and their uses of kubeadm. Also reads the settings of configuration
-        files into ``kubelet``.
+        Finds the shell variables, the commands and the calls of kubeadm. Kubelet settings from configuration files are
+        stored in ``self.kubelet``.
         """
         every = [inner for source in sources for inner in source.with_documents()]
         scripts = [source.script for source in every if source.script is not None]
@@ -168,8 +168,8 @@ class JoinRewriter:
     def _rewritten_file(self, source: Source) -> str:
         """Return the rewritten text of a file or here-document that is not a shell script.
 
-        A JoinConfiguration is replaced by a comment, and so is a file of another distribution such as k3s. In a systemd
-        unit, ``kubeadm join`` is replaced by ``/bin/true``. Also collects the kubelet's flags and adds notes.
+        Old join configuration, for kubeadm or for another distribution such as k3s, is replaced by a comment. In a
+        systemd unit, `kubeadm join` is replaced by ``/bin/true``. Also collects the kubelet's flags and adds notes.
         """
         is_read = self._configurations[source]
         if not is_read:
@@ -240,10 +240,10 @@ class JoinRewriter:
         return False
 
     def _holds_join(self, target: str) -> bool:
-        """Return whether a variable or file seems to hold a join command.
+        """Guess whether a variable or file holds a join command.
 
-        The sign is the word "join", either in its name or in a step that assigns or downloads it. Files whose content
-        is part of userData give False.
+        It does if the word "join" is in its name, or in a command that assigns or downloads it. The result is always
+        False for files that the userData itself contains.
         """
         name = target.strip("${}") if re.fullmatch(r"\$\{?\w+\}?", target) else target.rpartition("/")[2]
         if not name or name in self._written_files:

@@ -120,11 +120,11 @@ class KubeletOptions:
     def read_flags(self, source: Source, skipped: Iterable[int] = (), removed: Iterable[int] = ()) -> None:
         """Collect the kubelet's flags from a script or file.
 
-        Adds a note for each line about labels, taints or capacity that cannot be parsed.
+        Adds a note for each line that seems to set labels, taints or capacity, but cannot be parsed.
 
         Args:
             source: The script or file.
-            skipped: Numbers of the lines to skip, because they were read in another way.
+            skipped: Numbers of the lines that have already been read elsewhere.
             removed: Numbers of the lines that will not be in the new userData.
         """
         skipped, removed, begun = set(skipped), set(removed), ""

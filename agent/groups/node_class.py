@@ -325,7 +325,8 @@ def _set_network_fields(spec: dict[str, Any], interfaces: list[Description], not
 def _network_interfaces(listed: list[Description]) -> Iterator[dict[str, Any]]:
     """Yield the ``networkInterfaces`` entries for a template's network interfaces.
 
-    A primary EFA interface becomes an ordinary one plus an EFA-only one. Any other EFA interface becomes EFA-only.
+    If the primary interface is an EFA, it yields two entries: an ordinary interface and an EFA-only one. Any other EFA
+    interface yields an EFA-only entry.
     """
     for one in listed:
         card, device = one.get("NetworkCardIndex") or 0, one.get("DeviceIndex") or 0

@@ -46,12 +46,12 @@ class Redaction:
     """Removes the secrets of one userData."""
 
     def __init__(self, whole: str, *, is_foreign: bool) -> None:
-        """Find the shell variables that hold secrets, judging by where they are used and not by their names.
+        """Find the shell variables that hold secrets. A variable's use decides that, not its name.
 
         Args:
             whole: All scripts and files of the userData, as one text.
-            is_foreign: Whether the userData joins another distribution, such as k3s. A plain ``token`` is then taken
-                for a join token.
+            is_foreign: Whether the userData joins another distribution, such as k3s. If so, any ``token`` is treated as
+                a secret.
         """
         self._is_foreign = is_foreign
         self._variables = {

@@ -145,10 +145,10 @@ def edited(text: str, edits: Iterable[Edit]) -> str:
 
 
 def known_variables(scripts: Iterable[Script]) -> dict[str, str]:
-    """Return the final value of each shell variable in the scripts.
+    """Return the final value of each shell variable in the scripts, where it can be known without running them.
 
-    A variable is left out if its last assignment is conditional or runs a command. It is also left out if its expanded
-    value is longer than the whole script, which stops runaway expansion.
+    A variable is left out if its last assignment is conditional or runs a command. To stop runaway expansion, values
+    longer than the whole script are left out too.
     """
     values = dict[str, str]()
     for script in scripts:

@@ -172,8 +172,8 @@ def _changed_parts(text: str, changes: _Changes) -> list[Part]:
 def _changed_cloud_config(text: str, changes: _Changes) -> tuple[str, str]:
     """Apply the changes to a cloud-config, and return ``(cloud-config, script)``.
 
-    If ``changes.runcmd_as_script`` is set, the runcmd section is moved into the script. Otherwise the script is empty.
-    The cloud-config is empty if the changes leave nothing useful in it.
+    The script is empty unless ``changes.runcmd_as_script`` is set, which moves the runcmd section there. The
+    cloud-config is empty if nothing useful remains in it.
     """
     old = cloud_init.cloud_config(text)
     lists = {key: value for key in ("write_files", "bootcmd", "runcmd") if isinstance(value := old.get(key), list)}

@@ -33,10 +33,10 @@ _REFERENCE: Final = re.compile(
 
 
 def render_builder(family: str, facts: JoinFacts, options: RenderOptions, images: Iterable[str] = ()) -> str:
-    """Return the userData of a builder. The order and spelling of ``images`` do not change it.
+    """Return the userData of a builder, the instance from which a node image is baked.
 
-    The builder powers off when it has succeeded. Otherwise it stays up, and its console says why. An image that cannot
-    be pulled is skipped, as are invalid names and those beyond ``MAX_IMAGES``.
+    The script installs the packages and pulls the container ``images``. It skips those that cannot be pulled, and any
+    beyond ``MAX_IMAGES``. On success the builder powers off. On failure it stays up, and its console says why.
 
     Raises:
         TemplateFault: the family has nothing to bake, or a template cannot be rendered.

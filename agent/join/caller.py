@@ -178,13 +178,13 @@ class Callers:
         return self._own_arn
 
     def refusal(self, caller: str, machine: Machine) -> str:
-        """Check that the ARN ``caller`` is this machine's identity. Return "" if it is, otherwise the reason.
+        """Check that the ARN ``caller`` belongs to this machine. Return "" if it does, otherwise the reason.
 
-        The ARN must name the role of the machine's instance profile, with the instance ID as its session name. Until
-        IAM has reported that role, ``presumed_role`` is expected instead.
+        The ARN must name the role of the machine's instance profile, and have the instance ID as its session name. If
+        IAM has not reported the profile's role yet, the name from ``presumed_role`` is used.
 
         Raises:
-            AwsError: this cannot be decided until IAM or STS answers.
+            AwsError: The check has to wait until IAM or STS answers.
         """
         profile = machine.instance_profile
         role = self.roles.of(profile) if profile else None

@@ -79,7 +79,7 @@ class TokenRotation:
             return self._keep_current_token(state, state.current, swept)
 
     def repair(self, facts: JoinFacts | None = None) -> Outcome:
-        """Publish a new token if the current token does not work. Otherwise like ``rotate``, but age is ignored."""
+        """Publish a new token if the current token does not work. Unlike ``rotate``, this ignores the token's age."""
         with self._locked():
             self._publish_facts(facts)
             state, swept = self._delete_unneeded_tokens()
@@ -111,10 +111,10 @@ class TokenRotation:
             return msgspec.structs.replace(outcome, retired=(), revoked=(token_id,))
 
     def _delete_unneeded_tokens(self) -> tuple[TokenState, tuple[str, ...]]:
-        """Delete all of Joinery's tokens except the current one and its live predecessor.
+        """Delete all of Joinery's tokens except the current one and its unexpired predecessor.
 
-        If there is no valid current token, the newest working one is kept instead. Returns the resulting state and the
-        IDs of the deleted tokens.
+        If there is no valid current token, the newest working token is kept. Returns the resulting state and the IDs of
+        the deleted tokens.
         """
         state = self._reader.verify()
         if state.current is None:
@@ -143,11 +143,11 @@ class TokenRotation:
     ) -> Outcome:
         """Replace the published token with a new one, and return the outcome.
 
-        This order makes a crash harmless: create the Secret, verify the token, publish it, and read it back. Only then
-        is the replaced token made to expire after the overlap period, in which both tokens work. With an overlap of 0,
-        the replaced token is left alone. All other tokens of Joinery are deleted.
+        The steps are ordered so that a crash is harmless: create the Secret, verify the token, publish it, and read it
+        back. After that, the old token is set to expire in ``overlap_seconds``, unless that is 0. All older tokens are
+        deleted.
 
-        ``why`` and ``swept`` (the IDs of tokens already deleted) are only passed on to the outcome.
+        ``why`` and ``swept``, the IDs of tokens already deleted, are only copied into the outcome.
         """
         replaced = state.current or next(iter(state.ours), None)
         token = BootstrapToken.generate(self._surroundings.random)
@@ -205,8 +205,8 @@ class TokenRotation:
 
         Returns ``(token ID,)`` if the expiry was changed, otherwise ``()``.
 
-        The token is left alone while an undecided certificate request depends on it, as after an outage of the daemon.
-        That request could not be approved with an expired token, and kubelet takes 15 minutes to send a new request.
+        Nothing is changed while a certificate request made with this token is still waiting for approval. An expired
+        token would fail that request, and kubelet retries only after 15 minutes.
         """
         if secret is None or secret.faults:
             return ()

@@ -175,8 +175,8 @@ def render(
 def _script_user_data(spec: EC2NodeClassSpec, facts: JoinFacts, user_data: UserData, options: RenderOptions) -> str:
     """Render the bootstrap script, with the user's scripts included, as Ignition or cloud-init userData.
 
-    For cloud-init, the script is compressed if the userData would otherwise exceed EC2's size limit. If the user wrote
-    no part of it, not even a template, it ends with the line that lets a baked image run it early.
+    For cloud-init, the script is compressed if the userData would otherwise exceed EC2's size limit. A script without
+    any part from the user ends with a marker line. A baked image runs such a script earlier in the boot.
     """
     family = BY_NAME[spec.family]
     joins_early = family.user_data == "cloud-init" and user_data == UserData() and options.templates is None
@@ -236,11 +236,10 @@ def _bottlerocket_user_data(
 
 
 def render_fixed(template: str, options: RenderOptions, packages: tuple[str, ...] = ("kubelet", "kubeadm")) -> str:
-    """Render the boot script for a fixed machine, which is one that Terraform creates.
+    """Render the boot script for a machine that Terraform creates.
 
-    Terraform replaces the placeholder ``MACHINE`` with the machine's details. The script reads the cluster's details
-    at run time, because the cluster does not exist yet when Terraform writes the script. The result may exceed EC2's
-    size limit, since Terraform compresses it and cloud-init unpacks it.
+    The cluster does not exist yet at that point, so the script looks up the cluster's details at boot. Terraform fills
+    in the placeholder ``MACHINE``. The result may exceed EC2's size limit, because Terraform compresses it.
 
     Raises:
         TemplateFault: the template does not exist, or uses an undefined name.

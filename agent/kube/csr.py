@@ -117,9 +117,9 @@ def _with_contents(request: CertificateRequest, parsed: x509.CertificateSigningR
 
 
 def _read_extensions(parsed: x509.CertificateSigningRequest) -> tuple[tuple[str, ...], str]:
-    """Return the request's subject alternative names as ``kind:value``, and an unexpected OID.
+    """Return the request's subject alternative names as ``kind:value``, and the OID of any other extension.
 
-    The OID identifies the first extension or attribute other than the alternative names. It is "" if there is none.
+    A kubelet's request should have no other extension or attribute. The OID is "" if it has none.
     """
     sans: list[str] = []
     unexpected = ""

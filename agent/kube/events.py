@@ -134,11 +134,11 @@ class EventRecorder:
     ) -> bool:
         """Queue an Event about an object, unless the same Event was published recently. Never raises or blocks.
 
-        Returns True if this exact message is now queued or was published recently. Returns False if the Event was
-        dropped; the caller may try again later. It is dropped if too many Events came at once, or if a recent message
-        differs only in its numbers.
+        Returns True if the message is now queued or was already published. Returns False if it was dropped, so that the
+        caller can try again later. Events are dropped when too many come at once. A message that differs from a recent
+        one only in its numbers is dropped too.
 
-        `kubectl describe` finds the Event by ``uid``, or by name in the case of a Node.
+        ``uid`` lets `kubectl describe` find the Event. A Node does not need it.
         """
         event = _Event(kind, name, namespace, name if kind == "Node" else uid, reason, warning)
         now = self._clock()
@@ -171,6 +171,7 @@ class EventRecorder:
         return True
 
     def _run(self) -> None:
+        """Write queued Events until stopped. An exception is stored in ``failed`` and ends the thread."""
         try:
             while (event := self._queue.get()) is not None:
                 self._write(event)
@@ -201,6 +202,7 @@ class EventRecorder:
         self._counts[event.id] = msgspec.json.decode(answer, type=_Counted).count or 1
 
     def _manifest(self, event: _Event) -> dict[str, object]:
+        """Return the manifest of a new Kubernetes Event, dated now."""
         now = rfc3339(self._clock())
         involved = {"apiVersion": API_VERSIONS.get(event.kind, "v1"), "kind": event.kind, "name": event.name}
         if _namespace(event) == event.namespace:

@@ -91,10 +91,10 @@ def _refuse_deleting(present: Sequence[Manifest]) -> None:
 
 
 def _refuse_foreign(api: KubeApi, pairs: Iterable[tuple[Manifest, Manifest | None]], adopt_crds: bool) -> None:
-    """Raise ``InstallError`` if an object to be installed already exists and belongs to somebody else.
+    """Raise ``InstallError`` if an object to be installed already exists and was not created by Joinery.
 
-    ``pairs`` has each wanted manifest with the existing object, or with None. Namespaces and the CRDs of SIG
-    Autoscaling may belong to anybody. With ``adopt_crds``, so may the other CRDs, unless Karpenter is running.
+    ``pairs`` holds (wanted manifest, existing object or None). Existing namespaces and the CRDs of SIG Autoscaling are
+    always accepted. With ``adopt_crds``, other CRDs are accepted too, unless Karpenter is running.
     """
     foreign = [wanted for wanted, present in pairs if present and not is_ours(present) and not _is_shared(wanted)]
     crds = [m["metadata"]["name"] for m in foreign if kind_of(m) is CRD]
@@ -173,7 +173,10 @@ def _is_up_to_date(wanted: Manifest, present: Manifest) -> bool:
 
 
 def _covers(present: object, wanted: object) -> bool:
-    """Return whether ``present`` contains all of ``wanted``. The server adds default fields, but no list elements."""
+    """Return whether ``present`` contains everything in ``wanted``.
+
+    Extra fields are allowed, because the server adds defaults. Extra list elements are not.
+    """
     if isinstance(wanted, Mapping):
         return isinstance(present, Mapping) and all(_covers(present.get(k), v) for k, v in wanted.items())
     if isinstance(wanted, list):

@@ -138,7 +138,7 @@ def load(path: str | None) -> Access:
 
 
 def _load(path: str) -> Access:
-    """Load a kubeconfig, without translating errors and without leaving keys in temporary files."""
+    """Load a kubeconfig. Errors are not translated, and temporary files with keys are removed afterwards."""
     configuration = Configuration()
     configuration.proxy = ""
     with tempfile.TemporaryDirectory(prefix="joinery-") as scratch:

@@ -95,11 +95,12 @@ class Store(Generic[T]):
     def replace(self, listing: Listing, held: dict[str, Entry[T]], version: int) -> bool:
         """Replace all objects with the result of a list request, and return whether anything changed.
 
-        ``held`` has the listed objects by key. A new resourceVersion alone is not a change, but the first list always
-        is. This process's own writes are dropped if the list confirms them, or if they are too old to trust.
+        ``held`` has the listed objects by key. The first list always counts as a change. Later, an object whose
+        resourceVersion alone differs does not. The overlay of this process's own writes loses entries that are
+        confirmed or too old.
 
         Raises:
-            OlderHistory: The list is older than the store's version. Nothing was changed.
+            OlderHistory: The list is older than the store's content. Nothing was changed.
         """
         with self._lock:
             self._reject_older(version)

@@ -45,6 +45,7 @@ class Watch(Iterator[bytes]):
         self._stopped = False
 
     def __next__(self) -> bytes:
+        """Return the next line. A broken connection raises ``KubeError``, unless the watch was stopped."""
         try:
             return next(self._lines)
         except (http_errors.HTTPError, OSError, ValueError) as error:

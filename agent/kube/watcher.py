@@ -188,6 +188,7 @@ class Watcher:
         return ident.key, Entry(ident.uid or "", ident.version, value)
 
     def _run(self) -> None:
+        """List and watch until stopped, backing off after API errors. Any other error is stored in ``failed``."""
         try:
             while not self._owner.stopped.is_set():
                 try:
@@ -205,8 +206,10 @@ class Watcher:
     def _back_off(self, error: KubeError) -> None:
         """Report the error if it is new, then wait before the next attempt.
 
-        The wait starts at 0.5 s and doubles up to 30 s, with jitter. If the server's history has expired or is behind
-        the store, the store is marked for a new list. Raises ``OlderHistory`` if the server has been behind too long.
+        The wait starts at 0.5 s and doubles up to 30 s, with jitter. If the watch cannot be resumed from the store's
+        version, the next attempt lists all objects again.
+
+        Raises ``OlderHistory`` if the server's data has been older than the store's for too long.
         """
         if isinstance(error, Expired | OlderHistory):
             self.store.doubt()
@@ -226,7 +229,7 @@ class Watcher:
         self._clock.wait(self._owner.stopped, max(seconds, min(wanted or 0.0, LONGEST_PAUSE_SECONDS)))
 
     def _raise_if_long_behind(self, error: KubeError) -> None:
-        """Re-raise ``error`` if it is ``OlderHistory`` and the server has been behind for over ``HISTORY_SECONDS``."""
+        """Re-raise ``error`` if the server's data has been older than ours for more than ``HISTORY_SECONDS``."""
         if not isinstance(error, OlderHistory):
             return
         now = self._clock.monotonic()

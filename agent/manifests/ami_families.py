@@ -53,9 +53,10 @@ class Published(msgspec.Struct, frozen=True):
         return tuple(name.format(version=one) for one in self.versions(version) for name in self.names)
 
     def parameters_of(self, version: str, kubernetes: str) -> tuple[tuple[str, str], ...]:
-        """Return the SSM parameter names for an alias's version as (amd64, arm64) pairs, in order of preference.
+        """Return the names of the SSM parameters that hold this version's AMI IDs, as (amd64, arm64) pairs.
 
-        Names that need the Kubernetes version are left out if ``kubernetes`` is empty.
+        The preferred pair comes first. If ``kubernetes`` is empty, names that contain a Kubernetes version are left
+        out.
         """
         return tuple(
             (

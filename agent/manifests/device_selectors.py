@@ -73,7 +73,7 @@ def _without_bindings(expression: str) -> str:
 def _device_variable(device: Device, expression: str) -> dict[str, object]:
     """Return the value of the CEL variable ``device`` for evaluating this expression.
 
-    If the expression names an attribute domain that the device lacks, that domain is an empty map, as in Kubernetes.
+    As in Kubernetes, an attribute domain that the device lacks evaluates to an empty map.
     """
     fields: dict[str, dict[str, dict[str, object]]] = {"attributes": {}, "capacity": {}}
     for field, domain in _DOMAIN.findall(expression):

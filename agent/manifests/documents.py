@@ -188,9 +188,10 @@ def _missing_field_fault(field: str, document: Document) -> tuple[str, str]:
 
 
 def _kind_faults(document: Document) -> Iterator[tuple[str, str]]:
-    """Yield the path and message for a fault in the kind or apiVersion of an object that has no Joinery model.
+    """Yield (path, message) if the object's kind or apiVersion is missing or seems to be a mistake.
 
-    Either field may be missing. Or the object may be meant as one of Joinery's kinds, but has the wrong group or kind.
+    An example of a mistake is a NodePool with the wrong API group. This is called only for objects that are not
+    recognized as one of Joinery's kinds.
     """
     if not document.api_version:
         yield _missing_field_fault("apiVersion", document)
@@ -325,10 +326,10 @@ def _raw_document(item: msgspec.Raw, context: _Context) -> Document | None:
 
 
 def with_original_spelling(message: str, path: str, text: str) -> str:
-    """Return the message with the value in its hint ``(write "…")`` spelt as the user wrote it.
+    """Correct the hint ``(write "…")`` in a message, so that it shows the value as the user typed it.
 
-    YAML reads ``1.10`` as 1.1, for example. The original spelling is looked up at ``path`` in ``text``, the whole file.
-    A message without that hint is returned unchanged.
+    This is needed because YAML reads ``1.10`` as 1.1, for example. The spelling is looked up at ``path`` in ``text``,
+    the whole file. A message without such a hint is returned unchanged.
     """
     advice = _ADVICE.search(message)
     if advice is None:

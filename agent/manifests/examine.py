@@ -28,8 +28,8 @@ class Examined(msgspec.Struct, Generic[M], frozen=True):
 def examine(model: type[M], raw: object) -> Examined[M]:
     """Validate ``raw`` against ``model``, and return its valid parts and all its faults.
 
-    A null counts as absent everywhere. A faulty part is reported once and removed, and the rest is validated again.
-    Rules across fields are then checked too, except those that involve a faulty part.
+    Null values count as absent. Each faulty part is reported and removed, and the rest is validated again. Rules that
+    span several fields are checked only if all those fields are valid.
     """
     whole = _with_string_keys(raw)
 
@@ -102,7 +102,7 @@ def _original_place(loc: Place, whole: object) -> Place:
 def _errors_with_places(failure: ValidationError, whole: object) -> list[tuple[Place, ErrorDetails]]:
     """Return pydantic's errors, each with its path in the original object ``whole``.
 
-    A list's "too short" error is left out if the list has faulty items, because those items are the real cause.
+    If a list is too short only because its items are faulty, just the errors of the items are returned.
     """
     errors = [
         (_original_place(tuple(part for part in error["loc"] if part != _KEY_MARK), whole), error)

@@ -46,8 +46,8 @@ def pool_hash(pool: NodePoolManifest) -> str:
 def class_hash(node_class: EC2NodeClassManifest, userdata_mode: str = "") -> str:
     """Return the hash of a node class's spec and image family, which is used to detect drift.
 
-    The fields in ``_CLASS_EXCLUDED``, such as selector terms, are left out. ``userdata_mode`` is hashed too. It is the
-    value of the annotation joinery.sh/userdata, which decides how the user's script is treated.
+    Selector terms and the other fields in ``_CLASS_EXCLUDED`` are not hashed. ``userdata_mode``, the value of the
+    annotation joinery.sh/userdata, is hashed.
     """
     spec = node_class.spec
     fields = node_class.model_dump(mode="json", by_alias=True, include={"spec"})["spec"]

@@ -223,10 +223,8 @@ def _configuration_model() -> type[BaseModel]:
 def kubelet_configuration(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings with each value converted to the type that the kubelet's configuration file needs.
 
-    For example, the 1 in ``kubeReserved: {cpu: 1}`` becomes a string. The node class itself keeps the values as
-    written, because its hash is computed from them.
-
-    CEL expressions are evaluated for an example instance type. A real launch has replaced them before this call.
+    For example, the 1 in ``kubeReserved: {cpu: 1}`` becomes a string. Any CEL expression that is still in the settings
+    is evaluated for an example instance type. For a real launch, the caller has evaluated them already.
     """
     plain, left = expressions.split(settings)
     try:

@@ -45,15 +45,15 @@ def _normalize(word: str) -> str:
 def nearest(
     name: str, around: Sequence[Object[Node]], fields: Callable[[Node], Mapping[str, Node | None]]
 ) -> tuple[int, Steps | None]:
-    """Find where a misplaced field belongs. Returns the distance and path of the nearest field with this name.
+    """Find where a misplaced field belongs, and return (distance, path) of the nearest field with its name.
 
-    Searches the enclosing objects and the objects nested in them. Each level up or down adds 1 to the distance.
+    The search covers the enclosing objects and everything nested in them. Each level up or down adds 1 to the distance.
     Returns (0, None) if there is no such field.
 
     Args:
-        name: The field name, which the innermost object does not have.
+        name: The name of the misplaced field.
         around: The enclosing objects, from the outermost to the innermost.
-        fields: Maps a schema to the schemas of its fields, by name. A field that maps to None is not searched.
+        fields: Returns the schemas of a schema's fields, by name. Fields whose schema is None are not searched.
     """
     found = (
         (out + within, place)

@@ -32,15 +32,15 @@ def read_despite_faults(
     refusal: type[Refusal],
     faults: Callable[[Refusal, bool], Iterable[Wrong]],
 ) -> tuple[Value | None, list[Wrong]]:
-    """Read an object, replacing faulty parts until that succeeds. Returns the result and the faults found.
+    """Read an object, replacing its faulty parts until reading succeeds. Return the result and all faults.
 
-    The result is None if too little of the object was left.
+    The result is None if the object as a whole is faulty.
 
     Args:
-        whole: The object as plain JSON values. Its faulty parts are replaced in place.
+        whole: The object as plain JSON values. It is changed in place.
         read: Reads the object.
-        refusal: The exception that ``read`` raises for a fault.
-        faults: Returns the faults in such an exception. Its second argument is whether this is the first attempt.
+        refusal: The type of exception that ``read`` raises for a fault.
+        faults: Extracts the faults from such an exception. It is also told whether this was the first attempt.
     """
     found: list[Wrong] = []
     for _ in range(_MAX_ATTEMPTS):
@@ -56,9 +56,9 @@ def read_despite_faults(
 
 
 def _replace_faulty_part(whole: Any, wrong: Wrong) -> bool:  # noqa: ANN401 - JSON
-    """Apply the fault's workaround to ``whole``, in place. Returns whether reading can be tried again.
+    """Replace or remove the faulty part of ``whole``, in place, so that the rest can be read.
 
-    Returns False only if the whole object is faulty. Changes nothing if an enclosing part has already been removed.
+    Returns False if the whole object is faulty, and True otherwise.
     """
     if not wrong.replaced:
         return False

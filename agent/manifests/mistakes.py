@@ -50,7 +50,7 @@ def pool_mistakes(spec: NodePoolSpec) -> Iterator[str]:
 def unit_mistakes(requirements: Iterable[Requirement], path: str) -> Iterator[str]:
     """Yield a ``path: message`` line for each requirement whose values seem to be in the wrong unit.
 
-    Such values are so small that the user must have meant GiB or Gbit/s. The labels count in MiB or Mbit/s.
+    For example, ``instance-memory`` counts in MiB, so a value of 8 was probably meant as GiB.
     """
     for number, requirement in enumerate(requirements):
         key = canonical_label_key(requirement.key)

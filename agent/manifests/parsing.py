@@ -56,10 +56,10 @@ def meta_of(obj: Mapping[str, Any]) -> Meta:
 def parse_node_pool(obj: Mapping[str, Any], *, given_hash: bool = False) -> NodePool:
     """Parse a NodePool manifest. Faults are not raised, but listed in the result's ``faults``.
 
-    A pool with faults keeps its readable parts, but is never used to launch or disrupt nodes.
+    A pool with faults keeps its readable parts, but never launches or disrupts nodes.
 
-    The pool's drift hash is normally computed, so that an edit is noticed at once. With ``given_hash``, a hash in the
-    pool's annotations takes precedence. Plans made from files use that option.
+    The pool's hash, which detects drift, is computed from the spec. With ``given_hash``, the hash in the pool's
+    annotations is used instead if there is one.
     """
     examined = read(NodePoolManifest, obj)
     faults = fault_lines(examined.faults)

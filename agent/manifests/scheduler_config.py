@@ -143,10 +143,9 @@ def config_path(pod: Mapping[str, Any]) -> str | None:
 
 
 def required_constraints(configuration: Mapping[str, Any]) -> list[DefaultSpreadConstraint]:
-    """Return the hard (DoNotSchedule) default spread constraints in a KubeSchedulerConfiguration, from all profiles.
+    """Return the hard (DoNotSchedule) default spread constraints from all profiles of a KubeSchedulerConfiguration.
 
-    ScheduleAnyway constraints are left out, because they never keep a pod pending. Joinery launches nodes for such a
-    constraint only if its own settings list it.
+    ScheduleAnyway constraints are left out, because they never keep a pod pending.
 
     Raises:
         SchedulerConfigError: the configuration is invalid, so kube-scheduler would reject it too.

@@ -50,7 +50,7 @@ def _requires_any(*fields: str) -> Rule:
 
 
 def _excludes(field: str, *others: str) -> Rule:
-    """Return the rule that a term must not set ``field`` together with any of ``others``."""
+    """Return a validation rule that forbids setting ``field`` together with any of ``others``."""
 
     def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
         return not (_is_set(term, field) and any(_is_set(term, other) for other in others))

@@ -118,8 +118,8 @@ def is_surely_valid(family: str, text: str) -> bool:
 def user_data_notes(family: str, text: str) -> Iterator[str]:
     """Yield warnings about the userData.
 
-    One warning is for a call to a program that only EKS images have. Two more are for a hard-coded join token and for
-    renaming the machine. Those two apply only to Bottlerocket settings and to userData that joins the cluster itself.
+    It warns about calls to programs that only EKS images have. If the userData joins the cluster itself, or is for
+    Bottlerocket, it also warns about a hard-coded join token and about renaming the machine.
     """
     found = whole_text(text)
     program = next((name for name in EKS_ONLY if re.search(rf"(?<![\w-]){re.escape(name)}\b", found)), None)

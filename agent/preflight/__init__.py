@@ -68,8 +68,8 @@ _ESSENTIAL = frozenset({"api-server", "aws"})
 def run_checks(site: Site) -> Iterator[Finding]:
     """Run every check and yield its findings.
 
-    A Kubernetes, AWS or join error in a check becomes a finding, and the remaining checks still run. If the same error
-    stops several checks, the later findings refer to the first such check.
+    If a check fails with a Kubernetes, AWS or join error, that error becomes a finding and the other checks still run.
+    An error that stops several checks is spelled out only once.
     """
     told: dict[str, str] = {}
     for name, question in QUESTIONS:

@@ -24,8 +24,8 @@ _SHOWN: Final = 3
 def proofs(site: Site) -> Iterator[Finding]:
     """Report how well the ``admission`` setting protects against a stolen bootstrap token.
 
-    In the mode ``attested``, machines prove their identity through AWS STS. In that mode, also check that STS answers,
-    and name the node classes and instances that send no such proof.
+    With ``attested``, machines must prove their identity through AWS STS. This then also checks that STS answers, and
+    lists the node classes and instances that cannot give that proof.
     """
     mode = site.settings.admission
     if mode == "token":
@@ -92,9 +92,9 @@ def _classes_without_proof(site: Site) -> Iterator[str]:
 
 
 def _class_gives_proof(site: Site, manifest: ParsedNodeClass) -> bool:
-    """Return whether the class's userData makes a machine prove which instance it is (attestation).
+    """Return whether the class's machines prove their identity to AWS STS when they join.
 
-    Also returns True if the userData cannot be rendered, because such a class launches nothing.
+    Also returns True if the class's userData cannot be rendered, because such a class launches nothing.
     """
     assert manifest.spec is not None  # the caller has checked
     try:

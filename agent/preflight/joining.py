@@ -51,8 +51,8 @@ def configuration(site: Site) -> Iterator[Finding]:
 def discovery(site: Site) -> Iterator[Finding]:
     """Check that joining nodes can discover the cluster through the ConfigMap kube-public/cluster-info.
 
-    The ConfigMap is requested anonymously. A refusal is a failure only if some class's userData calls `kubeadm join`
-    itself. Joinery's standard join uses a discovery file, and so needs no anonymous access.
+    The ConfigMap is requested anonymously. Joinery's own join script does not need anonymous access. So a refusal
+    counts as a failure only if some class's userData calls `kubeadm join` itself.
     """
     try:
         with site.api.anonymous() as nobody:

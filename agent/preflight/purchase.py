@@ -139,10 +139,10 @@ def _dry_run_launch(
 def _dry_run_fleet(
     site: Site, name: str, capacity_type: CapacityType, offering: Override, tags: "list[TagTypeDef]"
 ) -> Finding:
-    """Try CreateFleet as a dry run and return the finding. IAM authorizes this call separately from RunInstances.
+    """Try CreateFleet as a dry run, and return the finding.
 
-    The call needs a launch template, and checks never create one. If the cluster has no template yet, a made-up ID is
-    sent. The finding is "unknown" if EC2 objects to that ID.
+    The call needs a launch template, but a check must not create one. So if the cluster has no template yet, a made-up
+    ID is sent. If EC2 objects to that ID, the finding is "unknown".
     """
     tagged = {tag["Key"]: tag["Value"] for tag in tags}
     templates = Templates(site.session, site.settings.cluster_name, tagged[names.TAG_CLUSTER_UID]).listed()

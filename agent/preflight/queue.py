@@ -17,9 +17,9 @@ ACTIONS: Final = ("sqs:DeleteMessage", "sqs:GetQueueUrl", "sqs:ReceiveMessage")
 
 
 def read(site: Site) -> Iterator[Finding]:
-    """Check that the interruption queue can be read, and that EC2 may be polled for interruptions.
+    """Check that the daemon may read the interruption queue and poll EC2 for interruptions.
 
-    Having no queue is fine unless a pool asks for spot instances, which gives a warning.
+    A missing queue gives a warning if any pool allows spot instances, and is fine otherwise.
     """
     name = site.settings.interruption_queue
     if name is not None:

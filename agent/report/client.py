@@ -61,8 +61,8 @@ def ask(address: str, path: str) -> bytes:
 def _http_get(host: str, port: int, path: str) -> bytes:
     """Send an HTTP/1.0 GET request and return the raw response, including its headers.
 
-    Uses a bare socket because the standard library's client imports the whole ``email`` package, which would be a
-    quarter of the run time of `joinery status`.
+    It uses a bare socket, because importing the standard library's HTTP client would slow down `joinery status`
+    noticeably.
     """
     with socket.create_connection((host, port), TIMEOUT_SECONDS) as connection:
         name = f"[{host}]" if ":" in host else host

@@ -78,10 +78,10 @@ class Demand:
         self._daemonsets: tuple[DaemonSet, ...] = ()
 
     def look(self, snapshot: Snapshot) -> None:
-        """Append one line to the record with the changes in pods, fixed nodes and DaemonSets since the last call.
+        """Append a line to the record with the changes to pods, fixed nodes and DaemonSets since the last call.
 
-        Writes nothing if nothing changed. The line holds the full state on the first call, once a day, and after a
-        failed write. It also does when a pod's affinity or spread rule selects a new label key.
+        Writes nothing if nothing has changed. The full state is written instead of the changes in four cases: on the
+        first call, once a day, after a failed write, and when pods' rules start to select a new label key.
         """
         new = (pod for pod in snapshot.pods if pod.meta.uid not in self._pods)
         selected = self._selected.union(*map(_selected, new))
@@ -254,8 +254,8 @@ def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
 def _stays(entries: Iterable[Entry]) -> Iterator[Stay]:
     """Yield one ``Stay`` per recorded pod, with the times when the pod was created, got a node and ended.
 
-    A full-state line renumbers all pods. Across such a line, a pod is recognized by its creation time and its shape
-    (requests and constraints).
+    A line with the full state gives all pods new numbers. Pods are then matched to their earlier entries by creation
+    time, requests and constraints.
     """
     known = dict[bytes, Pod]()
     shapes, there = list[Pod](), dict[int, Stay]()

@@ -330,9 +330,10 @@ def verdict(fleet: Fleet) -> tuple[bool, str]:
 
 
 def _problem_titles(fleet: Fleet) -> Iterator[str]:
-    """Yield a short title for each problem that needs action.
+    """Yield a short title for each problem that needs action, most important first.
 
-    The order is: a pause, unreadable sources, troubles, refused pods. Troubles with the same code share one title.
+    A pause comes first, then unreadable data sources, then troubles, then refused pods. Troubles with the same code
+    share one title.
     """
     if fleet.paused:
         yield "paused: no more nodes are launched or disrupted until joinery resume"

@@ -35,10 +35,10 @@ class Packing(msgspec.Struct, frozen=True):
 
 
 def fresh_packing(snapshot: Snapshot, plan: Plan) -> Packing:
-    """Return a comparison of Joinery's current nodes with the nodes it would launch for the same pods from scratch.
+    """Compare the cost of Joinery's current nodes with the cost of launching nodes for the same pods from scratch.
 
-    If the fresh nodes are cheaper, the result also has what consolidation saves next, or why it saves nothing.
-    ``plan`` must have been made from ``snapshot``.
+    If starting from scratch would be cheaper, the result also says how much the next consolidation will save, or why it
+    cannot save anything. ``plan`` must have been made from ``snapshot``.
     """
     fresh = decide(emptied(snapshot))
     next_saving, kept_by = _next_consolidation_saving(snapshot) if fresh.price.after < plan.price.before else (0, "")
@@ -73,11 +73,10 @@ def _next_consolidation_saving(snapshot: Snapshot) -> tuple[int, str]:
 
 
 def emptied(snapshot: Snapshot) -> Snapshot:
-    """Return a copy of the snapshot in which Joinery has launched no nodes yet.
+    """Return a copy of the snapshot without any of the nodes that Joinery has launched.
 
-    The pods of the removed nodes become pending, or are dropped if they cannot be rescheduled. NodeClaims, instances,
-    approvals and the memory of earlier cycles are cleared. Provisioning is turned on and disruption off. The settings'
-    limits on nodes, price and launch rate are lifted, because nothing is really launched.
+    Their pods become pending, or are dropped if they cannot be rescheduled. The copy is set up for a what-if plan:
+    provisioning is on, disruption is off, nothing is remembered, and the daemon's launch limits are lifted.
     """
     fixed = fixed_nodes(snapshot)
     gone = {node.name for node in snapshot.nodes} - {node.name for node in fixed}

@@ -121,9 +121,9 @@ class History:
         return not still or _fingerprint(snapshot) != self._fingerprint
 
     def look(self, snapshot: Snapshot, fleet: Fleet, journal: "Journal") -> tuple[Change, ...]:
-        """Record the current costs, and return the nodes launched or removed since the last call.
+        """Record the current costs, and return the nodes that were launched or removed since the last call.
 
-        An entry is written if nodes or prices have changed. Otherwise one is written only every ``REPEAT_AFTER``.
+        If neither nodes nor prices have changed, a new entry is written only every ``REPEAT_AFTER``.
         """
         self._fingerprint = _fingerprint(snapshot)
         changes = (*self._record_launches(snapshot, fleet, journal), *self._record_removals(snapshot, journal))
@@ -164,10 +164,9 @@ class History:
                 yield change
 
     def _record_removals(self, snapshot: Snapshot, journal: "Journal") -> Iterable[Change]:
-        """Yield a "removed" change for each recorded NodeClaim that no longer exists.
+        """Yield a "removed" change for each recorded NodeClaim that no longer exists, and stop tracking that claim.
 
-        Also takes each of these claims out of the running nodes. The disruption reasons of the remaining claims are
-        saved, so that a later call can report why they were removed.
+        For the claims that still exist, this saves any disruption reason, to report it once they are gone.
         """
         alive = {c.name for c in snapshot.claims}
         for claim in snapshot.claims:
@@ -224,8 +223,8 @@ def _prices(entry: Entry) -> dict[tuple[str, str], tuple[int, float]]:
 def _launch_reason(snapshot: Snapshot, claim: NodeClaim, why: Reason | None) -> str:
     """Return a phrase that explains why a NodeClaim was launched.
 
-    ``why`` is the reason from the plan, or None if this process does not know it. The phrase is then inferred from the
-    snapshot's NodeClaims.
+    ``why`` is the reason that the plan gave. It is None after a restart, and the phrase is then inferred from the
+    snapshot.
     """
     if names.ADOPT in claim.meta.annotations:
         return "adopted"

@@ -68,9 +68,9 @@ def list_instance_types(
 def _why_not_launchable(
     kind: InstanceType, mentioned: Collection[str], pool: NodePool | None, node_class: NodeClass | None
 ) -> str:
-    """Return the first reason why the instance type cannot be launched, or an empty string if it can be.
+    """Return the first reason why the instance type cannot be launched, or "" if it can be.
 
-    ``mentioned`` is the set of label keys of all instance types together.
+    ``mentioned`` holds every label key that any instance type has.
     """
     if kind.allocatable.overdrawn:
         return "the kubelet would reserve more than it has"
@@ -90,10 +90,10 @@ def _why_not_launchable(
 def _why_pool_refuses(
     pool: NodePool, kind: InstanceType, offerings: Sequence[Offering], mentioned: Collection[str]
 ) -> str:
-    """Return why the pool rules out the instance type, or an empty string if the type is allowed.
+    """Return why the pool rules out the instance type, or "" if the type is allowed.
 
-    Checks labels, offerings, limits and minimum size, in that order. ``mentioned`` is the set of label keys of all
-    instance types together. Requirements on other labels are skipped, because the pool sets those labels itself.
+    Checks labels, offerings, limits and minimum size, in that order. ``mentioned`` holds every label key that any
+    instance type has. Requirements on other keys are skipped, because the pool sets those labels itself.
     """
     described, wanted = type_labels(kind.requirements), _requirements_by_key(pool)
     for key, entries in wanted.items():

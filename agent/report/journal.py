@@ -96,8 +96,8 @@ class Journal:
     def publish(self, snapshot: Snapshot, plan: Plan, started: tuple[Action, ...]) -> None:
         """Log a cycle's decisions and publish them as Events.
 
-        Normally only the ``started`` actions are reported. A dry run logs all of the plan's actions instead. Also
-        updates the heartbeat, and stores the snapshot and plan for ``last``.
+        Only the ``started`` actions are reported, except in a dry run, where all planned actions are logged. This also
+        updates the heartbeat, and keeps the snapshot and plan for the status page.
         """
         with self._lock:
             self._last = (snapshot, plan)
@@ -150,8 +150,8 @@ class Journal:
     def _publish_action(self, action: Action, uids: "_Uids") -> None:
         """Log an action, and publish Events if it is a launch or a disruption.
 
-        Also stores why a NodeClaim is launched, disrupted or deleted. A dry run publishes no Events, and logs each
-        action once under the name "would".
+        Also remembers why each NodeClaim is launched, disrupted or deleted. In a dry run, the action is logged once as
+        "would", and no Events are published.
         """
         name = type(action).__name__
         tell = log.info if isinstance(action, LOGGED_AT_INFO) else log.debug

@@ -256,7 +256,10 @@ class NodeStarts:
         self._was_leader = False
 
     def look(self, snapshot: Snapshot, *, leads: bool) -> None:
-        """Record the steps that have finished since the previous call, if this daemon was the leader at both calls."""
+        """Record the startup steps that have finished since the previous call.
+
+        Nothing is recorded unless this daemon was the leader at both calls.
+        """
         nodes = {node.name: node for node in snapshot.nodes}
         machines = {machine.provider_id: machine for machine in snapshot.machines or ()}
         known = {}
@@ -287,7 +290,10 @@ class PodStarts:
         self._was_leader = False
 
     def look(self, snapshot: Snapshot, *, leads: bool) -> None:
-        """Record the pods that have started since the previous call, if this daemon was the leader at both calls."""
+        """Record the pods that have started since the previous call.
+
+        Nothing is recorded unless this daemon was the leader at both calls.
+        """
         recently = snapshot.now - POD_START_SEEN_WITHIN
         started = {
             pod.meta.uid: (pod.running_since - pod.meta.created_at).total_seconds()

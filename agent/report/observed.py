@@ -69,13 +69,13 @@ class Line(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 
 def line(snapshot: Snapshot, plan: Plan, before: Line | None) -> Line:
-    """Return the record line for a plan.
+    """Return the line that observe mode records for a plan.
 
-    The line lists the nodes that the plan would launch and remove. It also counts the refused pods, and the nodes that
+    The line lists the nodes that the plan would launch and remove. It also counts the refused pods and the nodes that
     Joinery did not launch.
 
-    A cycle plans no launches while it waits for more pending pods. In that case each launch is copied from the previous
-    line, ``before``, if one of its pods is still pending.
+    While the batch window is open, the plan has no launches. The launches of the previous line, ``before``, are then
+    repeated as long as their pods are still pending.
     """
     prices = _prices(snapshot)
     if snapshot.provision:
@@ -190,10 +190,10 @@ def _fixed_hourly_nano_usd(line: Line) -> int:
 
 
 def _periods(spans: Sequence[tuple[datetime, datetime, Sequence[Wanted | Unwanted]]]) -> tuple[Period, ...]:
-    """Return the periods during which each node was to be launched or removed, sorted by start time.
+    """Return the periods during which the plans wanted to launch or remove each node, sorted by start time.
 
-    Each span is (begin, end, nodes). If a node appears in consecutive spans, they merge into one period. A node to
-    launch is identified by its pool and offering, so a change in its pods does not start a new period.
+    Each span is (begin, end, nodes). Consecutive spans with the same node are merged into one period. Two nodes to
+    launch count as the same if they have the same pool and offering.
     """
     open_: defaultdict[tuple[str, ...], list[Period]] = defaultdict(list)
     done: list[Period] = []

@@ -136,7 +136,7 @@ def steps(plan: Sequence[Step]) -> list[Steps]:
 
 
 def starts(fleet: Fleet) -> list[Start]:
-    """Return the rows about starts: the median of each pool, then the newest nodes that Joinery launched."""
+    """Return the table rows with node startup times: each pool's median, then the most recently launched nodes."""
     rows = [
         Start(pool.name, counted_starts(pool.startup), pool.startup.ready_seconds, pool.startup.steps)
         for pool in fleet.pools

@@ -46,8 +46,8 @@ def pending_pods(
 ) -> Iterator[f.PendingPod]:
     """Yield each pod that waits for a node, with its state and an explanation.
 
-    DaemonSet pods and mirror pods are left out. ``unled`` is normally empty. If no daemon is leading, it is a clause
-    that says so, and pods that need a new node get the state Waiting.
+    DaemonSet pods and mirror pods are left out. ``unled`` is a warning that no daemon is the leader, or "" if one is.
+    Without a leader, pods that need a new node get the state Waiting.
     """
     decided = _Decided(
         cluster=cluster,

@@ -136,7 +136,7 @@ def _static_pool_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
 
 
 def _daemon_limit_notes(snapshot: Snapshot, launches: int, brakes: DecisionSettings) -> Iterator[str]:
-    """Yield a note for each daemon limit that the plan exceeds: launchesPerMinute and maxNodes.
+    """Yield a note if the plan exceeds the daemon's launchesPerMinute, and another if it exceeds maxNodes.
 
     ``launches`` is the number of nodes that the plan launches.
     """

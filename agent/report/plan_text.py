@@ -155,8 +155,7 @@ def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
 def _kept_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     """Return a row for each node whose disruption is blocked.
 
-    Some nodes stay only because consolidation finds no cheaper place for their pods. If there are more than ``NAMED``
-    of those, they share one row.
+    Nodes that simply cannot be consolidated any cheaper share one row if there are more than ``NAMED`` of them.
     """
     packed = {blocked.node for blocked in plan.memory.unconsolidatable}
     if len(packed) <= NAMED:

@@ -101,8 +101,8 @@ class Reporting:
     def published(self) -> tuple[Snapshot, Plan, Fleet] | None:
         """Return the last cycle's snapshot, plan and status document, or None before the first cycle.
 
-        The status document includes the daemon's current state, the daemon's own troubles, and the last day's launches
-        and removals.
+        The status document is first completed with the daemon's current state and troubles, and with the last day's
+        node changes.
         """
         last = self._journal.last()
         if last is None:
@@ -161,10 +161,10 @@ class Reporting:
             self._metrics.look(last[0], self._journal, leads=self._running().leading)
 
     def keep(self) -> None:
-        """Update the cost record from the last cycle, if an entry is due. A periodic job.
+        """Add an entry for the last cycle to the cost record, if one is due. This runs as a periodic job.
 
-        Also retries entries that could not be written. After a start, it waits up to ``PRICES_SECONDS`` for missing
-        prices. The status document is computed only when an entry is due, so an idle daemon does no needless work.
+        It also retries entries that could not be written. After a start, it waits up to ``PRICES_SECONDS`` for prices
+        to be read.
         """
         self._history.flush()
         last = self._journal.last()

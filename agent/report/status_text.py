@@ -128,9 +128,9 @@ def _request_lines(fleet: f.Fleet, screen: Screen) -> list[str]:
 
 
 def _without_repeated_troubles(fleet: f.Fleet) -> f.Fleet:
-    """Return a copy of the fleet in which no node's ``reason`` repeats a trouble message.
+    """Return a copy of the fleet without the node messages that are also listed as troubles.
 
-    The status prints the troubles separately, so the message would appear twice.
+    Otherwise the status would print these messages twice.
     """
     messages = {trouble.name: trouble.message for trouble in fleet.trouble if trouble.kind == "Node"}
     kept = (

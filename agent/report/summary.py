@@ -134,9 +134,9 @@ def _fleet_nodes(cluster: ClusterState, plan: Plan, prices: Prices) -> Iterator[
 def _claimed_node(
     cluster: ClusterState, claim: NodeClaim, node: Node | None, reason: str, held: dict[str, str], prices: Prices
 ) -> f.FleetNode:
-    """Return the status of a NodeClaim, combined with that of its node if the node exists.
+    """Return the status of a NodeClaim, combined with the status of its node if the node exists.
 
-    ``reason`` says why the plan removes the claim, and is empty if the plan does not. ``held`` maps node names to extra
+    ``reason`` says why the plan removes the claim, or is "" if the claim stays. ``held`` maps node names to extra
     messages, such as why a disruption is blocked.
     """
     labels = node.meta.labels | claim.meta.labels if node is not None else claim.meta.labels
@@ -375,9 +375,9 @@ def _fleet_pools(cluster: ClusterState, nodes: Iterable[f.FleetNode]) -> Iterato
 
 
 def _median_startup(nodes: Iterable[f.FleetNode]) -> f.PoolStartup | None:
-    """Return the medians of the starts of the nodes that have become ready, or None if there is no such node.
+    """Return the median duration of each startup step over the ready nodes, or None if no node has become ready.
 
-    The steps are those of the newest node. Older nodes may have reported fewer, and count only for the steps they have.
+    The newest node determines the list of steps. An older node that lacks a step is left out of that step's median.
     """
     by_age = sorted(nodes, key=lambda n: n.created_at.timestamp() if n.created_at is not None else 0)
     ready = [n.startup for n in by_age if n.startup is not None and n.startup.ready_seconds is not None]

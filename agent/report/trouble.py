@@ -189,11 +189,11 @@ def _pool_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
 
 
 def _backoff_troubles(plan: Plan) -> Iterator[Trouble]:
-    """Yield a trouble for each pod or NodePool whose launches are backing off, because earlier nodes were of no use.
+    """Yield a trouble for each pod or NodePool whose launches are backing off after repeated failures.
 
-    A refusal by kube-scheduler and an incomplete gang are reported at once. Other causes are reported after
-    ``TOO_MANY_BACKOFFS`` tries in a row. Undeclared taints and failed joins are skipped, because they are reported
-    separately.
+    Most causes are reported after ``TOO_MANY_BACKOFFS`` failures in a row. A refusal by kube-scheduler and an
+    incomplete gang are reported at once. Undeclared taints and failed joins are skipped, because they have their own
+    troubles.
     """
     for backoff in plan.holds.backoffs.values():
         kind, name = ("Pod", str(backoff.pod)) if backoff.pod else ("NodePool", str(backoff.pool))
@@ -287,8 +287,8 @@ def _limit_troubles(plan: Plan) -> Iterator[Trouble]:
 def _capacity_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
     """Yield a trouble for each offering that is unavailable now, and for each pool whose launches EC2 keeps refusing.
 
-    An unavailable offering is marked as needing no action, because other offerings are used instead. The exception is
-    a missing service-linked role for spot. A pod that has no offering left is reported as refused.
+    An unavailable offering normally needs no action, because Joinery uses other offerings. It does need action if the
+    cause is a missing service-linked role for spot.
     """
     errors = [error for error in plan.memory.capacity_errors if error.until > cluster.snapshot.now]
     for pool, message in sorted({error.pool: error.message for error in errors if error.message}.items()):

@@ -49,9 +49,9 @@ class Webhook:
         self._last_post_failed = False
 
     def look(self, fleet: Fleet) -> None:
-        """Post the troubles that need a person and have not been posted yet.
+        """Post the troubles that need action and have not been posted yet.
 
-        A trouble counts as new again once it has been absent for ``ENDED_AFTER``. If the post fails, the next call
+        A trouble is posted again if it returns after being absent for ``ENDED_AFTER``. If the post fails, the next call
         tries again.
         """
         self._seen = {key: at for key, at in self._seen.items() if fleet.at - at < ENDED_AFTER}

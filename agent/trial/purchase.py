@@ -32,11 +32,11 @@ class TrialError(Exception):
 def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
     """Return a launch of the pool's cheapest available offering.
 
-    The launch has no fallback types, so its price is known beforehand. It is allowed even in protected mode, in which
-    repeated join failures have stopped the pool's launches. That is when a test launch is needed most.
+    The launch has no fallback types, so its price is known beforehand. It is allowed even if failed joins have put the
+    pool in protected mode, since that is when a test is needed most.
 
     Raises:
-        TrialError: the pool cannot launch now, or a limit of the pool or the daemon forbids one more node.
+        TrialError: the pool cannot launch now, or a limit forbids one more node.
     """
     if snapshot.approvals.paused:
         raise TrialError("Joinery is paused; to continue: joinery resume")

@@ -256,9 +256,9 @@ class Trial:
     def _try_to_finish(self, waited: float, *, is_led: bool) -> GivenBack | None:
         """Check once whether the instance is gone. Return the result of the cleanup, or None to keep waiting.
 
-        ``waited`` is the number of seconds since the cleanup began. ``is_led`` says whether a daemon is leading.
+        ``waited`` is the number of seconds since the cleanup began. ``is_led`` says whether a daemon is the leader.
 
-        If no daemon is leading or the wait is too long, this method terminates the instance itself. It does not do so
+        If there is no leader, or the wait has been too long, this terminates the instance itself. It never does so
         while another workload's pod runs on the node. Raises ``AwsError`` if EC2 fails.
         """
         claim, is_late = self.seen.claim, waited > GIVE_BACK_SECONDS

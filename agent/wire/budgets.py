@@ -37,8 +37,8 @@ class WireBudget(msgspec.Struct, gc=False):
 def budget_model(wire: WireBudget) -> PodDisruptionBudget:
     """Convert a PodDisruptionBudget to its model.
 
-    The model allows no disruptions while the status is stale, that is, while ``observedGeneration`` is behind the spec.
-    The Eviction API follows the same rule.
+    If the budget's status is older than its spec, the model allows no disruptions. The Eviction API follows the same
+    rule.
     """
     spec, status = wire.spec or _BudgetSpec(), wire.status or _BudgetStatus()
     meta = wire.metadata.model(frozenset())

@@ -88,10 +88,10 @@ def job_model(wire: WireJob) -> Job:
 
 
 def _retries(spec: _Spec, status: _Status) -> int | None:
-    """Return how many more evictions the Job can take without failing, or None if there is no limit.
+    """Return how many more evictions the Job can take without failing.
 
-    The result is None if the pod failure policy ignores evictions. Otherwise a Job with ``activeDeadlineSeconds`` gets
-    0, because a restarted pod may not finish in time.
+    Returns None, meaning any number, if the Job's pod failure policy ignores evictions. Otherwise, a Job with
+    ``activeDeadlineSeconds`` gets 0, because a restarted pod might miss the deadline.
     """
     rules = (spec.pod_failure_policy or _Policy()).rules or ()
     action = next((rule.action for rule in rules if rule.decides_eviction()), "Count")

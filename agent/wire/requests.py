@@ -155,10 +155,10 @@ def pod_requests(
 
 
 def _with_pod_level_resources(total: Resources, whole: Needs, given: AllocatedResources | None) -> Resources:
-    """Return the containers' ``total``, with the pod-level resources ``whole`` applied.
+    """Return the containers' ``total`` requests, overridden by the pod-level resources in ``whole``.
 
-    A pod-level request replaces the total for that resource. A pod-level limit is used only if nothing requests the
-    resource. During a resize, the allocation in ``given`` counts as it does for a container.
+    A pod-level request replaces the total for that resource. A pod-level limit is used only if neither the pod nor a
+    container requests the resource. ``given`` is kubelet's allocation, which matters during an in-place resize.
     """
     amounts = dict(total.items())
     for name, amount in resources(whole.limits).items():

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 
 from agent.model import names
+from tests.virtual.baking import ON, rebaked
 from tests.virtual.job_queue import Queue
 from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, Json
-from tests.virtual.baking import ON, rebaked
 from tests.virtual.land import Joining
 from tests.virtual.work import Work
 from tests.virtual.world import CLASS, World

@@ -120,10 +120,9 @@ def _rounded_up(asked: int | None, capacity: Capacity) -> int | None:
 
 @lru_cache(maxsize=1 << 14)
 def times(alternatives: tuple[Variant, ...], inventory: Inventory, matches: Matcher) -> int:
-    """Return how many times a node's free devices can satisfy a set of claims, up to ``MOST_TIMES``.
+    """Return how many pods with the same ResourceClaims the node's free devices can serve, at most ``MOST_TIMES``.
 
-    ``alternatives`` are the ways to satisfy the claims, in order of preference. Each is allocated as often as it fits
-    before the next is tried.
+    ``alternatives`` are the different ways to satisfy one pod's claims. They are used up in order of preference.
     """
     used = Counter[object]({name: 1 for device in inventory.taken for name in device.counter_sets})
     used.update(dict(inventory.consumed))
@@ -136,9 +135,9 @@ def times(alternatives: tuple[Variant, ...], inventory: Inventory, matches: Matc
 
 
 def _candidates(request: DeviceRequest, inventory: Inventory, matches: Matcher) -> dict[int, _Needs]:
-    """Return the free devices that suit the request, by index, each with what its allocation would use up.
+    """Return the indexes of the free devices that suit the request, each with the capacity that it would consume.
 
-    A request for all devices has no candidates if one that it selects is taken.
+    If the request asks for all matching devices and one of them is taken, the result is empty.
     """
     if request.count is None and any(is_selected(request.selectors, device, matches) for device in inventory.taken):
         return {}
@@ -183,10 +182,10 @@ def _choose_devices(
     counts: Sequence[int],
     before: Counter[object],
 ) -> Counter[object] | None:
-    """Choose ``counts[i]`` of ``candidates[i]`` for each request i. Return what is used up afterwards, or None.
+    """Choose devices for all requests. Return the total consumption afterwards, or None if a request cannot be met.
 
-    The request with the fewest candidates chooses first. Devices under a ``distinctAttribute`` constraint must differ
-    in that attribute.
+    Request i needs ``counts[i]`` of the devices in ``candidates[i]``. The request with the fewest candidates chooses
+    first. ``distinctAttribute`` constraints are respected.
     """
     used, seen = before.copy(), set[object]()
     for place in sorted(range(len(counts)), key=lambda place: len(candidates[place])):

@@ -62,8 +62,7 @@ def _digest_resource(content: object, prefix: str = ALLOCATIONS) -> str:
 class Amounts:
     """Converts ResourceClaims into resource requests (``demand``), and a node's devices into capacity (``supply``).
 
-    Make all calls to ``demand`` before any call to ``supply``. A demand can define a new resource, which ``supply``
-    must then count.
+    Call ``demand`` for all pods before calling ``supply``, because ``demand`` can define new resources.
     """
 
     def __init__(
@@ -75,9 +74,9 @@ class Amounts:
         requested: Collection[str],
         specs: Iterable[ClaimSpec],
     ) -> None:
-        """Work out which DeviceClass serves each extended resource, and which drivers have a claim for all devices.
+        """Index the DeviceClasses and the devices, and find the class that serves each extended resource.
 
-        ``requested`` are the extended resources that anything asks for. ``specs`` are all claims in the cluster.
+        ``requested`` names the extended resources that pods ask for. ``specs`` are all ResourceClaims in the cluster.
         """
         self._classes = {one.meta.name: one for one in classes}
         self._inventories, self._matches = inventories, matches
@@ -177,10 +176,10 @@ class Amounts:
         return counts
 
     def _capacity_left(self, inventory: Inventory, name: str) -> int:
-        """Return how much of a capacity the node's devices are sure to provide, in whichever order the pods come.
+        """Return how much of the capacity ``name`` the node's devices are sure to provide, in whichever order pods arrive.
 
-        A request cannot span devices, so a rest may be lost on each device but the last. A device that is not shared
-        counts as enough for the largest request.
+        This can be less than the free total, because one request cannot be split across devices. A device that cannot
+        be shared counts as serving one request of the largest size.
         """
         consumed, sizes = dict(inventory.consumed), self._sizes[name]
         unit, largest = math.gcd(*sizes), max(sizes)
@@ -211,10 +210,12 @@ class Amounts:
                 yield f"the devices of its DeviceClass {name} are not tied to one node, so a new node would not help"
 
     def _compute_demand(self, specs: Sequence[ClaimSpec]) -> Demand:
-        """Compute the resource requests that stand for these claims, which must all be supported.
+        """Convert ResourceClaims into ordinary resource requests.
 
-        If no instance type can satisfy the claims, the result also has a refusal with the reason. If counting devices
-        cannot express the claims, a new resource is defined for them, which ``supply`` counts from then on.
+        If no instance type can satisfy the claims, the result also says why.
+
+        Some claims need more than a number of devices, for example devices with certain attributes. For such claims
+        this defines a new virtual resource, which ``supply`` reports from then on.
         """
         every = tuple(variants(specs, self._classes))
         if not every[0].requests:

@@ -100,9 +100,9 @@ def _requested_extended_resources(snapshot: Snapshot) -> set[str]:
 
 
 def _with_pauses(cluster: ClusterState, failures: Failures) -> tuple[Snapshot, dict[str, Backoff]]:
-    """Return the snapshot with the pauses that failed nodes cause, and those of the pauses that have not ended.
+    """Pause the pools whose nodes did not get their devices. Return the updated snapshot and the active pauses.
 
-    Changed pauses go into the unwritten holds of the memory, which the decision then stores in the cluster.
+    New or changed pauses are put into the snapshot's memory, from where the decision saves them in the cluster.
     """
     snapshot = cluster.snapshot
     holds = snapshot.memory.holds or snapshot.approvals.holds
@@ -135,10 +135,10 @@ def _lacking(
 def _counted_daemonset(
     daemonset: DaemonSet, claiming: ClaimingPods, inventories: Inventories, matches: Matcher
 ) -> DaemonSet:
-    """Return the DaemonSet with its ResourceClaims converted to resource requests.
+    """Return a copy of the DaemonSet with resource requests in place of its ResourceClaims.
 
-    The result is restricted to the instance types that can satisfy the claims, because its pods never start on other
-    types. If no type can, the DaemonSet is returned unchanged.
+    The copy selects only the instance types that have the claimed devices. If no type has them, the DaemonSet is
+    returned unchanged.
     """
     if not daemonset.template.device_claims:
         return daemonset
@@ -160,10 +160,9 @@ def _counted_type(kind: InstanceType, amounts: Amounts, inventory: Inventory | N
 def _counted_node(
     node: Node, cluster: ClusterState, amounts: Amounts, inventory: Inventory | None, held: Resources
 ) -> Node:
-    """Return the node with its devices added to its allocatable resources.
+    """Return a copy of the node with its devices, both free and in use, added to its allocatable resources.
 
-    ``held`` stands for the devices that the node's pods already use. They are added too, because the scheduler later
-    subtracts the pods' requests.
+    ``inventory`` has the node's free devices, and ``held`` counts the devices in use.
     """
     if inventory is None and held == ZERO:
         return node
@@ -179,10 +178,10 @@ def _counted_node(
 def _counted_claim(
     claim: NodeClaim, snapshot: Snapshot, amounts: Amounts, inventories: Inventories, lacking: Collection[str]
 ) -> NodeClaim:
-    """Return the NodeClaim with the device resources that its future node is sure to have.
+    """Return a copy of the NodeClaim with its future node's devices added as resources.
 
-    For each resource, that is the smallest amount among the claim's possible instance types, or nothing if the
-    resource is in ``lacking``. An initialized claim is returned unchanged.
+    If the instance type is still open, the lowest count among the possible types is used. Resources named in
+    ``lacking`` are not added. An initialized claim is returned unchanged.
     """
     if claim.is_true("Initialized"):
         return claim

@@ -157,9 +157,10 @@ def _shared(gpu: Device, mode: str) -> Device:
 
 
 def _adapters(kind: str, count: int) -> Iterator[Device]:
-    """Yield ``count`` EFA adapters for the instance type.
+    """Yield ``count`` EFA adapters for the instance type, as the EFA driver would publish them.
 
-    They have a PCIe root, or groups of Neuron devices, only if the type's layout is known and it has all its adapters.
+    Topology attributes, such as the PCIe root, are set only if they can be predicted. That requires a known layout,
+    with all adapters attached.
     """
     common = (
         Attribute(f"{EFA}/pciDevice", "string", _EFA_DEVICE),

@@ -62,9 +62,9 @@ class Inventories(msgspec.Struct, frozen=True):
         return {*self.of_node.values(), *self.of_type.values()}
 
     def of_claim(self, claim: NodeClaim, kinds: Collection[str]) -> Iterator[Inventory]:
-        """Yield the devices that the NodeClaim would have, one inventory for each instance type in ``kinds``.
+        """Yield the NodeClaim's expected devices for each of its possible instance types, which ``kinds`` names.
 
-        If a driver has already published devices on the node, they are used in place of the expected devices.
+        Once a driver has published real devices on the node, these replace that driver's expected devices.
         """
         published = self.of_node.get(claim.node_name or NodeName(""), Inventory())
         started = {device.driver for device in (*published.free, *published.taken)}

@@ -138,9 +138,10 @@ def _repelling_taint(daemonset: DaemonSet, pool: NodePool) -> Taint | None:
 
 
 def _why_fractional(driver: str, kind: InstanceType, of_pool: Requirements) -> str:
-    """Return why a type with a part of a GPU is not used, or "" for other types and for a pool that names the type.
+    """Return why an instance type with a fractional GPU is not used, or "" if the type may be used.
 
-    Such types are the cheapest, so every claim would get one. But they do not work with NVIDIA's usual kernel driver.
+    Such types do not work with NVIDIA's usual kernel driver. So they are used only by a pool that names them
+    explicitly.
     """
     if driver != NVIDIA or not kind.name.startswith(f"{_FRACTIONAL}."):
         return ""
@@ -163,7 +164,7 @@ class Failures:
     """Finds the nodes that did not get their devices, and pauses their pools."""
 
     def __init__(self, cluster: ClusterState, inventories: Inventories, amounts: Amounts, pods: ClaimingPods) -> None:
-        """Look at every registered node that is not being deleted."""
+        """Check every registered node that is not being deleted, and collect the failures."""
         self._cluster, self._inventories, self._amounts, self._pods = cluster, inventories, amounts, pods
         self._nodes = [
             (claim, node, since)
@@ -186,10 +187,11 @@ class Failures:
         return lacking
 
     def pauses(self, known: Mapping[str, Backoff]) -> dict[str, Backoff]:
-        """Return the pauses of pools, by their key in ``Holds.backoffs``. ``known`` are the backoffs in force.
+        """Return the pauses for pools whose nodes did not get their devices, by their key in ``Holds.backoffs``.
 
-        A pause ends at once if its node gets the devices after all. It lasts an hour if another node of the pool has
-        them, and otherwise until `joinery resume` or a change of the pool or its class.
+        ``known`` are the existing backoffs. A pause normally lasts until `joinery resume`, or until the pool or its
+        class is edited. It lasts only an hour if another node of the pool has the devices. It ends at once if the
+        failed node gets them.
         """
         cluster, now = self._cluster, self._cluster.snapshot.now
         pauses = {key: backoff for key, backoff in known.items() if backoff.reason.code == DEVICES_MISSING}
@@ -209,7 +211,7 @@ class Failures:
         return pauses
 
     def _unpublished(self, claim: NodeClaim, node: Node, since: datetime) -> Iterator[Failure]:
-        """Yield a failure for each kind of device that the node still lacks ``NEVER_READY`` after it registered."""
+        """Yield a failure for each kind of device that the node has not published within ``NEVER_READY`` of joining."""
         if claim.is_true("Initialized") or node.ready != "True" or self._cluster.snapshot.now < since + NEVER_READY:
             return
         for name, _ in claim.requests.extended:
@@ -221,7 +223,7 @@ class Failures:
                 yield Failure(claim, name, since + NEVER_READY, why)
 
     def _mismatched(self, claim: NodeClaim, node: Node, since: datetime) -> Iterator[Failure]:
-        """Yield a failure for each pod whose claims the node should satisfy by its type, but its devices do not."""
+        """Yield a failure for each pod whose claims match the node's instance type, but not its real devices."""
         published = self._inventories.published.get(node.name, ())
         drivers = {name.removeprefix(DEVICES) for name, _ in claim.requests.extended if name.startswith(DEVICES)}
         expected = self._inventories.of_type.get((claim.node_class, claim.meta.labels.get(names.INSTANCE_TYPE, "")))

@@ -65,9 +65,9 @@ class ClaimingPods:
                 yield key, self._pause_resources[key]
 
     def resolved(self) -> tuple[dict[PodKey, Pod], dict[NodeName, Resources]]:
-        """Return the pods that have ResourceClaims, rewritten with requests and affinities in place of the claims.
+        """Convert the pods' ResourceClaims into resource requests and affinities.
 
-        The second result gives, for each node, how much of these added requests is already allocated there.
+        Returns the converted pods by key, and the device resources already allocated on each node.
         """
         pods, allocated = dict[PodKey, Pod](), defaultdict[NodeName, Resources](Resources)
         for group in self._groups(self._uses.values()):
@@ -98,9 +98,10 @@ class ClaimingPods:
         return replace(demand, requests=demand.requests + Resources.of(dict.fromkeys(paused, 1))) if paused else demand
 
     def _claim_use(self, pod: Pod) -> _Use:
-        """Look up the pod's ResourceClaims, and return what they mean for its placement.
+        """Look up the pod's ResourceClaims, and return what the pod needs from a node.
 
-        Each claim needs to be allocated, or ties the pod to certain nodes, or is unusable and sets ``fault``.
+        The result lists the claims that need devices, and the nodes to which allocated claims tie the pod. Its
+        ``fault`` is set if a claim is missing or unusable.
         """
         use = _Use(pod)
         for number, wanted in enumerate(pod.device_claims):
@@ -126,7 +127,10 @@ class ClaimingPods:
         return use
 
     def _must_follow_allocation(self, pod: Pod, key: str, allocation: Allocation) -> bool:
-        """Return whether the pod must go where the claim is allocated, instead of getting it allocated anew."""
+        """Return whether the pod is tied to the nodes on which the claim's devices are already allocated.
+
+        False means that the claim will be released, and can get new devices on another node.
+        """
         node = named_value(allocation.terms[0], names.HOSTNAME) if len(allocation.terms) == 1 else None
         if key not in self._fixed:
             users = self._users.get(key, ())

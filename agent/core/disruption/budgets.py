@@ -17,7 +17,7 @@ UNLIMITED: Final = 1 << 30
 def allowed_disruptions(
     pool: NodePool, reason: str, now: datetime, total: int, going: int, stuck: str = ""
 ) -> tuple[int, str]:
-    """Return how many more nodes may be disrupted for ``reason``, and a sentence that names the deciding budget.
+    """Return how many more nodes may be disrupted for ``reason``, and a sentence that names the strictest budget.
 
     The number is ``UNLIMITED`` if no budget applies.
 
@@ -25,10 +25,11 @@ def allowed_disruptions(
         pool: The pool whose budgets apply.
         reason: Empty, Drifted, Underutilized or Unhealthy.
         now: The time of the decision.
-        total: The number of initialised nodes in the pool.
-        going: How many nodes already use up the budget: those being disrupted or deleted. Nodes that are not Ready
-            count too, unless the reason is Unhealthy.
-        stuck: The name of a node that has used up the budget for a long time, or the empty string.
+        total: The number of initialized nodes in the pool.
+        going: How many nodes already count against the budget. These are the nodes that are being removed. For reasons
+            other than Unhealthy, nodes that are not Ready count too.
+        stuck: The name of a node that has counted against the budget for a long time, or "". It is only mentioned in
+            the sentence.
     """
     smallest, decisive = UNLIMITED, ""
     for number, budget in enumerate(pool.budgets):

@@ -114,12 +114,13 @@ def candidates(
 ) -> tuple[Candidate, ...]:
     """Return the nodes that may be considered for disruption now, sorted by pool and name.
 
-    These are the initialised nodes of NodePools, unless they are leaving or an action is changing them.
+    Candidates are the initialized nodes of valid NodePools. Nodes that are already leaving or being changed are left
+    out. So are nodes that are about to receive a pending pod, unless EC2 is interrupting them.
 
     Args:
         cluster: The current state.
-        placements: Where this plan has put pods. A node that gets a real pod is left out, unless it is interrupted.
-        events: The pod events first seen in this cycle: when a pod arrived on a node or left it, by claim name.
+        placements: Where this plan has put pods.
+        events: When a pod last arrived on a node or left it, by claim name. Only this cycle's new events are included.
     """
     nominated = {p.nominated_node for p in cluster.snapshot.pods if p.nominated_node is not None and not p.node_name}
     virtual, occupied, room = {pod.key for pod in headroom(cluster)}, set[str | None](), dict[str, list[PodKey]]()
@@ -250,9 +251,10 @@ def held_by_ending_pods(cluster: ClusterState, candidate: Candidate) -> Hold | N
 
 
 def held_by_time(cluster: ClusterState, candidate: Candidate) -> Hold | None:
-    """Return an obstacle to disruption if the pool's consolidateAfter is Never or has not passed yet, else None.
+    """Return an obstacle to disruption while the pool's consolidateAfter has not passed for this node, else None.
 
-    A node with the finishing taint does not wait for consolidateAfter: it has already waited for its pods to finish.
+    With ``consolidateAfter: Never`` the obstacle is permanent. A node that was tainted to let its pods finish does not
+    have to wait for consolidateAfter again.
     """
     pool, now, since = candidate.pool, cluster.snapshot.now, candidate.idle_since
     if pool.consolidate_after_seconds is None:

@@ -88,10 +88,12 @@ class Consolidation(ABC):
         return next(filter(None, steps), None)
 
     def _largest_worthwhile(self, found: Sequence[Candidate], *, launch: bool, jobs: bool) -> Command | None:
-        """Return a subset of ``found`` whose removal saves enough, together with its replacement, or None.
+        """Find nodes in ``found`` that are worth removing. Return them with their replacement, or None.
 
-        Starts with as many nodes as the budgets allow, and halves the list after each failure. If ``jobs`` is set, only
-        nodes with Job pods are tried; otherwise only nodes without Job pods.
+        The first try takes as many nodes as the budgets allow. Each further try takes half as many.
+
+        With ``jobs``, only nodes that run Job pods are tried. Without it, only the other nodes are. ``launch`` allows
+        new nodes as the replacement.
         """
         every = {c.node.name for c in found}
         going = list(self._within_budgets([c for c in found if (c.job_rank > -inf) == jobs]))
@@ -120,9 +122,10 @@ class Consolidation(ABC):
                 yield candidate
 
     def _overpriced_nodes(self) -> list[Candidate]:
-        """Return the overpriced nodes: the part in use costs clearly more than the same pods would cost elsewhere.
+        """Return the nodes whose pods would be clearly cheaper on other instance types.
 
-        Nodes that waste the most money per pod come first, but nodes with Job pods come last.
+        Only the used share of a node's price is compared. The nodes that waste most money per pod come first. Nodes
+        with Job pods come last.
         """
         wasted = list[tuple[float, Candidate]]()
         for c in self.candidates:
@@ -135,7 +138,7 @@ class Consolidation(ABC):
         return self.emptied(sorted(self.candidates, key=lambda c: (c.job_rank, -c.price / c.cost, c.disturbance)))
 
     def _nodes_to_merge(self) -> list[Candidate]:
-        """Return the nodes whose pods would fit on one cheaper node, alone or with a few similarly used nodes."""
+        """Return the nodes that could be replaced by one cheaper node, either singly or in small groups."""
         merged, at = list[Candidate](), 0
         wasteful = (c for c in self.candidates if c.price - self.least(c) > c.price * LEAST_SAVING)
         order = sorted(wasteful, key=lambda c: (c.job_rank, self.used(c), c.disturbance))
@@ -147,9 +150,9 @@ class Consolidation(ABC):
         return merged
 
     def _best_merge(self, nodes: Sequence[Candidate]) -> tuple[float, Sequence[Candidate]]:
-        """Return the best saving from merging some of ``nodes`` into one new node, and the nodes to merge.
+        """Find how many of the leading ``nodes`` are best replaced by one new node.
 
-        Tries the first node, the first two, and so on. The choice with the highest saving per node wins.
+        Returns the saving and those nodes. The best choice is the one that saves most per node.
         """
         most, best = -inf, nodes[:1]
         price = least = 0.0
@@ -165,9 +168,9 @@ class Consolidation(ABC):
 
 
 def _without_like_for_like(going: Sequence[Candidate], replacement: Replacement) -> list[Candidate]:
-    """Return ``going`` without the nodes whose replacement is pointless: the same instance type for the same pods.
+    """Return ``going`` without the nodes that would only be replaced by an identical node with the same pods.
 
-    Returns an empty list if no replacement is pointless.
+    Returns an empty list if there are no such nodes, to tell the caller that nothing has changed.
     """
     bought = {(*launch.pods, str(launch.instance_type), str(launch.capacity_type)) for launch in replacement.launches}
 

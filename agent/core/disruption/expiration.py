@@ -52,7 +52,10 @@ class Expired(Forced):
     def _affected_nodes(
         self, planning: Planning, candidates: Sequence[Candidate]
     ) -> tuple[list[Candidate], dict[ClaimName, str]]:
-        """Return the expired nodes, and the nodes that share a gang with them and expire soon. Also explains each."""
+        """Return the expired nodes, with a sentence that explains each.
+
+        A node that will expire soon is included too if it shares a gang with an expired node.
+        """
         cluster, (going, sentences) = planning.cluster, super()._affected_nodes(planning, candidates)
         due = (c for c in candidates if c.gangs and (c.claim.name in sentences or _may_go_early(cluster, c)))
         for group in sharing_gangs(due) if going else ():

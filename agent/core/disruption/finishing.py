@@ -62,10 +62,13 @@ def finishing(planning: Planning) -> tuple[SetFinishing, ...]:
 
 
 def _nodes_to_taint(planning: Planning) -> dict[ClaimName, tuple[Candidate, ReasonCode]]:
-    """Return the nodes that should have the finishing taint, each with its disruption reason, by claim name.
+    """Return the nodes that should take no new pods, because they will be disrupted once their pods finish.
 
-    There are three limits. No node is tainted while a budget allows no disruption. No node is tainted to save money
-    while its pool lacks capacity for pending pods. And for drift, only as many nodes are tainted as the budgets allow.
+    The result maps each claim name to the node and its disruption reason. A node is left out in three cases:
+
+    * Its pool's budgets allow no disruption.
+    * The reason is a saving, and the pool is short of capacity for pending pods.
+    * The reason is drift, and the budget is used up by other drifted nodes.
     """
     full = {pool for r in planning.result.refusals for pool, reason in r.reasons if reason.code in SCARCE}
     kept = {
@@ -101,9 +104,9 @@ def _working_or_tainted_nodes(planning: Planning) -> Iterator[Candidate]:
 def _is_disrupted_later(
     planning: Planning, method: Method, c: Candidate, kept: Collection[tuple[str, ReasonCode]]
 ) -> bool:
-    """Return whether ``method`` will disrupt the node later, once its pods have finished or a budget allows it.
+    """Return whether ``method`` is going to disrupt this node once its pods have finished or a budget allows it.
 
-    ``kept`` lists the disruptions that this plan has ruled out, as pairs of node name and reason.
+    ``kept`` lists the (node name, reason) pairs for which this plan has ruled out a disruption.
     """
     if not method.why(planning.cluster, c):
         return False

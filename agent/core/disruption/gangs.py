@@ -32,9 +32,9 @@ def sharing_gangs(candidates: Iterable[Candidate]) -> list[list[Candidate]]:
 
 
 def held_by_gang(cluster: ClusterState, candidate: Candidate) -> Hold | None:
-    """Return a hold if disrupting only this node would restart a gang that also runs on other nodes, else None.
+    """Return an obstacle to disruption if the node runs part of a gang that also runs on other nodes, else None.
 
-    Pods that must finish do not count, unless a terminationGracePeriod would end them.
+    Evicting that part would restart the whole gang. Pods that the drain would wait for do not count.
     """
     del cluster
     spared = candidate.work if candidate.claim.termination_grace_seconds is None else ()
@@ -54,9 +54,10 @@ def held_by_pause(cluster: ClusterState, group: Iterable[Candidate]) -> Hold | N
 
 
 def held_by_other_node(cluster: ClusterState, group: Iterable[Candidate], known: Collection[str]) -> Hold | None:
-    """Return a hold if a gang on these nodes also runs on a node that cannot be judged at the moment, else None.
+    """Return an obstacle if a gang on these nodes also runs on a node that is not a disruption candidate, else None.
 
-    ``known`` has the names of the nodes that are candidates. Leaving nodes and fixed nodes are no obstacle.
+    ``known`` holds the names of the candidates. Nodes that are already leaving, and nodes that Joinery did not launch,
+    are no obstacle.
     """
     others = {node: name for c in group for name, nodes in c.gangs.items() for node in nodes if node not in known}
     for claim in cluster.snapshot.claims if others else ():
@@ -85,9 +86,9 @@ def as_group(group: Sequence[Candidate], hold: Hold) -> Hold:
 
 
 def kept_for_gangs(cluster: ClusterState, pods: Iterable[Pod]) -> dict[ClaimName, Hold]:
-    """Return a hold for each unused NodeClaim that was bought for a gang among the pods to schedule.
+    """Return an obstacle to disruption, by claim name, for each unused node that was bought for a pending gang.
 
-    Such a node is not removed as empty. It waits for the gang's other nodes, or ``half_sets`` gives it back.
+    This keeps such a node from being removed as empty while the gang waits for its other nodes.
     """
     return {
         claim.name: Hold(

@@ -72,6 +72,7 @@ def _paused_pods(planning: Planning) -> dict[PodKey, str]:
 
 
 def _give_back(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
+    """Return the action that removes an unused node, because the gang that it was bought for cannot start."""
     node = cluster.node_of(claim)
     pods = cluster.pods_on.get(node.name, ()) if node is not None else ()
     name = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"

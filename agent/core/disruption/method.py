@@ -96,10 +96,11 @@ class Method(ABC):
         sentences: Mapping[ClaimName, str],
         holds: Mapping[ClaimName, Hold | None],
     ) -> dict[ClaimName, Hold]:
-        """Disrupt the ``affected`` nodes of each gang together, if all of them can go now.
+        """Disrupt all ``affected`` nodes of a gang at once, or none of them.
 
-        Returns the obstacle for each node that stays because of its gang, by claim name. ``holds`` has the obstacles
-        of the single nodes. A gang with only one affected node is left to the caller, unless something holds it.
+        ``holds`` has the obstacles of individual nodes. Returns an obstacle, by claim name, for each node that must
+        stay because of its gang. If a gang has just one affected node and nothing blocks that node, the caller handles
+        it.
         """
         cluster, known, stuck = planning.cluster, {c.node.name for c in planning.candidates}, 0
         staying = dict[ClaimName, Hold]()
@@ -123,9 +124,9 @@ class Method(ABC):
         sentences: Mapping[ClaimName, str],
         closed: Collection[str],
     ) -> Hold | None:
-        """Disrupt all nodes of the group and return None, or return why one of their pods would have no place.
+        """Disrupt all nodes of the group if all their pods fit elsewhere.
 
-        Nodes named in ``closed`` take no pods.
+        Returns None on success, and otherwise the obstacle. No pods are moved to the nodes named in ``closed``.
         """
         simulation = planning.simulate(group, self.reason, closed=closed)
         if simulation.stuck:
@@ -138,14 +139,12 @@ class Method(ABC):
     def _replaceable(
         self, planning: Planning, free: Sequence[Candidate], closed: Collection[str] = ()
     ) -> tuple[list[Candidate], Simulation, dict[ClaimName, Stuck]]:
-        """Choose which of the ``free`` nodes to disrupt: as many as the budgets allow, if their pods fit elsewhere.
+        """Choose as many of the ``free`` nodes as the budgets allow and as can be replaced.
 
-        Returns three things: the chosen nodes, the simulation of their removal, and why other nodes cannot be
-        replaced (by claim name). Nodes named in ``closed`` take no pods.
+        Returns (chosen nodes, simulation of their removal, obstacles). The obstacles say, by claim name, why other
+        nodes cannot be replaced. No pods are moved to the nodes named in ``closed``.
 
-        A node that cannot be replaced must not block the others. To find such nodes, all nodes are simulated together
-        without the settings' launch limits. If the remaining nodes still fail, a limit is the cause, so fewer nodes
-        are tried.
+        One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen.
         """
         going, stuck = planning.budgets.within(free, self.reason), dict[ClaimName, Stuck]()
         simulation = planning.simulate(going, self.reason, closed=closed)
@@ -205,7 +204,7 @@ class Forced(Method):
 
 
 def _waiting_nodes(cluster: ClusterState, going: Sequence[Candidate], simulation: Simulation) -> dict[ClaimName, Hold]:
-    """Return the obstacles of the nodes that must wait for a replacement, their own or one for their gang."""
+    """Return an obstacle for each ``going`` node that has no replacement yet, and for the other nodes of its gang."""
     waiting = {name: stuck.hold for name, stuck in simulation.stuck.items() if not stuck.is_final}
     for group in sharing_gangs(going):
         own = next((as_group(group, waiting[c.claim.name]) for c in group if c.claim.name in waiting), None)

@@ -32,10 +32,7 @@ class Planning:
         result: SchedulingResult,
         events: Mapping[str, datetime],
     ) -> None:
-        """Start with no disruptions, from the scheduler's ``result`` for ``pods``.
-
-        Counts the use of the budgets, and finds the nodes whose free room is meant for pods that are on their way.
-        """
+        """Start a plan without disruptions. ``result`` is the scheduler's placement of the pending ``pods``."""
         self.cluster, self.candidates, self.pods, self.result = cluster, candidates, tuple(pods), result
         self.budgets = BudgetUse(cluster)
         self.actions: list[DisruptNode] = []
@@ -62,15 +59,15 @@ class Planning:
         braked: bool = True,
         into_promised: bool = False,
     ) -> Simulation:
-        """Simulate removing these nodes: return where their pods would go and what would be launched for them.
+        """Simulate the removal of these nodes. Return where their pods would go, and which nodes would be launched.
 
         Args:
             candidates: The nodes to remove.
             reason: Why they are removed.
             launch: Whether new nodes may be launched.
-            closed: Names of nodes that take none of the pods.
-            braked: Whether the settings' limits on nodes, price and launch rate apply.
-            into_promised: Whether the pods may use room that other pods may need in a moment.
+            closed: Names of nodes that must not receive pods.
+            braked: Whether maxNodes, maxPricePerHour and launchesPerMinute apply.
+            into_promised: Whether the pods may go to nodes that are reserved for other pods.
         """
         if not candidates:
             return Simulation(Replacement(self.result, ()))
@@ -105,13 +102,15 @@ class Planning:
         *,
         at_once: bool = False,
     ) -> None:
-        """Add the disruption of these nodes to the plan, with the launches and placements of ``simulation``.
+        """Add an action to the plan that disrupts each of these nodes, and add the replacements from ``simulation``.
 
-        Each node waits for its replacements, unless ``at_once`` is set. Nodes that share a gang also wait for each
-        other's replacements.
+        ``sentences`` explains each disruption, by claim name. Normally a node is drained only when its replacements are
+        ready. The nodes of one gang wait until the replacements of all of them are ready.
+
+        With ``at_once``, the nodes are drained immediately, and the new places of their pods are not verified.
 
         Raises:
-            PlanInvalid: The planned move of one of their pods fails the check.
+            PlanInvalid: A pod of these nodes would not fit in its new place.
         """
         simulation = simulation or Simulation(Replacement(self.result, ()))
         launches, result = simulation.replacement.launches, simulation.replacement.result
@@ -156,10 +155,10 @@ class Planning:
         self.result = msgspec.structs.replace(result, refusals=(*result.refusals, *simulation.refusals))
 
     def no_destinations(self) -> frozenset[str]:
-        """Return the names of nodes and claims that consolidation must not move pods to.
+        """Return the names of the nodes and claims that consolidation must not move pods to.
 
-        Such a node is starting, is not ready, is reserved for other pods, or has not reached its consolidateAfter.
-        Also adds the end of each running consolidateAfter to ``times``.
+        These are nodes that are not ready yet, are reserved for other pods, or are still within their consolidateAfter.
+        The end of each such wait is added to ``self.times``, so that a cycle runs then.
         """
         closed = set(self._promised)
         for claim in self.cluster.snapshot.claims:
@@ -187,9 +186,9 @@ def _waiting_for_all(actions: Mapping[ClaimName, DisruptNode]) -> dict[ClaimName
 
 
 def _work_clause(candidate: Candidate, reason: ReasonCode) -> str:
-    """Return a clause to append to the disruption's message, saying whether unrepeatable pods may finish first.
+    """Return a clause for the disruption's message, saying whether the node's run-once pods may finish first.
 
-    Returns the empty string if the node has no pod whose work cannot be repeated.
+    Run-once pods, such as CI jobs, lose their work when they are evicted. Returns "" if the node has none.
     """
     if not candidate.work:
         return ""
@@ -220,10 +219,10 @@ def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
 
 
 def _promised(cluster: ClusterState, before: SchedulingResult) -> frozenset[str]:
-    """Return the names of nodes and claims that were launched to take the pods of leaving nodes.
+    """Return the names of the nodes and claims that are reserved as replacements for leaving nodes.
 
-    Their room looks free but is not, because the plan does not always place those pods: not before the old node is
-    marked, and not while they shut down. A claim that gets a pod in ``before`` is left out, as its room is counted.
+    Such a node looks empty until the pods arrive, so other pods must be kept from using its room. Replacements that get
+    pods in ``before`` are left out, because their room already counts as used.
     """
     moving = set(moving_pods(cluster))
     for claim in cluster.snapshot.claims:

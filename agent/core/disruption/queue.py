@@ -35,8 +35,8 @@ class Continued(msgspec.Struct, frozen=True):
 def continued(cluster: ClusterState) -> Continued:
     """Return the next actions for the nodes that earlier cycles marked for disruption.
 
-    A node is removed once its replacements are ready, and gets no action while they are starting. The disruption is
-    cancelled if a replacement is missing, the marking is incomplete, or the node has been exempted from repair.
+    A node is removed once all its replacements are ready. The disruption is cancelled instead if a replacement has
+    failed, if a crash left the node half marked, or if the node is now exempt from repair.
     """
     actions, failed = list[DisruptNode | UndisruptNode](), dict[ClaimUid, datetime]()
     half_replaced = list[Node]()
@@ -72,7 +72,10 @@ def _is_half_replaced(cluster: ClusterState, claim: NodeClaim) -> bool:
 
 
 def _gang_pauses(cluster: ClusterState, nodes: list[Node]) -> dict[str, Backoff]:
-    """Return a pause for each gang on these nodes that has none yet. ``half_sets`` then gives its replacements back."""
+    """Return a new pause for each gang on these nodes, unless the gang is already paused.
+
+    While a gang is paused, its unused replacement nodes are removed.
+    """
     snapshot, gangs, pauses = cluster.snapshot, running_gangs(cluster) if nodes else {}, {}
     for pod in (pod for node in nodes for pod in cluster.pods_on.get(node.name, ())):
         name = gang_name(pod)

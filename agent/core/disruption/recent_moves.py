@@ -19,9 +19,10 @@ MOST_CONTROLLERS: Final = 2000
 
 
 def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
-    """Return when each controller has recently been replacing evicted pods: a start and an end, by controller UID.
+    """Return the recent period (start, end) in which each controller's pods were evicted, by controller UID.
 
-    Pods that the controller created in this period count as just moved. Empty if moveAgainAfterSeconds is 0.
+    A pod created during this period replaces an evicted pod, so it counts as just moved. The result is empty if
+    moveAgainAfterSeconds is 0.
     """
     now, rest = cluster.snapshot.now, timedelta(seconds=cluster.snapshot.limits.move_again_after_seconds)
     if not rest:

@@ -59,10 +59,12 @@ class Unhealthy(Method):
         return held_by_failed_replacement(cluster, candidate)
 
     def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Replace as many unhealthy nodes as the budgets allow, the longest overdue first. Record why the others stay.
+        """Replace as many unhealthy nodes as the budgets allow, starting with the node that has waited longest.
 
-        Uses ``planning.candidates`` and ignores the argument ``candidates``, which lacks expired nodes. An expired node
-        must be repaired too, because only a repair puts a time limit on its drain.
+        Records in ``planning`` why the other unhealthy nodes stay.
+
+        The argument ``candidates`` is ignored because it lacks expired nodes. They need repair too: otherwise their
+        drain could hang forever.
         """
         del candidates
         cluster, limits = planning.cluster, planning.cluster.snapshot.limits

@@ -110,7 +110,10 @@ class Savings(msgspec.Struct, frozen=True):
         return True
 
     def _spot_objection(self, candidates: Sequence[Candidate], launches: Sequence[Launch]) -> str:
-        """Return why replacing these spot nodes by spot launches is not allowed, or the empty string if it is fine."""
+        """Return why these spot nodes may not be replaced by other spot nodes, or "" if they may.
+
+        Returns "" too if the replacement is not from spot to spot.
+        """
         bought = [launch for launch in launches if launch.capacity_type == "spot"]
         if not bought or any(c.claim.meta.labels.get(names.CAPACITY_TYPE) != "spot" for c in candidates):
             return ""

@@ -79,10 +79,10 @@ class Search(Consolidation):
         return command
 
     def _try_single_nodes(self) -> Command | None:
-        """Try the most promising nodes one by one. Return the first replaceable node with its replacement, or None.
+        """Try to replace single nodes, most promising first. Return the first success with its replacement, or None.
 
-        Records why each try failed. The search for sets of nodes needs this fallback, because there a node that cannot
-        be replaced blocks all nodes after it.
+        Records why each failed node stays. This is the fallback after the search for sets of nodes, in which one
+        irreplaceable node can spoil a whole set.
         """
         promising = [
             (saving, c)
@@ -173,9 +173,10 @@ class Search(Consolidation):
         return self._groups[candidate.claim.name]
 
     def emptied(self, costliest: Sequence[Candidate]) -> list[Candidate]:
-        """Try to empty the nodes one by one, in this order. Return those whose pods fit on the remaining nodes.
+        """Return the nodes whose pods all fit on the remaining nodes.
 
-        Affinities and topology spread constraints are respected.
+        The nodes in ``costliest`` are emptied in that order, and each uses up room. Affinities and topology spread
+        constraints are respected.
         """
         moves = self._scheduling.placement
         assert isinstance(moves, Moves)

@@ -124,10 +124,9 @@ def _replacement_text(nodes: Sequence[str]) -> str:
 def _stuck_static_nodes(
     going: Iterable[Candidate], static: Iterable[Launch], notices: Mapping[str, str]
 ) -> dict[ClaimName, Stuck]:
-    """Return the ``going`` nodes that belong to a static pool and would not be replaced, by claim name.
+    """Return an obstacle, by claim name, for each ``going`` node of a static pool that would get no replacement.
 
-    Each removed node of a static pool needs one of the ``static`` launches. ``notices`` says, by pool, why no node can
-    be launched.
+    ``static`` are the planned replacements. ``notices`` explains, by pool name, why a pool cannot launch more.
     """
     bought, stuck = Counter(launch.draft.pool for launch in static), {}
     for c in going:

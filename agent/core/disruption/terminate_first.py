@@ -81,10 +81,10 @@ def _blocked_nodes(planning: Planning, method: Method) -> list[Candidate]:
 
 
 def _scarce_slot(cluster: ClusterState, candidate: Candidate, method: Method) -> str | None:
-    """Return a clause that names the limit which may prevent launching the node's replacement, or None.
+    """Return a phrase naming the limit that may block the node's replacement, or None if there is no such limit.
 
-    The limit is a static pool's node limit or a capacity reservation. For an unhealthy node that is not ready,
-    maxNodes and maxPricePerHour count too.
+    Normally that is a static pool's node limit or a full capacity reservation. If the node is being repaired and is not
+    ready, it can also be maxNodes or maxPricePerHour.
     """
     pool = candidate.pool
     if pool.replicas is not None and pool.limits.get("nodes", pool.replicas + 1) <= pool.replicas:
@@ -118,10 +118,10 @@ def _may_go(planning: Planning, candidate: Candidate, method: Method) -> bool:
 
 
 def _is_settled(planning: Planning, candidate: Candidate, method: Method) -> bool:
-    """Return whether the node's pool has recovered from its last replacement, so that the next node may go.
+    """Return whether the node's pool has recovered from its last replacement, so that this node may go next.
 
-    No node of the pool may be starting or leaving. Unless this is a repair, the pool must also have all its replicas,
-    no pod may wait for its reservations, and EC2's count of the reservation must be up to date.
+    No node of the pool may be starting or leaving. For a repair, that is enough. Otherwise the pool must also not be
+    short of nodes, and its reservation must be known to be full.
     """
     snapshot, pool = planning.cluster.snapshot, candidate.pool
     claims = [claim for claim in snapshot.claims if claim.pool == pool.name]

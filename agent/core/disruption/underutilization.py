@@ -114,9 +114,9 @@ class Underutilized(Method):
 
 
 def _held_by_empty(candidate: Candidate, empty: Iterable[Candidate]) -> Hold | None:
-    """Return an obstacle to the candidate's consolidation if one of the ``empty`` nodes has to go first, else None.
+    """Return an obstacle if the candidate must wait until one of the ``empty`` nodes is removed, else None.
 
-    An empty node goes first if it is in the same pool, or if the candidate's evicted pods could land on it.
+    It waits for empty nodes in its own pool. It also waits for empty nodes on which its evicted pods could land.
     """
     for other in empty:
         node, pods = other.node, candidate.pods
@@ -165,9 +165,10 @@ def _run_search(planning: Planning, free: Sequence[Candidate], going_next: froze
 
 
 def _note_unwanted(planning: Planning, working: Sequence[Candidate], going_next: frozenset[str]) -> None:
-    """Decide which of the ``working`` nodes are to be removed once their pods have finished.
+    """Decide which of the ``working`` nodes to remove later, once their run-once pods have finished.
 
-    Stores these nodes in ``planning.finishing``, and records for every working node why it stays for now.
+    The chosen nodes are stored in ``planning.finishing``. Every ``working`` node also gets a record of why it stays for
+    now. ``going_next`` names the nodes that cannot take pods because they are about to go.
     """
     planning.finishing = tuple(c.claim.name for c in _create_search(planning, working, going_next).unwanted())
     for c in working:
@@ -182,9 +183,10 @@ def _note_unwanted(planning: Planning, working: Sequence[Candidate], going_next:
 def _validate_earlier_search(
     planning: Planning, free: Sequence[Candidate], working: Sequence[Candidate], going_next: frozenset[str]
 ) -> Command | None:
-    """Return the part of an earlier search's result that is still valid, or None.
+    """Check the background search's result against the current cluster.
 
-    Also copies into ``planning`` that search's findings about the nodes that stay.
+    Returns the nodes that can still be removed, with their replacement, or None. The search also explained why other
+    nodes stay. Those explanations are copied into ``planning``.
     """
     snapshot, nodes = planning.cluster.snapshot, {c.node.name for c in (*free, *working)}
     answer = snapshot.consolidated

@@ -53,15 +53,16 @@ def still_valid(
     before: SchedulingResult,
     closed: Collection[str],
 ) -> Command | None:
-    """Return the nodes of the earlier search that can still be removed, with their replacement.
+    """Recheck the nodes that an earlier consolidation search chose to remove.
 
-    Returns None if there are none, or if removing them no longer saves enough.
+    Returns the nodes that can still be removed, with their replacement. Returns None if none is left, or if the saving
+    has become too small.
 
     Args:
         cluster: The current state, which includes the result of the search.
-        candidates: The nodes that the search chose and that nothing holds now, within the budgets.
+        candidates: The chosen nodes that are free to be disrupted now.
         pods: The pods scheduled so far in this plan.
-        before: Where they were placed.
+        before: The placements of those pods.
         closed: Names of nodes that pods must not be moved to.
     """
     answer = cluster.snapshot.consolidated or Consolidated()
@@ -100,10 +101,10 @@ def _build_replacement(
     launches: Mapping[int, Launch],
     places: Mapping[PodKey, Placement],
 ) -> Replacement:
-    """Return the replacement for the ``candidates``, taken from the launches and placements of an earlier search.
+    """Build the replacement for the ``candidates`` from an earlier search's launches and placements.
 
-    Its scheduling result is a copy of ``before`` with the needed launches and placements appended. The launches get
-    new IDs, which follow those in ``before``.
+    The launches and placements that the candidates' pods need are appended to a copy of ``before``. The launches are
+    renumbered, so that their IDs stay unique.
     """
     moving = {pod.key: pod for c in candidates for pod in c.pods if pod.key in places}
     sent = dict[int, list[PodKey]]()

@@ -164,9 +164,10 @@ def _with_pod_event(claim: NodeClaim, events: Mapping[str, datetime]) -> NodeCla
 
 
 def _pod_afterwards(pod: Pod, left: set[NodeName], places: Mapping[PodKey, NodeName]) -> Pod | None:
-    """Return the pod as it will be once the nodes named in ``left`` are gone. Return None if it ends with its node.
+    """Return the pod as it will be after the nodes named in ``left`` are removed, or None if it will be gone.
 
-    A displaced or pending pod runs on the node that ``places`` gives for it. Without an entry there, it is pending.
+    A pod that needs a node moves to the node that ``places`` gives for it. If ``places`` has no entry, the pod is
+    pending.
     """
     if pod.node_name is not None and pod.node_name not in left:
         return pod
@@ -182,8 +183,8 @@ def _pod_afterwards(pod: Pod, left: set[NodeName], places: Mapping[PodKey, NodeN
 def _with_written_status(pool: NodePool, plan: Plan) -> NodePool:
     """Return a copy of the pool with the status that the plan writes.
 
-    If the new conditions say that the pool is not ready, the old conditions are kept. The cause may only be that the
-    input files lack the pool's EC2NodeClass.
+    The pool's conditions are updated only if they become Ready. A forecast from files often lacks the pool's
+    EC2NodeClass, and that must not disable the pool.
     """
     found = next((a for a in plan.actions if isinstance(a, WritePoolStatus) and a.pool.name == pool.name), None)
     if found is None:

@@ -37,7 +37,7 @@ class Event(msgspec.Struct, frozen=True):
 
     @property
     def alike(self) -> tuple[str, ...]:
-        """A key for comparing forecasts. It leaves out the node's name, since equal nodes are interchangeable."""
+        """A key that is equal for matching events in two forecasts. It ignores the node's name."""
         action = self.action
         if isinstance(action, Launch):
             return ("launch", action.draft.pool, action.instance_type, action.capacity_type, action.reason.code)

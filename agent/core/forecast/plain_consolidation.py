@@ -36,16 +36,16 @@ class PlainConsolidation(Consolidation):
         accepts: Callable[[NodeInfo, Pod], bool],
         buy: Callable[[Collection[PodKey], int], Replacement | None],
     ) -> None:
-        """Collect the candidates and the prices of the pools.
+        """Collect the nodes that may be removed, and the prices of the pools.
 
         Args:
             nodes: All nodes.
-            quiet: The nodes that may be removed, and may take the pods of others.
+            quiet: The nodes whose consolidateAfter has passed. Only they may be removed or receive pods.
             elsewhere: Estimates what pods would cost on new nodes.
             limits: The settings.
             most: How many nodes of each pool may be disrupted.
-            accepts: Returns whether a pod may run on a node, if it has room.
-            buy: Returns new nodes for pods that cost less than the given price, or None.
+            accepts: Returns whether a node's labels and taints suit a pod.
+            buy: Takes pods and a price. Returns new nodes for the pods that cost less, or None.
         """
         self.elsewhere, self._most, self._accepts, self._buy = elsewhere, most, accepts, buy
         pools = dict[PoolName, tuple[int, float]]()
@@ -123,9 +123,10 @@ class PlainConsolidation(Consolidation):
     def _first_fit(
         self, pods: Iterable[Pod], free: Mapping[NodeName, Resources], *, whole: bool
     ) -> tuple[dict[PodKey, NodeName], dict[NodeName, Resources]]:
-        """Put each pod on the first node with room. Return the node of each pod, and the room left on the nodes used.
+        """Put each pod on the first node that has room for it.
 
-        With ``whole``, stop at the first pod that fits nowhere; otherwise skip it. ``free`` is not changed.
+        Returns each pod's node, and the remaining room of each node that got a pod. ``free`` is not changed. A pod that
+        fits nowhere is skipped, or ends the search if ``whole`` is set.
         """
         places, left = dict[PodKey, NodeName](), dict[NodeName, Resources]()
         for pod in pods:

@@ -110,6 +110,7 @@ class PlayedCluster:
         )
 
     def _claims(self, now: datetime) -> Iterator[NodeClaim]:
+        """Yield the NodeClaims of all simulated nodes. Those of leaving nodes are marked as deleted."""
         for info in self.nodes.values():
             if info.claim is not None:
                 yield msgspec.structs.replace(info.claim, last_pod_event_at=info.changed_at)

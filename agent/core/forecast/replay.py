@@ -328,10 +328,10 @@ class _Replaying:
             self._schedule(self._now + JOINS_AFTER, "old")
 
     def _consolidate(self) -> None:
-        """Carry out one step of consolidation, if it is worthwhile, and schedule the next search.
+        """Carry out one step of consolidation if it saves money, and schedule the next search.
 
-        A fast search runs first, which ignores pods' affinities and preferences. If it finds a saving and any pod has
-        such constraints, the daemon's full search makes the decision.
+        The search is a fast one that ignores affinities and preferences. If some pods have those, a saving that it
+        finds must be confirmed by the daemon's full search.
         """
         nodes, limits = self._nodes.values(), self._world.limits
         quiet = [info for info in nodes if info.quiet_at <= self._now]
@@ -392,9 +392,9 @@ class _Replaying:
         actions: Iterable[Action],
         next_at: datetime | None,
     ) -> None:
-        """Apply a decision, and schedule the next search for nodes to disrupt.
+        """Apply a decision to the simulated cluster, and schedule the next search for nodes to disrupt.
 
-        The search is due at once if nodes are launched or removed, and otherwise at ``next_at``.
+        If the decision launches or removes nodes, that search runs at once. Otherwise it runs at ``next_at``.
         """
         going = [NodeName(a.node.name) for a in actions if isinstance(a, DisruptNode) and a.node is not None]
         self._apply_plan(launches, placements, going)
@@ -406,9 +406,9 @@ class _Replaying:
     def _apply_plan(
         self, launches: Iterable[Launch], placements: Iterable[Placement], going: Sequence[NodeName] = ()
     ) -> None:
-        """Launch the planned nodes and place the pending pods.
+        """Launch the planned nodes, place the pending pods, and remove the nodes named in ``going``.
 
-        The ``going`` nodes are removed once the new ones have joined, or at once if there are none.
+        If any nodes are launched, the removal waits until they have joined.
         """
         made = {launch.id: self._launch(launch) for launch in launches}
         for placement in placements:

@@ -293,12 +293,11 @@ def _why_not_worker(machine: Machine, cluster: Cluster) -> str:
 
 
 def _past_booting(request: CertificateRequest, machine: Machine, evidence: Evidence) -> str:
-    """Return why the request is denied if the instance is no longer new, else the empty string.
+    """Return a reason to deny the request if the instance is not a newly booted one, else "".
 
-    An instance is denied if it has joined before. It is also denied if it started more than ``BOOTING_SECONDS`` before
-    the request, unless it must prove its AWS identity (attestation).
-
-    The age matters because an earlier join may leave no trace: Kubernetes deletes issued requests after an hour.
+    An instance that has joined before is always denied. An instance older than ``BOOTING_SECONDS`` is denied too,
+    because it may have joined without leaving a record. This age limit does not apply to instances that prove their
+    identity through AWS.
     """
     if any(claim.provider_id == machine.provider_id and claim.is_true("Registered") for claim in evidence.claims):
         return f"instance {machine.id} has joined before and never gets a second certificate"
@@ -324,9 +323,9 @@ def _already_admitted(request: CertificateRequest, name: str, evidence: Evidence
 
 
 def _awaits_signature(request: CertificateRequest, evidence: Evidence) -> bool:
-    """Return whether another request for the same node name, with a different key, has been approved.
+    """Return whether a request with a different key has already been approved for the same node name.
 
-    Its age does not matter. An approval that this process sent counts even if the request does not show it yet.
+    This includes approvals that this process has just sent, and that the cache does not show yet.
     """
     return any(
         not rival.refused

@@ -33,9 +33,9 @@ NOT_WANTED: Final = frozenset({"Empty", "Underutilized", "Drifted", "Expired", "
 
 
 def backoffs(cluster: ClusterState) -> dict[str, Backoff]:
-    """Return the updated launch backoffs, keyed by what the nodes were launched for (usually a pod owner's UID).
+    """Return the updated launch backoffs. The key is usually the UID of the workload that needed the node.
 
-    A backoff starts or grows when a node ends before it was of use. It is dropped when a later node succeeds.
+    A backoff starts or grows when a new node fails or disappears early. It ends when a later node starts successfully.
     """
     current = in_force(cluster, cluster.snapshot.approvals.holds.backoffs)
     ended = [claim for claim in cluster.snapshot.claims if _ended_unused(cluster, claim)]
@@ -57,10 +57,10 @@ def backoffs(cluster: ClusterState) -> dict[str, Backoff]:
 
 
 def in_force(cluster: ClusterState, backoffs: Mapping[str, Backoff]) -> dict[str, Backoff]:
-    """Return the backoffs that still apply.
+    """Return the backoffs that should still be remembered.
 
-    A backoff is dropped an hour after its pause has ended, or when its pool or class changes. A backoff for a pod that
-    kube-scheduler refused is also dropped once that pod is bound or gone.
+    A backoff is forgotten an hour after it has run out, or when its pool or class is edited. If it is about a pod that
+    kube-scheduler refused to bind, it is also forgotten once that pod is bound or gone.
     """
     current = {need: backoff for need, backoff in backoffs.items() if _is_remembered(cluster, backoff)}
     if any(backoff.reason.code == "SchedulerRefuses" for backoff in current.values()):
@@ -115,10 +115,10 @@ def _is_remembered(cluster: ClusterState, backoff: Backoff) -> bool:
 
 
 def _ended_unused(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the claim counts as a failed launch.
+    """Return whether the claim's instance ended too early, which counts as a failed launch.
 
-    It does if it had an instance and was deleted or interrupted before its node had been ready for ``STEADY``. Nodes
-    that Joinery chose to remove, for example as empty, do not count.
+    Too early means before the node had been ready for ``STEADY``. A node that Joinery removed on purpose, for example
+    because it was empty, has not failed.
     """
     ends, why = _end_time(claim), claim.condition("DisruptionReason")
     if ends is None or claim.pool not in cluster.pool:
@@ -147,10 +147,10 @@ def _ready_since(claim: NodeClaim) -> datetime | None:
 def _served_needs(
     cluster: ClusterState, claim: NodeClaim, current: Mapping[str, Backoff], pods: Mapping[PodKey, Pod]
 ) -> Iterator[str]:
-    """Yield the keys of the backoffs that end because this claim's node has started successfully.
+    """Yield the keys of the backoffs that can end, because this claim's node has started successfully.
 
-    The node must have become ready after the backoff's last failure. If the failed node had become ready too, the new
-    node must also stay ready for ``STEADY``.
+    Only a node that became ready after the last failure counts. If that failure came after the old node was ready, the
+    new node must first stay ready for ``STEADY``.
     """
     ready = _ready_since(claim)
     if (
@@ -167,9 +167,10 @@ def _served_needs(
 
 
 def _needs(cluster: ClusterState, claim: NodeClaim, pods: Mapping[PodKey, Pod]) -> dict[str, PodKey]:
-    """Return the backoff keys that this claim affects, each with an example pod.
+    """Return the keys of the backoffs that this claim's success or failure affects, each with one example pod.
 
-    The keys stand for the pods that the claim was launched for, the pods on its node, and its pool if that is static.
+    There is a key for each workload that the claim was launched for or that runs on its node. A static pool has a key
+    too.
     """
     if claim.is_trial:
         return {}
@@ -211,14 +212,10 @@ def _creation_time(claim: NodeClaim) -> datetime:
 
 
 def _why(cluster: ClusterState, claim: NodeClaim, *, first: bool) -> Reason | None:
-    """Return why the claim's node ended before it was of use, quoting EC2 where possible.
+    """Return why the claim's node ended early, quoting EC2 where possible.
 
-    After the first call, only a cause newly reported by EC2 is returned; otherwise the result is None.
-
-    Args:
-        cluster: The current state.
-        claim: A claim that is deleted or interrupted.
-        first: Whether the claim's end is seen for the first time, so Joinery has not terminated its instance yet.
+    ``first`` means that the end is noticed for the first time, and a reason is then always returned. On later calls the
+    result is None, unless EC2 reports that something other than a user terminated the instance.
     """
     machine = cluster.machine_of(claim)
     name = machine.id if machine is not None else (claim.provider_id or "").rpartition("/")[2]

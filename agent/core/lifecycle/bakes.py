@@ -57,9 +57,10 @@ class Recipe(msgspec.Struct, frozen=True):
 
 
 def recipes(cluster: ClusterState, node_class: NodeClass, script: str) -> dict[str, Recipe]:
-    """Return the class's recipes by architecture, leaving out architectures that none of its pools can launch.
+    """Return what the class's baked images should contain, by architecture.
 
-    ``script`` is the digest of the builder's script.
+    An architecture is left out if none of the class's pools can launch it. ``script`` is the digest of the builder's
+    script.
     """
     pools = [p for p in cluster.snapshot.pools if p.node_class == node_class.name and p.meta.deleted_at is None]
     found = {}
@@ -124,7 +125,10 @@ def image_of(baking: Baking, bake: str) -> BakedImage | None:
 
 
 def builders(cluster: ClusterState) -> tuple[Machine, ...]:
-    """Return the builders that count against the brakes: the live ones, and stand-ins for those being launched."""
+    """Return the builder instances that count against maxNodes and maxPricePerHour.
+
+    A builder that is being launched and that EC2 does not list yet is represented by a placeholder.
+    """
     found = [machine for machine in cluster.machine.values() if machine.bake and machine.alive]
     for node_class in cluster.snapshot.classes:
         records = bake_records(node_class.meta.annotations).values()
@@ -139,7 +143,10 @@ def builders(cluster: ClusterState) -> tuple[Machine, ...]:
 
 
 def with_outcome(cluster: ClusterState, baking: Baking, record: BakeRecord) -> BakeRecord:
-    """Return the record of an open bake with its image or its failure filled in; unchanged while it goes on."""
+    """Check how a running bake has ended, and return its record with the image or the failure filled in.
+
+    The record is returned unchanged if the bake is still running.
+    """
     snapshot, replace = cluster.snapshot, msgspec.structs.replace
     image, builder = image_of(baking, record.bake), builder_of(cluster, record.bake)
     if image is not None and image.state == "available":
@@ -183,9 +190,10 @@ def usable_image(baking: Baking, recipe: Recipe, record: BakeRecord | None) -> B
 
 
 def why_rejected(cluster: ClusterState, image: BakedImage) -> str:
-    """Return how a launch from the image has failed, if the image may be the cause; otherwise an empty string.
+    """Return why the baked image must not be used any more, or "" if it seems to work.
 
-    If another node from the image is running, single failures are put down to other causes.
+    An image is rejected if EC2 refuses to launch it, or if a node launched from it fails to join. If another node from
+    the image is running, it takes several failed joins in a row.
     """
     claims = [claim for claim in cluster.snapshot.claims if claim.node_class == image.node_class]
     is_proven = any(claim.image_id == image.id and claim.is_true("Initialized") for claim in claims)

@@ -16,10 +16,10 @@ from agent.model.reasons import Reason
 
 
 def reviews(cluster: ClusterState) -> tuple[ReviewCertificate, ...]:
-    """Return a review action for each certificate request that Joinery has to answer, the most urgent first.
+    """Return a review action for each certificate request that Joinery has to answer, most urgent first.
 
-    Requests for workers that have yet to join come first, then requests for serving certificates, then the rest. The
-    first and last groups are sorted by how often the node name has been refused, and then by age.
+    Requests from instances that are expected to join come first. Serving certificates follow, then all other requests.
+    Node names that were often refused before have to wait longest.
     """
     snapshot = cluster.snapshot
     if snapshot.limits.admission == "token":

@@ -84,7 +84,7 @@ def next_step(cluster: ClusterState, claim: NodeClaim) -> Step:
 def intent_of(claim: NodeClaim) -> LaunchRequest | None:
     """Return the EC2 launch request that Joinery saved on the claim before sending it.
 
-    Returns None if the annotation is missing or unreadable. The instance can then still be found by its tags.
+    Returns None if that annotation is missing or unreadable.
     """
     text = claim.meta.annotations.get(names.LAUNCH_INTENT)
     if not text:
@@ -150,11 +150,11 @@ def _launch_step(cluster: ClusterState, claim: NodeClaim) -> Step:
 
 
 def _attempt_step(cluster: ClusterState, claim: NodeClaim, node_class: NodeClass | None, attempt: int) -> Step:
-    """Return the step that sends the next launch attempt, with the offerings that are still available.
+    """Return the step that sends the claim's next launch attempt to EC2.
 
-    The step waits while the EC2NodeClass or its instance types are being resolved. It deletes the claim if the class is
-    missing or has Ready=False, or if no offering is left. A claim without a NodePool first waits ``CLASS_COMES_WITHIN``
-    for a missing class.
+    While the EC2NodeClass is still being looked up, the step only waits. The step deletes the claim if no offering is
+    left, or if the class is missing or not ready. A hand-made claim first waits ``CLASS_COMES_WITHIN`` for a missing
+    class to appear.
     """
     snapshot = cluster.snapshot
     if node_class is None and claim.pool is None and claim.meta.created_at is not None:
@@ -301,7 +301,7 @@ def _registration_step(cluster: ClusterState, claim: NodeClaim) -> Step:
 def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> RegisterNode:
     """Return the action that copies the claim's labels, annotations and taints to its newly joined node.
 
-    The action also nominates the node for the pending pods that it was launched for.
+    The action also lists the pending pods that the node was launched for, so that they get nominated to it.
     """
     synced = node.meta.labels.get(names.DO_NOT_SYNC_TAINTS) != "true"
     given = (*claim.taints, *claim.startup_taints) if synced else ()
@@ -326,7 +326,7 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
 
 
 def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
-    """Return the notice that a node states the claim's provider id but is not its instance."""
+    """Return a warning about a node that has the claim's provider ID but does not run on the claim's instance."""
     reason = Reason(
         "NodeImpersonation",
         f"node {node.name} states the provider id of claim {claim.name} ({claim.provider_id}) but is not its instance; "
@@ -391,8 +391,8 @@ def initialization_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) 
 def _wait_or_give_up(cluster: ClusterState, claim: NodeClaim, node: Node, missing: str) -> Step:
     """Return the step for a node that is not initialized yet: wait, or delete its claim after ``NEVER_READY``.
 
-    The claim is deleted only if repair is enabled. A Ready node that already runs ordinary pods is kept. ``missing``
-    says what the node lacks, for the message.
+    The claim is never deleted if node repair is disabled, or if the node is Ready and runs workload pods. ``missing``
+    describes the problem for the message, such as "is not ready".
     """
     since = node.ready_since if node.ready != "True" else claim.changed_at("Registered")
     used = node.ready == "True" and any(map(is_reschedulable, cluster.pods_on.get(node.name, ())))

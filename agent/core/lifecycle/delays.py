@@ -36,9 +36,9 @@ def when_finished(work: Sequence[Pod]) -> str:
 
 
 def held_by_pods(cluster: ClusterState, claim: NodeClaim, node: Node, waiting: Sequence[Pod]) -> tuple[Notice, ...]:
-    """Return a notice that says which pods or budgets delay the node's drain, or an empty tuple.
+    """Return a notice that names the pods or budgets that delay the node's drain; an empty tuple if there are none.
 
-    An obstacle that will not go away by itself is reported at once. Other obstacles are reported after a minute.
+    Permanent obstacles are reported at once. Temporary ones are reported after a minute.
     """
     now, work = cluster.snapshot.now, finishing(cluster, claim)
     leaving = [pod for pod in next_to_leave(waiting) if pod.meta.deleted_at is None and pod not in work]

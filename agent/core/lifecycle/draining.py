@@ -110,9 +110,10 @@ def deadline_of(claim: NodeClaim, repair_limit: timedelta = health.USUAL.drain_l
 
 
 def deleted_from(claim: NodeClaim, pod: Pod) -> datetime | None:
-    """Return the time at which the pod is deleted regardless of budgets, or None if the drain has no deadline.
+    """Return when the pod will be deleted regardless of budgets, or None if the drain has no deadline.
 
-    That is the deadline minus the pod's grace period. After a spot interruption, at most ``LAST_CALL`` is subtracted.
+    The pod is deleted one grace period before the deadline, so that it can shut down. During a spot interruption, the
+    grace period counts for at most ``LAST_CALL``.
     """
     deadline = deadline_of(claim)
     if deadline is None:
@@ -137,8 +138,11 @@ def departures(
 ) -> tuple[Action, ...]:
     """Return the evictions and deletions that are due now for the ``waiting`` pods of a draining node.
 
-    Pods are evicted tier by tier. Protected pods and the pods in ``work`` are not evicted. When the drain's deadline is
-    near, pods are deleted instead. Pods in ``work`` are spared that too if the node only goes to save money.
+    Normally pods are evicted, in the order of Kubernetes' graceful shutdown. Pods marked do-not-disrupt are skipped. So
+    are the pods in ``work``, which are given time to finish.
+
+    Near the drain's deadline, all pods are deleted. The exception is ``work`` on a node that is removed only to save
+    money.
     """
     actions: list[Action] = []
     for pod in sorted(waiting, key=lambda p: p.key):

@@ -27,9 +27,9 @@ def with_unwritten_holds(snapshot: Snapshot) -> Snapshot:
 
 
 def with_backoffs(cluster: ClusterState) -> ClusterState:
-    """Return a copy of the cluster state with updated launch backoffs, based on which NodeClaims failed or succeeded.
+    """Return a copy of the cluster state with its launch backoffs updated from failed and successful NodeClaims.
 
-    In the copy, a pod that kube-scheduler refuses to bind also has no nominated node.
+    If kube-scheduler keeps refusing to bind a pod, the copy also clears that pod's nominated node.
     """
     holds = msgspec.structs.replace(cluster.snapshot.approvals.holds, backoffs=backoffs(cluster))
     snapshot = _with_holds(cluster.snapshot, holds)
@@ -82,7 +82,10 @@ def unwritten(stored: Holds, wanted: Holds) -> Holds | None:
 
 
 def write(plan: Plan) -> tuple[WriteHolds, ...]:
-    """Return the action that stores the plan's holds in the cluster, or an empty tuple if none is needed."""
+    """Return an action that saves the plan's backoffs and other waiting states in the cluster.
+
+    Returns an empty tuple if they have not changed.
+    """
     if plan.memory.holds is None:
         return ()
     why = Reason("StatusChanged", "what waits for a time or for a decision has changed")

@@ -26,7 +26,10 @@ def next_memory(
     failed: dict[ClaimUid, datetime],
     unconsolidatable: tuple[Blocked, ...],
 ) -> Memory:
-    """Return the memory for the next cycle, with expired entries dropped and this cycle's observations added."""
+    """Return what the daemon remembers until the next cycle.
+
+    Expired entries are dropped, and this cycle's observations are added.
+    """
     snapshot, memory = cluster.snapshot, cluster.snapshot.memory
     alive = {c.uid for c in snapshot.claims}
     looked = snapshot.machines_at is not None and snapshot.machines is not None
@@ -85,9 +88,9 @@ def _join_outcomes(
 
 
 def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
-    """Return how many EC2 listings in a row have missed each claim's instance, counting the current listing.
+    """Return, by claim UID, in how many consecutive EC2 listings the claim's instance was missing.
 
-    Only claims whose instance should be listed by now, and is not, are included.
+    Claims whose instance is listed are left out. So are claims that were launched too recently to be listed.
     """
     counted = {}
     for claim in cluster.snapshot.claims:

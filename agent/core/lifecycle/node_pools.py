@@ -45,9 +45,10 @@ class Protection(msgspec.Struct, frozen=True):
 
 
 def protection(cluster: ClusterState, pool: NodePool) -> Protection | None:
-    """Return the pool's protected mode, which restricts launches after repeated join failures, or None.
+    """Return the state of the pool's protected mode, or None if the pool is not in that mode.
 
-    An edit of the pool or its class ends the mode. A static pool also counts as protected during a launch backoff.
+    Protected mode restricts launches after several nodes have failed to join. Editing the pool or its class ends it. A
+    static pool also counts as protected while its launches are backing off.
     """
     text = pool.meta.annotations.get(names.PROTECTED)
     if not text:
@@ -81,9 +82,10 @@ def encode_protection(cluster: ClusterState, pool: NodePool, until: datetime, tr
 
 
 def protect(cluster: ClusterState, failures: dict[PoolName, int], joined: frozenset[PoolName]) -> tuple[Action, ...]:
-    """Return the actions that begin, prolong or end protected mode, in which a pool makes only trial launches.
+    """Return the actions that start, extend or end protected mode for each pool.
 
-    ``failures`` counts each pool's consecutive failed joins. ``joined`` names the pools in which a node just joined.
+    A pool in protected mode launches only one test node at a time. ``failures`` is each pool's number of failed joins
+    in a row. ``joined`` names the pools in which a node has just joined.
     """
     actions: list[Action] = []
     for pool in cluster.snapshot.pools:
@@ -103,9 +105,9 @@ def protect(cluster: ClusterState, failures: dict[PoolName, int], joined: frozen
 
 
 def _protect_until_trial(cluster: ClusterState, pool: NodePool, trial: int, failures: int) -> SetProtectedMode:
-    """Return the action that stops the pool's launches until its next trial launch.
+    """Return the action that pauses the pool's launches until its next test launch.
 
-    The wait doubles with each ``trial``, up to an hour.
+    ``trial`` is the number of that test launch. The pause doubles with each one, up to an hour.
     """
     wait = min(FIRST_TRIAL * 2 ** min(trial - 1, MOST_DOUBLINGS), LAST_TRIAL)
     until = cluster.snapshot.now + wait
@@ -210,9 +212,10 @@ def _readiness_conditions(cluster: ClusterState, pool: NodePool) -> tuple[Condit
 
 
 def _registration_health(joins: Sequence[bool], held: Condition | None) -> Condition:
-    """Return the pool's NodeRegistrationHealthy condition, based on its recent join outcomes.
+    """Return the pool's NodeRegistrationHealthy condition. It only informs users; no launch depends on it.
 
-    If they decide nothing, the stored condition ``held`` is kept. The condition only informs; no launch depends on it.
+    ``joins`` are the recent outcomes, with True for a node that joined. The condition is False after several failures,
+    and otherwise True once any node has joined. Until then the existing condition, ``held``, is kept.
     """
     if joins.count(False) >= UNHEALTHY_FAILURES:
         sentence = (

@@ -17,10 +17,10 @@ from agent.model.resources import Resources
 
 
 def seen_allocatable(cluster: ClusterState) -> dict[str, Resources]:
-    """Return the smallest allocatable resources that nodes of each instance type have ever reported.
+    """Return the real allocatable resources of the instance types whose nodes had less than Joinery estimated.
 
-    Only types that reported less than the estimate are included. The keys are ``class/hash/type``. An edit of a class
-    resets its entries, because it may change what kubelet reserves.
+    Each value is the lowest that any node has reported. The keys have the form ``class/hash/type``, so editing a class
+    discards its entries.
     """
     current = {_class_key(c) for c in cluster.snapshot.classes}
     seen = {k: v for k, v in cluster.snapshot.memory.seen_allocatable.items() if k.rpartition("/")[0] in current}
@@ -61,9 +61,10 @@ def _class_key(node_class: NodeClass) -> str:
 def _with_seen_overhead(
     kind: InstanceType, least: Resources | None, memory: Mapping[str, int], key: str
 ) -> InstanceType:
-    """Return the instance type with its overhead raised, so that its allocatable is at most ``least``.
+    """Return the instance type with more overhead, so that its allocatable resources do not exceed ``least``.
 
-    ``memory[key]``, if present, is a memory capacity that an older Joinery observed. It lowers the allocatable too.
+    ``memory[key]``, if present, is the real memory capacity that an earlier release recorded. Any shortfall there is
+    added to the overhead too.
     """
     missing = max(0, kind.capacity.memory_bytes - memory.get(key, kind.capacity.memory_bytes))
     more = Resources(memory_bytes=missing)
@@ -79,9 +80,9 @@ def _with_seen_overhead(
 
 
 def _min_resources(one: Resources, other: Resources) -> Resources:
-    """Return the smaller amount of CPU, memory, pods and ephemeral storage.
+    """Return the smaller of the two amounts for CPU, memory, pods and ephemeral storage.
 
-    A new node reports its devices and its disk late. So devices are left out, and zero storage in ``one`` is ignored.
+    Other resources are left out. Zero storage in ``one`` is ignored, because a new node reports its disk late.
     """
     return Resources(
         min(one.cpu_milli, other.cpu_milli),

@@ -39,10 +39,12 @@ class Sweep(msgspec.Struct, frozen=True):
 
 
 def sweep(cluster: ClusterState) -> Sweep:
-    """Decide what to do with each orphan, an instance of this cluster without a NodeClaim.
+    """Decide what to do with each orphan, which is an instance of this cluster that has no NodeClaim.
 
-    An orphan with a node is adopted. Other orphans are terminated after a grace period. If too many are due at once, or
-    the cluster has no NodeClaim at all, they are left alone until an operator decides.
+    An orphan that has joined as a node gets a new NodeClaim. Other orphans are terminated after a grace period.
+
+    As a safeguard, an operator must decide if many orphans would be terminated at once, or if all NodeClaims are
+    missing.
     """
     snapshot = cluster.snapshot
     before = snapshot.approvals.holds.instances
@@ -152,10 +154,10 @@ def _worker_node(cluster: ClusterState, machine: Machine) -> Node | None:
 
 
 def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
-    """Return the action that rebuilds the orphan's NodeClaim from its tags, or None if it is not to be adopted.
+    """Return an action that rebuilds the orphan's NodeClaim from its tags, or None if it must not be adopted.
 
-    An orphan is adopted if its node is in the cluster. An orphan without a node needs an operator's approval
-    (`joinery adopt`), and an approved sweep overrides that approval.
+    An orphan that has joined as a node is always adopted. Any other orphan is adopted only after `joinery adopt`, and
+    only if `joinery sweep` has not been approved as well.
     """
     node = _worker_node(cluster, machine)
     adopt_until = cluster.snapshot.approvals.adopt_until

@@ -17,10 +17,10 @@ NOT_OFTENER_THAN = timedelta(seconds=10)
 
 
 def pod_events(cluster: ClusterState) -> tuple[tuple[RecordPodEvent, ...], dict[ClaimUid, str]]:
-    """Return an action that updates lastPodEventTime for each claim whose node has gained or lost pods.
+    """Detect nodes that have gained or lost pods, and return actions that update their lastPodEventTime.
 
-    The second result holds a digest of each claim's pods, for comparison in the next cycle. The event's time is kept
-    beside the digest until the claim shows it, so a failed write is retried and cannot cut consolidateAfter short.
+    Also returns a digest of each claim's pods, to be compared in the next cycle. The digest carries the event's time
+    until the claim shows it, so that a failed write is retried.
     """
     now, known = cluster.snapshot.now, cluster.snapshot.memory.pods
     actions, digests = [], {}

@@ -62,7 +62,8 @@ def approvable(snapshot: Snapshot) -> list[CertificateRequest]:
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a notice for each worker whose request for a serving certificate Joinery will not approve.
 
-    A request is reported only after other approvers have had a minute, and until kubelet has given up on it.
+    Requests younger than a minute are skipped, because another approver may still answer. So are old requests that
+    kubelet has given up on.
     """
     snapshot = cluster.snapshot
     return tuple(

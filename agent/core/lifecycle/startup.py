@@ -45,9 +45,9 @@ class Startup(msgspec.Struct, frozen=True):
 
 
 def startup(claim: NodeClaim, node: Node | None, machine: Machine | None) -> Startup | None:
-    """Return the finished steps of the start of a claim's node.
+    """Return how long each finished step of the node's start took.
 
-    Returns None if no step has finished, or if the claim was created for an instance that existed already.
+    Returns None if no step has finished yet, or if the claim was created for an instance that was already running.
     """
     last = claim.meta.created_at
     if last is None or names.ADOPT in claim.meta.annotations:
@@ -94,10 +94,10 @@ def _launch_time(claim: NodeClaim, machine: Machine | None) -> datetime | None:
 
 
 def _script_times(node: Node, launched: datetime | None) -> tuple[datetime | None, datetime | None]:
-    """Return when the machine's script began and when it called ``kubeadm join``, each None if it is not reported.
+    """Return when the node's boot script began, and when it called `kubeadm join`.
 
-    Both are None if they do not lie in this order between the launch and the creation of the Node. The machine's clock
-    was wrong then.
+    A time is None if the node did not report it. Both are None if they are implausible, which means that the machine's
+    clock was wrong.
     """
     began, joining = (
         _unix_time(node.meta.labels.get(key, "")) for key in (names.USER_DATA_STARTED, names.JOIN_STARTED)
@@ -124,10 +124,10 @@ def _true_since(claim: NodeClaim, condition: str) -> datetime | None:
 
 
 def first_pod_condition(cluster: ClusterState, claim: NodeClaim) -> Condition | None:
-    """Return the PodStarted condition if it is to be written on the claim now, else None.
+    """Return the claim's PodStarted condition if its node's first pod has just started, else None.
 
-    It is written once, because the pod may be gone long before the node. Only pods that existed when the node became
-    ready count: the time until a later pod comes says nothing about the node. Pods of DaemonSets do not count either.
+    The condition is written only once. Only pods that were already waiting when the node became ready count. DaemonSet
+    pods never count.
     """
     ready = _true_since(claim, "Initialized")
     if ready is None or cluster.snapshot.now - ready > FIRST_POD_WITHIN or claim.condition(POD_STARTED) is not None:

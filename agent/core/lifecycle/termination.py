@@ -54,10 +54,10 @@ def next_step(cluster: ClusterState, claim: NodeClaim) -> Step:
 
 
 def _held_by_finalizers(cluster: ClusterState, claim: NodeClaim, node: Node) -> Step:
-    """Return the step for a claim whose instance is gone, but whose Node is kept by other controllers' finalizers.
+    """Return the step for a claim whose instance is gone, while other controllers' finalizers keep its Node.
 
-    The claim is marked InstanceTerminating, so that it no longer counts against disruption budgets. After a minute the
-    step includes a notice.
+    The step marks the claim InstanceTerminating, which frees its place in the disruption budgets. After a minute it
+    also names the finalizers in a notice.
     """
     now, since = cluster.snapshot.now, node.meta.deleted_at
     sentence = (
@@ -79,9 +79,10 @@ def _worker_node(cluster: ClusterState, claim: NodeClaim) -> Node | None:
 
 
 def _surely_absent(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the claim certainly has no instance. Call this only if EC2 lists none for the claim.
+    """Return whether it is certain that the claim has no instance. Call this only if EC2 lists none for it.
 
-    EC2's list lags behind, so an instance that may have been launched must be missing from several listings.
+    It is certain if no launch was requested, or if EC2 refused the launch. Otherwise the instance must be missing from
+    several listings, because EC2's list lags behind.
     """
     looks = cluster.snapshot.memory.empty_lookups.get(claim.uid, 0)
     if claim.provider_id is not None:
@@ -138,9 +139,10 @@ def _drain_step(cluster: ClusterState, claim: NodeClaim, node: Node, machine: Ma
 
 
 def _shutdown_conditions(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> tuple[Action, ...]:
-    """Return the condition updates for a claim whose instance is shutting down.
+    """Return the actions that update the conditions of a claim whose instance is shutting down.
 
-    They are not written earlier, so that no write delays the termination of an instance that costs money.
+    The conditions are Drained, VolumesDetached and InstanceTerminating. They are written this late so that they cannot
+    delay the termination.
     """
     now, pods = cluster.snapshot.now, cluster.pods_on.get(node.name, ()) if node is not None else ()
     drained = node is None or not draining.waiting(cluster, node)
@@ -155,10 +157,10 @@ def _shutdown_conditions(cluster: ClusterState, claim: NodeClaim, node: Node | N
 
 
 def _out_of_service_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Step | None:
-    """Return the step that frees the pods and volumes of a node whose instance is gone, or None if that is done.
+    """Return the step that releases the pods and volumes of a node whose instance is gone, or None when done.
 
-    The step sets the out-of-service taint, and kube-controller-manager does the rest. The Node is kept while volumes
-    are attached, because detaching takes six minutes without a tainted Node.
+    The step sets the out-of-service taint, so that Kubernetes deletes the pods and detaches the volumes. It then waits
+    for the volumes. Without the tainted Node, detaching would take six minutes.
     """
     now, pods = cluster.snapshot.now, cluster.pods_on.get(node.name, ())
     staying = [pod for pod in pods if draining.stays(pod, OUT_OF_SERVICE)]

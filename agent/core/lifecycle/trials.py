@@ -17,10 +17,8 @@ from agent.model.times import parse_time
 def next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     """Return the next step of a claim that `joinery try` created.
 
-    Until its deadline, the claim takes the same steps as any other. After the deadline it is deleted. An unreadable
-    deadline counts as passed.
-
-    A trial node that joins does not count as a success of its pool, so it does not end the pool's protected mode.
+    The claim takes the same steps as any other until its deadline, and is then deleted. An unreadable deadline counts
+    as passed. Even if its node joins, the pool stays in protected mode.
     """
     deadline = parse_time(claim.meta.annotations[names.TRIAL])
     if deadline is None or cluster.snapshot.now >= deadline:

@@ -57,10 +57,10 @@ class Retry(msgspec.Struct, frozen=True):
 
 
 def unbound(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
-    """Check the pods that the plan places on existing nodes or claims, but that kube-scheduler has not bound yet.
+    """Track the pods for which the plan finds room, but which kube-scheduler has not bound yet.
 
-    Returns the pods that are still waiting, and a backoff for each pod that counts as refused. A pod is refused if the
-    scheduler still rejects it although there has been room for at least ``PATIENCE``.
+    Returns the pods that are still waiting, and a backoff for each pod that the scheduler refuses. A pod counts as
+    refused if the scheduler still rejects it after there has been room for ``PATIENCE``.
     """
     now, known = cluster.snapshot.now, cluster.snapshot.memory.placed
     sent = {p.pod: p.node or p.claim or "" for p in placements if p.launch is None}
@@ -98,10 +98,10 @@ def unbound(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
 
 
 def retries(cluster: ClusterState) -> dict[PodKey, Retry]:
-    """Return the pods that get one new node as a test, after kube-scheduler refused to bind them to existing nodes.
+    """Choose pods that kube-scheduler refuses on the existing nodes, and that should be tried on one new node.
 
-    One pod of each owner is chosen. An owner is skipped if such a test has already failed. Pods of a gang are skipped,
-    because a single node cannot show whether the whole gang would be bound.
+    At most one pod is chosen per workload, and none if such a try has already failed. Pods of a gang are never chosen,
+    because one node is not enough to start a gang.
     """
     now, backoffs = cluster.snapshot.now, cluster.snapshot.approvals.holds.backoffs
     paused = {key: backoff for key, backoff in backoffs.items() if backoff.reason.code == REFUSES}
@@ -121,9 +121,9 @@ def retries(cluster: ClusterState) -> dict[PodKey, Retry]:
 
 
 def scheduler_objections(cluster: ClusterState, placements: Iterable[Placement]) -> dict[PodKey, str]:
-    """Return kube-scheduler's last message for each pod that it has not bound although the plan finds room.
+    """Return kube-scheduler's last message for each pod that stays unbound although the plan finds room for it.
 
-    Only placements on nodes that have been ready for pods for at least ``PATIENCE`` count.
+    A pod is included only if the node with that room has been ready for at least ``PATIENCE``.
     """
     sent = {placement.pod: placement.node for placement in placements if placement.node is not None}
     since = _taking_pods_since(cluster) if sent else {}
@@ -193,7 +193,7 @@ def _with_bought_nodes(refused: Mapping[str, Backoff], claims: Mapping[str, Node
 
 
 def _refusal_backoff(cluster: ClusterState, pod: Pod, where: str, claim: NodeClaim | None) -> Backoff:
-    """Return the next backoff for a pod that the scheduler does not bind although node ``where`` has room."""
+    """Return a new or longer backoff for a pod that the scheduler refuses, although the node ``where`` has room."""
     now, before = cluster.snapshot.now, cluster.snapshot.approvals.holds.backoffs.get(_pause_key(pod))
     tries = before.tries + 1 if before is not None else 1
     until = now + pause(tries, FIRST, LONGEST)

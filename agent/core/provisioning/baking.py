@@ -95,9 +95,9 @@ def plan_baking(cluster: ClusterState, scheduled: SchedulingResult) -> BakingPla
 
 
 def with_baked_images(cluster: ClusterState, plan: BakingPlan, actions: Iterable[a.Action]) -> tuple[a.Action, ...]:
-    """Return the actions with the plain images of their launches replaced by baked ones, followed by ``plan``'s own.
+    """Return ``actions`` with baked images in place of plain ones in every launch, followed by the baking actions.
 
-    A claim keeps the plain image if EC2 has refused its last request for another reason than capacity.
+    A claim keeps the plain image if EC2 refused its last request for a reason other than capacity.
     """
     replace = msgspec.structs.replace
     refused = {uid for uid, answer in cluster.snapshot.memory.answers.items() if not answer.capacity}
@@ -117,9 +117,10 @@ def with_baked_images(cluster: ClusterState, plan: BakingPlan, actions: Iterable
 
 
 class _Planner:
-    """Collects the decisions class by class, and with them the builders and images that are still needed."""
+    """Collects the baking decisions for all classes, and tracks which builders and images are still needed."""
 
     def __init__(self, cluster: ClusterState, baking: Baking, scheduled: SchedulingResult) -> None:
+        """Start an empty plan. ``scheduled`` holds this cycle's launches for pods, which come before any builder."""
         self._cluster, self._baking, self._scheduled = cluster, baking, scheduled
         self._now = cluster.snapshot.now
         self._is_listed = baking.fault is None and cluster.snapshot.machines is not None
@@ -170,9 +171,9 @@ class _Planner:
         return BakeRecord(image.bake, image.created_at, generation=node_class.meta.generation, image=image.id)
 
     def _advanced(self, recipe: Recipe, record: BakeRecord, node_class: ClassName) -> BakeRecord:
-        """Return the record with what has happened since: the bake has ended, or nodes do not start from the image.
+        """Return the bake's record, updated if the bake has ended or if nodes fail to start from its image.
 
-        For a bake that goes on, the image is made as soon as the builder has powered off.
+        If the bake is still running and its builder has powered off, this also plans the creation of the image.
         """
         replace = msgspec.structs.replace
         if bakes.is_open(record) and self._is_listed:
@@ -199,7 +200,7 @@ class _Planner:
     def _next_bake(
         self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], image: BakedImage | None
     ) -> Reason:
-        """Begin a bake if one is due, and return the state of the recipe for the class's condition."""
+        """Plan a new bake if one is due. Return the reason and message for the class's Baked condition."""
         record = records.get(recipe.plain.architecture)
         if self._baking.fault is not None:
             return self._baking.fault
@@ -244,7 +245,7 @@ class _Planner:
         return f"builder {builder.id} ({builder.instance_type}) is {f'in phase {phase}' if phase else 'booting'}"
 
     def _launch(self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], why: str) -> Reason:
-        """Plan the launch of a builder if it is allowed now, and return the state of the recipe."""
+        """Plan the launch of a builder if that is allowed now. Return the reason and message for the Baked condition."""
         snapshot, architecture = self._cluster.snapshot, recipe.plain.architecture
         if snapshot.approvals.paused:
             return Reason("Paused", "nothing is baked until `joinery resume`")
@@ -289,7 +290,8 @@ class _Planner:
     def _is_free(self, node_class: NodeClass) -> bool:
         """Return whether a builder may be launched for the class in this cycle.
 
-        Builders are launched one at a time. The class's records must be written, and its old builders terminated.
+        Only one builder is launched at a time. The class must also wait until its bake records are saved and its old
+        builders are terminated.
         """
         if any(key.startswith(bakes.LAUNCHING) for key in self._cluster.snapshot.busy):
             return False
@@ -328,7 +330,7 @@ class _Planner:
             self._delete_unused()
 
     def _delete_unused(self) -> None:
-        """Deregister the images that nothing has needed for a while, and delete the snapshots of those gone."""
+        """Plan to deregister the images that have been unused for a while, and to delete snapshots without an image."""
         needed, launched = self._needed_bakes | self._open_bakes, {*_referenced_images(self._cluster)}
         unused = [i for i in self._baking.images if i.id and i.bake not in needed and i.id not in launched]
         since = self.plan.unused_images = {i.id: self.plan.unused_images.get(i.id, self._now) for i in unused}

@@ -45,10 +45,10 @@ def statuses(cluster: ClusterState, scheduled: SchedulingResult) -> tuple[WriteB
 
 
 def _buffer_status(buffer: CapacityBuffer, room: Condition) -> BufferStatus:
-    """Return the status of the CapacityBuffer, with Karpenter's two conditions.
+    """Return the CapacityBuffer's status, with the conditions ReadyForProvisioning and Provisioning.
 
-    ReadyForProvisioning says whether the object that the buffer refers to could be resolved. Provisioning says whether
-    there is room; it is taken from ``room``, unless the buffer has a fault.
+    The first says whether the buffer's pod template or workload was found. The second is ``room``, which says whether
+    its pods fit. Both are False if the buffer has a fault.
     """
     resolved = Condition("ReadyForProvisioning", "True", "Resolved", "its pods are known")
     if buffer.quota:
@@ -69,8 +69,10 @@ def _buffer_status(buffer: CapacityBuffer, room: Condition) -> BufferStatus:
 def _provisioning_condition(wanted: int, fitting: int, why: str) -> Condition:
     """Return a CapacityBuffer's Provisioning condition, which says whether there is room for its pods.
 
-    The buffer asks for ``wanted`` pods, and ``fitting`` of them fit on existing nodes. ``why`` explains why no node can
-    be launched for the rest; it is empty if they get new nodes.
+    Args:
+        wanted: How many pods the buffer asks room for.
+        fitting: How many of them fit on existing nodes.
+        why: Why no node can be launched for the rest, or "" if nodes are being launched.
     """
     if not wanted:
         return Condition("Provisioning", "False", "BufferEmpty", "it asks for room for no pod")

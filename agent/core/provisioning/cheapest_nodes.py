@@ -24,9 +24,10 @@ FAR: Final = 1.03
 
 
 def cheapest_nodes(packing: Packing) -> list[NewNode]:
-    """Pack the pods onto new nodes with several heuristics and return the best result.
+    """Pack the pods onto new nodes with several heuristics, and return the best result.
 
-    Criteria, most important first: fewest nodes beyond ``packing.most_nodes``, most pods placed, price, fewest nodes.
+    The best result stays within ``packing.most_nodes``, or comes closest to that. Ties go to the result that places
+    most pods, then to the cheapest, then to the one with fewest nodes.
     """
     if not packing.demands:
         return []
@@ -74,9 +75,10 @@ def first_fit(packing: Packing, ceiling: int | None = None) -> list[NewNode]:
 
 
 def _resource_price_bound(packing: Packing) -> float:
-    """Return a lower bound for the price of nodes with enough resources for all pods.
+    """Return a lower bound on the price of nodes for all pods, based on their total requests alone.
 
-    Returns infinity, meaning unknown, if any pod has per-node rules such as anti-affinity or host ports.
+    Returns infinity if some pod limits its neighbours, as with anti-affinity or host ports. Requests say too little
+    about the price then.
     """
     held = [demand for demand in packing.demands if packing.holding(demand)]
     if any(demand.host is not FREE for demand in held):

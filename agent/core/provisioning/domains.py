@@ -49,8 +49,8 @@ class _DomainPart(NamedTuple):
 class Domains(msgspec.Struct):
     """Finds the topology domains, such as zones, in which new nodes can be launched for a pod.
 
-    A domain is a tuple with one label value for each topology key. NodePools of equal weight are handled together. The
-    parameter ``weight`` is their rank: 0 for the highest weight. A mask is a set of offerings, with one bit for each.
+    A domain is a tuple with one label value for each topology key. A mask is an int with one bit for each offering. The
+    parameter ``weight`` is an index that selects all NodePools of one weight; 0 is the highest weight.
     """
 
     offerings: Sequence[OfferingIndex]
@@ -78,10 +78,10 @@ class Domains(msgspec.Struct):
     def _domains_with_room(
         self, weight: int, rules: PodRules, level: int, keys: tuple[str, ...], holding: int
     ) -> dict[Values, DomainOfferings]:
-        """Return the domains in which a node with room for the pod can be launched, each with its offerings.
+        """Return the domains in which a large enough node can be launched for the pod, each with its offerings.
 
-        ``holding`` is the mask of the offerings that are large enough. A domain needs enough of these to meet
-        minValues. For each domain, the first node affinity term that works is used.
+        ``holding`` is the mask of the offerings that are large enough. A domain is left out if too few of them remain
+        to meet minValues.
         """
         key = (weight, rules, level, keys, holding)
         if key not in self._with_room:
@@ -98,7 +98,10 @@ class Domains(msgspec.Struct):
     def _domains_by_alternative(
         self, weight: int, rules: PodRules, level: int, keys: tuple[str, ...]
     ) -> list[dict[Values, DomainOfferings]]:
-        """Return the domains that the pods' rules allow, one mapping per node affinity term. Pod size is ignored."""
+        """Return the domains in which these pods could get a new node, ignoring the pods' size.
+
+        The result has one mapping for each of the pods' node affinity terms.
+        """
         key = (weight, rules, level, keys)
         if key not in self._by_alternative:
             offerings, terms = self.offerings[weight], rules.levels[level]
@@ -130,7 +133,7 @@ class Domains(msgspec.Struct):
         return self._parts[key]
 
     def most(self, where: DomainOfferings, group: PodGroup, limit: int) -> int:
-        """Return how many pods of the group, up to ``limit``, fit on one new node in this domain."""
+        """Return how many pods of the group fit on one new node in the domain ``where``, at most ``limit``."""
         offerings = self.offerings[where.weight]
         amounts = offerings.vector(group.requests)
         count = 0
@@ -139,7 +142,7 @@ class Domains(msgspec.Struct):
         return count
 
     def universe(self, key: str, node_filter: NodeFilter) -> frozenset[str]:
-        """Return the values that the label ``key`` could have on new nodes. Only nodes that pass the filter count.
+        """Return all values that the label ``key`` could have on new nodes that pass the filter.
 
         A topology spread constraint counts these domains even while they have no node.
         """
@@ -156,9 +159,9 @@ class Domains(msgspec.Struct):
         return frozenset(domains)
 
     def deciding(self, node_filter: NodeFilter) -> frozenset[str]:
-        """Return the label keys that decide whether a new node passes the node filter of a topology spread constraint.
+        """Return the label keys that the filter's node affinity tests, apart from the host name.
 
-        The set is empty if every offering meets the filter's node affinity.
+        Returns an empty set if every new node would pass the filter anyway.
         """
         keys = frozenset(key for alternative in node_filter.alternatives for key, _ in alternative) - {names.HOSTNAME}
         passing = (
@@ -168,9 +171,9 @@ class Domains(msgspec.Struct):
         return keys if keys and any(offerings.every & ~mask for offerings, mask in passing) else frozenset()
 
     def counts(self, node_filter: NodeFilter, where: DomainOfferings) -> bool:
-        """Return whether new nodes in the domain ``where`` pass the node filter of a topology spread constraint.
+        """Return whether a topology spread constraint would count new nodes in the domain ``where``.
 
-        The filter checks their taints and the node affinity.
+        ``node_filter`` holds the constraint's conditions on node taints and node affinity.
         """
         offerings = self.offerings[where.weight]
         pools = (

@@ -22,10 +22,12 @@ _Counts = tuple[int, ...]
 
 
 def exact_nodes(packing: Packing) -> list[NewNode] | None:
-    """Return the cheapest nodes for all pods that fit any offering; at equal price, the fewest nodes.
+    """Return the cheapest possible set of new nodes for the pods, found by trying every combination.
 
-    Returns None if no pod fits, if there are too many cases, or if the order of filling a node matters (because of
-    minValues, or of pods that need other pods on their node).
+    Pods that fit no offering are ignored. At equal price, fewer nodes win.
+
+    Returns None if this method does not apply: no pod fits, there are too many combinations, a pool has minValues, or a
+    pod must share a node with other pods.
     """
     counts = tuple(demand.count if packing.holding(demand) else 0 for demand in packing.demands)
     followers = any(demand.host.needs for demand in packing.demands)

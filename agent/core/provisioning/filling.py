@@ -40,14 +40,15 @@ AHEAD: Final = 0.1
 
 
 def fill_nodes(packing: Packing, *, every: bool = False, least: int = 0, firsts: int = 1) -> list[NewNode]:
-    """Return new nodes for all pods that fit any offering, starting with the pods that may use the fewest offerings.
+    """Pack the pods onto new nodes, filling one node at a time, and return the nodes.
+
+    The pods with the narrowest choice of offerings are packed first. Pods that fit no offering are ignored.
 
     Args:
         packing: The pods and the offerings.
-        every: Whether to try all types now and then, not only those that the linear programme buys. This is better for
-            small bursts, and for types that are cheap only for small pods.
-        least: The minimum price of a node; ignored if no suitable type costs that much.
-        firsts: How many of the most valuable demands to try as a node's first pod.
+        every: Whether to try all instance types now and then. By default only the most promising types are tried.
+        least: The minimum price of a node. It is ignored if all suitable types are cheaper.
+        firsts: How many different pods to try as the first pod of each node.
     """
     demands, by_offerings = packing.demands, defaultdict[int, list[int]](list)
     for number, demand in enumerate(demands):
@@ -76,8 +77,8 @@ class _Type(NamedTuple):
 class _Filling(msgspec.Struct):
     """Fills new nodes with one batch of pods, all of which may use the same offerings.
 
-    A demand is a set of identical pods, identified by its index in ``packing.demands``. The parameter ``total`` is the
-    sum of the remaining pods' requests.
+    A demand is a set of identical pods, given by its index in ``packing.demands``. The parameter ``total`` is the sum
+    of the requests of the pods that are still unplaced.
     """
 
     packing: Packing
@@ -107,9 +108,9 @@ class _Filling(msgspec.Struct):
     """For each block of each queue, the smallest amount of each resource among its demands."""
 
     def nodes(self, mask: int, least: int) -> Iterator[NewNode]:
-        """Yield new nodes for the remaining pods of this batch. The placed pods are subtracted from ``self.left``.
+        """Yield new nodes until all pods of this batch are placed, and subtract the placed pods from ``self.left``.
 
-        The nodes use the offerings in ``mask``. Types that cost less than ``least`` are avoided if possible.
+        Only the offerings in ``mask`` are used. Types cheaper than ``least`` are avoided if possible.
         """
         demands, offerings = self.packing.demands, self.packing.offerings
         amounts = ([a * self.left[n] for a in demands[n].amounts] for n in self.sharing)
@@ -147,10 +148,12 @@ class _Filling(msgspec.Struct):
         return sum(optimum.bought.values())
 
     def _sort_demands(self, total: Vector, types: list[_Type]) -> None:
-        """Update the prices, sort the remaining demands by value, and rebuild the queue of each resource.
+        """Prepare to fill the next nodes: update the resource prices, and sort the remaining demands by value.
 
-        Rules such as anti-affinity may force more nodes than resources would. The pods are then spread evenly, so
-        ``self.types`` is narrowed to the types that best fit one node's share.
+        Also sorts each demand into the queue of the resource that it needs most.
+
+        If anti-affinity forces the pods onto many nodes, ``self.types`` is narrowed to types that fit an even share of
+        the pods.
         """
         demands, self.types = self.packing.demands, []
         self.sharing = [n for n in self.sharing if self.left[n]]
@@ -183,9 +186,9 @@ class _Filling(msgspec.Struct):
         return worth_of(self.packing.demands[number].amounts, self.prices)
 
     def _tightest_cap(self) -> tuple[set[int], float]:
-        """Find the limit on pods per node, such as an anti-affinity, that requires the most nodes.
+        """Find the per-node pod limit, such as an anti-affinity, that forces the largest number of nodes.
 
-        Returns the demands under that limit and the number of nodes. Returns an empty set and 0 if there is no limit.
+        Returns (demands under that limit, number of nodes). Without any such limit, the result is (empty set, 0).
         """
         capped: defaultdict[tuple[int, int], dict[int, int]] = defaultdict(dict)
         for n in self.sharing:
@@ -197,10 +200,12 @@ class _Filling(msgspec.Struct):
         return (set(capped[most]), sum(capped[most].values()) / most[1]) if most is not None else (set(), 0.0)
 
     def _best_node(self, total: Vector, types: Sequence[_Type], firsts: Sequence[int]) -> OpenNode | None:
-        """Fill trial nodes of a few instance types and return the one with the most value for its price, or None.
+        """Fill one trial node for each of a few instance types, and return the best value for money, or None.
 
-        Tries the preselected ``self.types``, and the cheapest of ``types`` that is large enough. Each trial node starts
-        with one of the demands in ``firsts``. If ``self.every`` is set, also narrows ``self.types`` to the best few.
+        The types tried are those in ``self.types``, plus the cheapest of ``types`` that holds all remaining pods. Each
+        demand in ``firsts`` is tried as the first pod.
+
+        If ``self.every`` is set, ``self.types`` is narrowed to the best few afterwards.
         """
         need = worth_of(total, self.prices)
         chosen = [t for t in self.types if t.price <= need * SPARE or self.forced]
@@ -252,8 +257,8 @@ class _Filling(msgspec.Struct):
     def _add_first_unit(self, node: OpenNode, first: int, above: frozenset[int]) -> bool:
         """Add one unit of the demand ``first`` to the node, and return whether it fit.
 
-        If the unit needs other pods on its node, these are added before it, recursively. ``above`` holds the demands
-        already being added, to avoid cycles.
+        If the unit has affinity to other pods, those pods are added before it, recursively. ``above`` holds the demands
+        that outer calls are adding, which prevents cycles.
         """
         demands = self.packing.demands
         for selector in demands[first].host.needs:
@@ -269,10 +274,10 @@ class _Filling(msgspec.Struct):
         return node.add(first, 1) > 0
 
     def _next_fitting_demand(self, node: OpenNode, dimension: int, at: int) -> tuple[int, int]:
-        """Find the next demand that fits on the node, searching one resource's queue from position ``at``.
+        """Find the next demand that fits on the node, in the queue of the resource with the index ``dimension``.
 
-        ``dimension`` is the index of the resource. Returns the position in the queue and the demand's index. The index
-        is -1 if nothing fits.
+        The search starts at position ``at``. Returns (position in the queue, index of the demand). The index is -1 if
+        nothing fits.
         """
         queue, demands, free = self.queues[dimension], self.packing.demands, node.free
         at = bisect_left(self.negated[dimension], -free[dimension], at)

@@ -84,9 +84,10 @@ def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[Sche
 
 
 def _why_held(snapshot: Snapshot, gang: Gang) -> Reason | None:
-    """Return why the gang is not scheduled at all, or None.
+    """Return why the gang must not be scheduled in this cycle, or None if it may be.
 
-    It may be paused, lack pods, or have waited too long for a node that is still starting.
+    There are three causes: the gang is paused, too few of its pods exist, or one of its nodes has taken too long to
+    start.
     """
     if (paused := pause_in_force(snapshot, launch_pause(gang.name))) is not None:
         return paused.reason
@@ -102,9 +103,10 @@ def _why_held(snapshot: Snapshot, gang: Gang) -> Reason | None:
 def _schedule_whole_gangs(
     inputs: SchedulingInput, gangs: Sequence[Gang]
 ) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
-    """Schedule the pods so that each gang is complete, left out, or only delayed by a brake.
+    """Schedule the pods so that each gang gets nodes for all its pods or for none.
 
-    Returns the result, and the reasons for each gang that is not complete.
+    The exception is a gang that launchesPerMinute spreads over several cycles. Returns the result, and the refusal
+    reasons of each gang that is not complete.
     """
     first = result = schedule_by_priority(inputs)
     if not inputs.launch:
@@ -123,9 +125,9 @@ def _schedule_whole_gangs(
 def _overtaking(
     gangs: Iterable[Gang], incomplete: Mapping[Gang, _Reasons], result: SchedulingResult
 ) -> dict[Gang, _Reasons]:
-    """Return the gangs that must wait for an incomplete gang that already has nodes, each with the reason.
+    """Return the gangs that would take capacity away from a gang that already has some of its nodes.
 
-    These are the gangs without nodes of their own that ``result`` puts on new nodes, or on that gang's nodes.
+    They must wait, and each is returned with the reason. Only gangs without nodes of their own are affected.
     """
     begun = [gang for gang, reasons in incomplete.items() if gang.claims and _is_contested(reasons)]
     if not begun:
@@ -138,7 +140,11 @@ def _overtaking(
 
 
 def _likely_to_fit(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
-    """Return the first gangs by rank that request no more than ``result`` gave to all of these gangs together."""
+    """Estimate which incomplete gangs would fit if the other incomplete gangs were left out.
+
+    The room that ``result`` gave to all incomplete gangs is handed out again, one whole gang at a time, in order of
+    rank.
+    """
     placed, chosen = {placement.pod for placement in result.placements}, list[Gang]()
     left = Resources.total(pod.requests for gang in incomplete for key, pod in gang.pods.items() if key in placed)
     ranked, total = sorted((g for g, reasons in incomplete.items() if _is_contested(reasons)), key=_gang_rank), left
@@ -157,10 +163,10 @@ def _likely_to_fit(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult
 def _retry_alone(
     inputs: SchedulingInput, result: SchedulingResult, left_out: Mapping[Gang, _Reasons]
 ) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
-    """Add the gangs that were left out to ``result`` one by one, if they fit. Also returns why the others wait.
+    """Try to add the ``left_out`` gangs to ``result``, one at a time. Return the new result, and why the others wait.
 
-    A gang is tried without the launch rate and protected mode, which only spread launches over time. If it fits, it
-    gets as many nodes as they allow now. Later gangs wait for it, so that they do not all hold half of their nodes.
+    A gang is added if it would fit without launchesPerMinute and protected mode. It then gets as many nodes as these
+    two allow now. Later gangs wait until it is complete.
     """
     left_out, delayed, failed = dict(left_out), dict[Gang, _Reasons](), dict[object, _Reasons]()
     unbraked = msgspec.structs.replace(inputs.limits, launches_per_minute=1 << 30)
@@ -222,7 +228,10 @@ def _why_incomplete(inputs: SchedulingInput, gangs: Iterable[Gang], result: Sche
 
 
 def _with_room(inputs: SchedulingInput, pool: str, why: Reason, room: int, gang: Gang) -> Reason:
-    """Return a pool's reason, prefixed with the number of the gang's pods that have ``room``, if there are any."""
+    """Return the pool's refusal reason with a prefix such as "room for 5 of 8, then".
+
+    ``room`` is the number of the gang's pods that fit. If it is 0, the reason is returned unchanged.
+    """
     if not room:
         return why
     message = why.message
@@ -235,7 +244,7 @@ def _with_room(inputs: SchedulingInput, pool: str, why: Reason, room: int, gang:
 
 
 def _with_refusals(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
-    """Return the result with a refusal in the gang's words for each pod of these gangs that has no place."""
+    """Return the result with a refusal for each unplaced pod of these gangs. The refusals name the pod's gang."""
     if not incomplete:
         return result
     placed, refusals = {placement.pod for placement in result.placements}, {r.pod: r for r in result.refusals}

@@ -194,10 +194,11 @@ def _offerings(fact: InstanceTypeFacts, market: Market, subnets: Mapping[Zone, S
 def _reserved_offerings(
     fact: InstanceTypeFacts, market: Market, node_class: NodeClass, subnets: Mapping[Zone, Subnet]
 ) -> tuple[Offering, ...]:
-    """Return one offering for each capacity reservation that the class has for this instance type.
+    """Return one offering for each of the class's capacity reservations for this instance type.
 
-    Reservations in a zone without a subnet are skipped. Those that EC2 is least likely to take back come first.
-    Reserved capacity is already paid for, so its price is a ten-millionth of the list price, as in Karpenter.
+    A reservation is skipped if the class has no subnet in its zone. Interruptible reservations come last.
+
+    Reserved capacity is already paid for, so it gets a price close to zero, as in Karpenter.
     """
     return tuple(
         Offering(

@@ -125,10 +125,10 @@ class Usage(msgspec.Struct):
         return offerings.every & ~beyond & ~self.reservations.closed(offerings)
 
     def choose(self, offerings: OfferingIndex, nodes: Iterable[NewNode]) -> list[Purchase]:
-        """Return a purchase for each of the nodes that the limits and brakes allow.
+        """Buy as many of the nodes as the limits allow, and return a purchase for each.
 
-        Each purchase gets as many fallback offerings as the limits allow, and is added to this usage. When a node is
-        refused, the reason is stored in ``held`` under its pool.
+        The purchases are added to this usage. Each gets as many fallback offerings as the limits allow. If a node is
+        refused, the reason is stored in ``self.held`` under its pool's name.
         """
         purchases, closed = list[Purchase](), set[PoolName]()
         # After a refusal, the pool's remaining nodes are skipped: their pods are packed again on what is allowed.
@@ -253,10 +253,10 @@ class Usage(msgspec.Struct):
                 purchase.offerings |= 1 << i
 
     def _try_to_grow(self, purchase: Purchase, amounts: Mapping[str, int], price: int) -> bool:
-        """Count the purchase as at least these amounts and this price, if the limits allow that.
+        """Try to raise the resources and the price that a purchase counts for, and return whether the limits allow it.
 
-        Returns True after updating the purchase and the usage. Returns False and changes nothing if a limit would be
-        exceeded, or if ``inputs.narrow`` forbids the growth.
+        This makes room for a larger fallback offering. On success, the purchase and this usage are updated. On failure
+        nothing changes.
         """
         limits, used, ceiling = self.pools[purchase.pool].limits, self.used[purchase.pool], self.inputs.limits
         dearer = max(0, price - purchase.price)
@@ -274,10 +274,10 @@ class Usage(msgspec.Struct):
         return True
 
     def _enforce_min_values(self, offerings: OfferingIndex, purchases: list[Purchase]) -> list[Purchase]:
-        """Cancel purchases until the rest meet their pools' minValues, and return the rest.
+        """Return the purchases that have enough fallback offerings to meet their pools' minValues.
 
-        Purchases compete for the same limits, which can leave several with too few fallback offerings. The last of
-        these is cancelled first, and the earlier ones then get more fallbacks.
+        The other purchases are cancelled, the last one first. Each cancellation frees part of the limits, so the
+        remaining purchases can get more fallbacks.
         """
         short = [purchase for purchase in purchases if self._min_values_refusal(offerings, purchase) is not None]
         while short:
@@ -351,7 +351,8 @@ def _largest_capacity(claim: NodeClaim, inputs: SchedulingInput) -> dict[str, in
 def _highest_price(claim: NodeClaim, inputs: SchedulingInput) -> int:
     """Return the highest hourly price that the claim can have, in nano-dollars; 0 if no offering matches.
 
-    After the launch, that is the price of its offering. Before, it is the price of its most expensive possible one.
+    For a launched claim, that is its actual price. Otherwise it is the price of the most expensive offering that it may
+    get.
     """
     known = {k: v for k, v in claim.meta.labels.items() if k in {names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE}}
     required = Requirements.of(claim.requirements) & Requirements.from_labels(known)

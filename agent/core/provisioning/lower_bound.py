@@ -19,12 +19,9 @@ def lower_bound(offerings: OfferingIndex, demands: Sequence[Demand]) -> int:
 
     Pods that fit no offering are ignored. For a few pods, the result is the exact optimum.
 
-    For more pods, each instance type's price is divided among its resources, which gives unit prices. Each pod is
-    charged for its requests, on whichever fitting type is cheapest for the pod. The pods of a node then never pay
-    more than the node costs, so the sum of all charges is a lower bound.
-
-    Any unit prices give a valid bound; those from the linear programme give a tight one. They are computed once for
-    all types together and once for each kind of type, and the higher bound is used.
+    For more pods, each instance type's price is split into unit prices for its resources. Each pod is charged for its
+    requests on the type that is cheapest for it. A node's pods never pay more than the node costs, so the sum of the
+    charges is a lower bound. The unit prices come from the linear programme, which makes the bound tight.
     """
     packing = Packing(offerings, demands)
     if (exact := exact_nodes(packing)) is not None:
@@ -42,10 +39,10 @@ def lower_bound(offerings: OfferingIndex, demands: Sequence[Demand]) -> int:
 
 
 def _total_charge(packing: Packing, served: Sequence[tuple[Demand, int]], kinds: Iterable[int]) -> float:
-    """Return the total charge for all pods, as described in ``lower_bound``.
+    """Charge each pod for its requests at the lowest possible unit prices, and return the sum.
 
-    ``served`` pairs each demand (identical pods) with the bit mask of the offerings that fit it. Each bit mask in
-    ``kinds`` is a set of offerings that gets its own unit prices for resources.
+    ``lower_bound`` explains why this is a lower bound. ``served`` pairs each set of identical pods with the mask of the
+    offerings that fit. Unit prices are computed separately for each mask in ``kinds``.
     """
     offerings, nothing = packing.offerings, (0,) * len(packing.offerings.resources)
     totals, rates = dict[int, Vector](), defaultdict[int, list[list[float]]](list)

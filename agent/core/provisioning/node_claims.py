@@ -160,13 +160,12 @@ def with_pods(launch: Launch, pods: Collection[PodKey], requests: dict[PodKey, R
 def with_cheaper_fallbacks(
     launches: Sequence[Launch], types: Mapping[ClassName, Sequence[InstanceType]], ceiling: int | None
 ) -> tuple[Launch, ...] | None:
-    """Return the launches with fewer fallback offerings, so that together they surely cost less than ``ceiling``.
+    """Remove expensive fallback offerings from the launches, so that their total price stays below ``ceiling``.
 
-    Returns None if that is impossible. Without a ceiling, the launches are returned unchanged.
+    Returns the changed launches, or None if that is impossible. Without a ceiling, they are returned unchanged.
 
-    Each launch gets a share of the ceiling in proportion to its price. It keeps only its planned capacity type, since
-    on-demand in place of spot would cost more. First, zones are dropped where the planned instance type costs too
-    much. Then instance types are dropped that cost too much in any remaining zone.
+    The ceiling is divided among the launches in proportion to their prices. Each launch keeps only its planned capacity
+    type. It then loses the zones, and after that the instance types, that exceed its share.
     """
     total = sum(launch.price_nano_usd for launch in launches)
     if ceiling is None or not total:
@@ -241,11 +240,13 @@ def _claim_name(seed: str, pool: PoolName, number: int) -> ClaimName:
 
 
 def _claim_requirements(required: Requirements, offerings: OfferingIndex, mask: int) -> tuple[Requirements, bool]:
-    """Return a claim's requirements, narrowed to the offerings in ``mask``, and whether minValues were lowered.
+    """Return the requirements for a claim that may use the offerings in ``mask``, and whether minValues were lowered.
 
-    Zones are listed only if ``required`` restricts them, or if the DaemonSets differ from zone to zone. For reserved
-    offerings, the requirements name their one capacity reservation. If fewer values exist than a minValues asks for,
-    it is lowered to that number. This never happens under the policy Strict.
+    The requirements list the instance types and capacity types. They also list zones and reservations where those
+    matter.
+
+    A minValues that cannot be met is lowered to the number of values that exist. This happens only under the policy
+    BestEffort.
     """
     by_key = dict(required.without(SIMULATED).by_key)
     chosen: dict[str, frozenset[str]] = {
@@ -273,9 +274,8 @@ def _claim_requirements(required: Requirements, offerings: OfferingIndex, mask: 
 def _claim_labels(template: NodeTemplate, requirements: Requirements) -> dict[str, str]:
     """Return the labels of a new claim: the pool's labels, plus labels that follow from the requirements.
 
-    If a requirement allows several values and the instance does not decide the label, one value is picked. Otherwise
-    the node would lack the label, and its pods would never run there. Karpenter picks at random; here the value is
-    the same every time.
+    If a custom label may have several values, one is picked, so that pods that select the label can run on the node.
+    Unlike Karpenter, this always picks the same value.
     """
     # Left to itself, EC2 would take any partition, also one that the pods cannot use.
     decided = (DECIDED | template.decided) - {names.PARTITION}

@@ -112,10 +112,10 @@ class _Corrections(msgspec.Struct):
     _resources: dict[_Resource, NodeOverlay] = {}
 
     def apply(self, overlay: NodeOverlay) -> NodeOverlay:
-        """Record the prices and resources that the overlay sets, and return the overlay.
+        """Record the prices and resources that the overlay sets, unless an earlier overlay has set them.
 
-        Anything that an earlier overlay has set stays as it is. An invalid or conflicting overlay sets nothing, and
-        is returned with its faults.
+        Returns the overlay. If it is invalid or conflicts with another overlay, nothing is recorded, and the returned
+        copy lists the fault.
         """
         if overlay.faults:
             return overlay
@@ -209,7 +209,10 @@ def _selects_type(labels: Mapping[str, str], kind: InstanceType, selected: Requi
 
 
 def _divided_class_fault(name: ClassName, meant: Iterable[_Pool], pools: Iterable[_Pool]) -> str:
-    """Return the fault message for an overlay that sets a capacity for only the ``meant`` pools of a class."""
+    """Return the fault message for an overlay that changes capacity for some pools of a class, but not for all.
+
+    ``meant`` are the pools that the overlay selects, and ``pools`` are all pools that use the class.
+    """
     selected = sorted(str(p) for p in meant)
     others = sorted(str(p) for p in pools if str(p) not in selected)
     return (

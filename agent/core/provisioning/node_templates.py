@@ -74,10 +74,10 @@ def too_small(pool: NodePool, kind: InstanceType) -> bool:
 
 
 def split_by_daemonsets(template: NodeTemplate, daemons: Iterable[Pod]) -> list[NodeTemplate]:
-    """Split the template into variants that run different DaemonSets, and so have different room for pods.
+    """Split the template into variants whose nodes run different DaemonSets.
 
-    This is needed if the pool allows several values for a label, and a DaemonSet selects nodes by that label. Each
-    value that a DaemonSet names gets a variant, and one more variant covers all other values.
+    A pool may allow several values for a label that a DaemonSet selects. Its nodes then differ in their room for pods.
+    Each selected value gets its own variant, and one more variant covers the remaining values.
     """
     templates = [template]
     selected = [entry for daemon in daemons for terms in alternatives(daemon) for entry in terms]

@@ -251,13 +251,13 @@ class OfferingIndex(msgspec.Struct, eq=False):
         return self.listed[lowest(mask)].price
 
     def launchable(self, mask: int) -> int:
-        """Narrow ``mask`` to the offerings that can be in one launch request with its cheapest offering.
+        """Return the part of ``mask`` that can be sent to EC2 in one launch request. It includes the cheapest offering.
 
-        ``mask`` holds the offerings that fit a node's pods. The result has a single template and tenancy.
+        ``mask`` holds the offerings that fit a node's pods. One request has a single template and tenancy.
 
-        EC2 may combine any listed type with any listed zone. That matters if DaemonSets differ between zones or
-        capacity types. Then only the types that fit the pods everywhere are kept. If that would drop the cheapest
-        offering, only its zone and capacity type are kept instead.
+        EC2 may launch any listed type in any listed zone. So if DaemonSets differ by zone or capacity type, only types
+        that fit everywhere are kept. If the cheapest offering is not among them, the request is limited to its zone and
+        capacity type instead.
         """
         first = self.listed[lowest(mask)]
         mask &= self.mask_of_template(first.template)
@@ -295,9 +295,9 @@ class OfferingIndex(msgspec.Struct, eq=False):
         return self._selected[key]
 
     def named(self, mask: int) -> tuple[tuple[InstanceType, ...], int]:
-        """Return the instance types that a launch lists for ``mask``, and the mask of their offerings in it.
+        """Choose the cheapest instance types in ``mask``, at most ``MAX_TYPES``, to be listed in a launch.
 
-        These are the cheapest types, at most ``MAX_TYPES``.
+        Returns these types, and ``mask`` narrowed to their offerings.
         """
         if mask not in self._named:
             kinds, kept, left = list[InstanceType](), 0, mask
@@ -365,10 +365,11 @@ def bits(mask: int) -> Iterator[int]:
 
 
 def _masks_by_amount(amounts: Sequence[int]) -> tuple[list[int], list[int]]:
-    """Return a lookup table from an amount of one resource to the offerings that have at least that much.
+    """Build a table for finding the offerings that have at least a given amount of one resource.
 
-    ``amounts`` has one entry per offering. The first list holds the distinct amounts in ascending order, and the
-    second the bit mask for each. The masks end with an extra 0, for amounts that no offering reaches.
+    ``amounts[i]`` is the amount that offering i has. Returns two parallel lists: the distinct amounts in ascending
+    order, and for each the mask of the offerings that reach it. The second list ends with an extra 0, for larger
+    amounts.
     """
     groups: defaultdict[int, int] = defaultdict(int)
     for number, amount in enumerate(amounts):

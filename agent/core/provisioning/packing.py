@@ -97,9 +97,10 @@ class Packing(msgspec.Struct):
         return sum(units * self.demands[number].size for node in nodes for number, units in node.content)
 
     def joined(self, one: Requirements, other: Requirements) -> tuple[Requirements, int]:
-        """Combine two sets of requirements; also return the mask of the offerings that meet both.
+        """Intersect two sets of requirements. Return the intersection, and the mask of the offerings that meet it.
 
-        The mask is -1 (every offering) if ``other`` is empty or equal to ``one``, and 0 if they conflict.
+        The mask is 0 if the requirements conflict. It is -1, meaning no restriction, if ``other`` adds nothing to
+        ``one``.
         """
         if not other.by_key or one == other:
             return one, -1
@@ -116,8 +117,8 @@ class Packing(msgspec.Struct):
     def cost(self, number: int) -> float:
         """Return the estimated cost of one unit of ``demands[number]``, or 0 if it fits no offering.
 
-        On each offering, the unit pays a share of the price: the largest fraction that it takes of any resource. The
-        result is the lowest such cost.
+        A unit that takes a quarter of a node's scarcest resource costs a quarter of the node's price. The cheapest
+        offering by this measure counts.
         """
         if number not in self._costs:
             demand, offerings = self.demands[number], self.offerings
@@ -130,10 +131,10 @@ class Packing(msgspec.Struct):
         return self._costs[number]
 
     def diverse(self, mask: int, opened: int) -> int:
-        """Return ``mask`` narrowed to the offerings with which one launch can meet its pool's minValues.
+        """Return ``mask`` without the offerings of pools whose minValues it cannot meet.
 
-        A template that has too few values in ``mask`` loses all its offerings. ``opened`` holds the offerings that fit
-        the node's first pod. The policy BestEffort lowers minValues to the number of values in ``opened``.
+        ``opened`` is the mask of the offerings that fit the node's first pod. Under the policy BestEffort, minValues
+        never asks for more values than ``opened`` has.
         """
         for template, floors in self.min_values:
             left = mask & template

@@ -141,10 +141,10 @@ class PodPlacement(msgspec.Struct):
                 self.waiting[number] = [key for key in keys if key not in places]
 
     def keep_promises(self) -> None:
-        """Put waiting pods on the nodes that were bought for them and are booked or not initialized yet.
+        """Put each waiting pod on the node that was bought for it, if that node is still starting or is booked.
 
-        Room, labels and taints are checked, but rules about other pods are not. Without this step, a different order
-        of placement could leave a pod without a place, and a second node would be bought for it.
+        This runs before all other placement, so that no other pod takes that room. The node's room, labels and taints
+        are checked. Rules about other pods are not.
         """
         number_of = {key: number for number, keys in self.waiting.items() for key in keys}
         for node in (node for node in self.nodes if not node.initialized or node.is_booked):
@@ -162,9 +162,9 @@ class PodPlacement(msgspec.Struct):
     def _groups_in_order(self) -> list[int]:
         """Return the numbers of the groups that have waiting pods, in the order in which to place them.
 
-        1. Groups with affinity to themselves, largest first.
-        2. Groups with anti-affinity or spread by a key other than the host name.
-        3. Groups that only the rules of other pods count.
+        1. Groups with affinity to their own pods, largest first.
+        2. Groups with anti-affinity or topology spread across zones, or any other key but the host name.
+        3. Groups without such rules, whose pods are selected by other pods' rules.
         4. Groups with affinity to other pods.
         5. All other groups.
         """
@@ -260,10 +260,10 @@ class PodPlacement(msgspec.Struct):
         return self._accepting[key]
 
     def _allows_new_node(self, number: int, level: int, new: Iterable[NewPods]) -> bool:
-        """Return whether the group's rules about sharing a node let one of its pods go to a new node.
+        """Return whether the group's per-node affinity rules allow one of its pods on a new node.
 
-        If the pod must share a node with other pods, those must be getting new nodes too. ``new`` lists the pods
-        that are.
+        A pod that must share a node with other pods is allowed only if those pods get new nodes too. ``new`` lists the
+        pods that do.
         """
         rule = self.groups[number].hosts[level]
         if rule.needs:
@@ -277,8 +277,11 @@ class PodPlacement(msgspec.Struct):
     ) -> _Domain | None:
         """Return the best domain that the topology rules allow for the group's next pod, or None.
 
-        Preferences, most important first: where most of the group can go, existing nodes, pool weight, not blocking
-        other pods, order of the node affinity terms, price, fewest pods. Full nodes are removed from the candidates.
+        The best domain is the one where most pods of an affinity group can go. Ties are broken by these criteria, in
+        order: it has an existing node, its pool has a higher weight, it breaks fewer spread constraints, it matches an
+        earlier affinity term, it is cheaper, it has fewer pods.
+
+        As a side effect, full nodes are removed from the candidates.
         """
         rules, group = self.rules(number, level), self.groups[number]
         rule, leasts = _without_needs(group.hosts[level], waived), rules.leasts()
@@ -337,10 +340,10 @@ class PodPlacement(msgspec.Struct):
     def _start_affinity_group(
         self, number: int, level: int, chosen: tuple[list[_Domain], Domains], new: list[NewPods]
     ) -> None:
-        """Prepare to place the first of some pods that have affinity to each other.
+        """Prepare to place the first of several pods that must run in the same domain.
 
-        Each of these pods adds a vote to every candidate domain that it could go to, so that the first pod picks a
-        domain that suits most. If the pods must share one node, they are also placed here.
+        Counts for each candidate domain how many of these pods could go there, and stores the count in its ``votes``.
+        If the pods must even share one node, this also places them.
         """
         candidates, domains = chosen
         waived = self.rules(number, level).waived()
@@ -361,8 +364,8 @@ class PodPlacement(msgspec.Struct):
     ) -> None:
         """Place as many of the group's pods as possible on a single node.
 
-        An existing node is preferred to a new node that holds equally many. Afterwards ``new`` is cleared on every
-        candidate domain, so that no second node is bought for the group.
+        An existing node is preferred if it holds as many pods as a new one. Afterwards, the candidate domains allow no
+        further new node for this group.
         """
         candidates, domains = chosen
         group, rules = self.groups[number], self.rules(number, level)
@@ -395,9 +398,9 @@ class PodPlacement(msgspec.Struct):
 
 
 def _count_placeable_pods(rules: TopologyRules, values: Values, entries: Sequence[Entry], most: int) -> int:
-    """Return how many pods, up to ``most``, the domain can take before a topology rule forbids the next one.
+    """Return how many pods in a row the topology rules allow in this domain, at most ``most``.
 
-    The first pod must already be allowed, so the result is at least 1.
+    The caller must have checked that the first pod is allowed, so the result is at least 1.
     """
     several = 1
     add_to_counts(entries, 1)

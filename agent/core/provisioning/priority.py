@@ -56,10 +56,9 @@ def _schedule_in_tiers(inputs: SchedulingInput, priorities: list[int]) -> Schedu
 
 
 def _schedule_until_stable(asked: SchedulingInput) -> SchedulingResult:
-    """Repeat the scheduling while it makes progress, and return the last result.
+    """Run the scheduler repeatedly until no more pods get a place, and return the last result.
 
-    The nodes bought in one run may have room for pods that the same run refused. Another run follows only if pods
-    are still refused and the last run added both launches and placements.
+    Repeating helps because the nodes bought in one run may have spare room for pods that this run refused.
     """
     while True:
         before, result = asked.decided, schedule(asked)

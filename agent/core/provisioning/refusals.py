@@ -62,10 +62,10 @@ class Refusals(msgspec.Struct):
         }
 
     def of(self, group: PodGroup, others: str | None) -> tuple[tuple[str, Reason], ...]:
-        """Return why the group gets no node, as a (pool name, reason) pair for each pool, highest weight first.
+        """Return why the group's pods get no node, as one (pool name, reason) pair per pool, highest weight first.
 
-        A reason that does not depend on a pool is returned alone, with an empty name. ``others`` describes the rule
-        about other pods (affinity or spread) that blocks the group, if any.
+        If the cause has nothing to do with pools, there is a single pair with an empty name. ``others`` describes the
+        affinity or spread rule that blocks the pods, if there is one.
         """
         if group.example.device_refusal:
             return (("", Reason("FailedScheduling", group.example.device_refusal)),)
@@ -185,9 +185,10 @@ def _missing_reservation_text(every: OfferingIndex, pool: NodePool, key: str, re
 
 
 def _pool_advice(every: OfferingIndex, step: _Step, partner: _Step | None) -> str:
-    """Return advice for a pool whose requirements leave no instance type.
+    """Return advice for a pool whose requirements together match no instance type.
 
-    ``step`` is the requirement that removed the last types. ``partner`` is an earlier one that conflicts with it.
+    ``step`` is the requirement that ruled out the last remaining types. ``partner`` is an earlier requirement that
+    contradicts ``step``, if there is one.
     """
     if not step.mask:
         there = every.values(-1, step.key)
@@ -342,7 +343,7 @@ def _volume_text(group: PodGroup, key: str) -> str:
 
 
 def _pair_advice(offerings: OfferingIndex, step: _Step, partner: _Step, group: PodGroup) -> str:
-    """Return advice for two constraints of the pod that leave no type in combination."""
+    """Return advice for a pod with two constraints, ``step`` and ``partner``, that no instance type meets together."""
     if step.resource < 0:
         both = f"no type has both {partner.text} and {step.text}"
         for other, mine in ((partner, step), (step, partner)):
@@ -355,9 +356,9 @@ def _pair_advice(offerings: OfferingIndex, step: _Step, partner: _Step, group: P
 
 
 def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step], group: PodGroup) -> str:
-    """Return advice for a pod whose constraint leaves none of the pool's instance types.
+    """Return advice for a pod with a constraint that none of the pool's instance types meets.
 
-    ``at`` is a pair: the bit mask of the offerings that the earlier constraints left, and the failing constraint.
+    ``at`` is a pair. It holds the mask of the offerings that met all earlier constraints, and the failing constraint.
     """
     left, step = at
     every = _class_offerings(offerings, pool.name)

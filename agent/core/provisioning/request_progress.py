@@ -57,7 +57,7 @@ class Answers(msgspec.Struct, frozen=True):
 
 
 def answer_requests(cluster: ClusterState, scheduled: SchedulingResult) -> Answers:
-    """Return the writes of conditions and the openings of booked nodes that are due after this scheduling result."""
+    """Return this cycle's actions for ProvisioningRequests: updating their conditions and uncordoning their nodes."""
     snapshot = cluster.snapshot
     if not snapshot.requests and not any(map(booked_for, snapshot.claims)):
         return Answers()
@@ -87,7 +87,10 @@ def request_progress(
 
 
 def _inactive_progress(request: ProvisioningRequest, now: datetime) -> Progress:
-    """Return the progress of a request that wants no room now: it is not Joinery's, is over, or has unknown pods."""
+    """Return the progress of a ProvisioningRequest that needs no nodes now.
+
+    Such a request belongs to another autoscaler, has ended, is not accepted yet, or has an invalid pod template.
+    """
     if not request.provisioning_class:
         return Progress(request, "Ignored", Reason("OtherClass", "it is meant for another autoscaler"), False)
     over: State
@@ -166,10 +169,10 @@ def _status_write(progress: Progress) -> WriteRequestStatus | None:
 
 
 def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[list[OpenNodes], list[datetime]]:
-    """Return the actions that open booked nodes now, and the times at which further nodes are due.
+    """Return the actions that uncordon the nodes booked for ProvisioningRequests, and the times when more are due.
 
-    While other pods are pending, a request's nodes are opened one at a time. Each opening makes kube-scheduler retry
-    every pending pod, and a failed try removes the pod's nomination, which is all that keeps its room.
+    While unrelated pods are pending, only one node per request is uncordoned at a time. Otherwise kube-scheduler could
+    clear the nominations of the request's pods, and give their room away.
     """
     now, active = cluster.snapshot.now, {one.request.key: one for one in active_requests(cluster)}
     waiting, on_node = {pod.key: pod for pod in pending(cluster.snapshot)}, defaultdict[str | None, list[PodKey]](list)

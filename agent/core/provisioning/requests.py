@@ -156,10 +156,10 @@ def ready_nodes(cluster: ClusterState) -> frozenset[str]:
 
 
 def with_bookings(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingInput:
-    """Return the input with each booked node open to the pods of its request, and closed to all others.
+    """Return the scheduler's input, changed so that a node booked for a request takes only that request's pods.
 
-    The node's cordon is replaced by a ``booking_taint``, and the request's pods get a toleration for it. A node whose
-    request has ended is about to be opened, so it takes any pod.
+    For planning, the node's cordon is replaced by a taint that only these pods tolerate. If the request has ended, the
+    node takes any pod.
     """
     if not cluster.snapshot.requests and not any(map(booked_for, cluster.snapshot.claims)):
         return inputs
@@ -175,7 +175,10 @@ def _tolerating(pod: Pod) -> Pod:
 
 
 def _booked_node(pair: StateNode, booking: RequestPods | None) -> StateNode:
-    """Return a booked node with the request's taint in place of its cordon, and promised to the real pods that came."""
+    """Return a copy of a booked node for planning: tainted for its request instead of cordoned.
+
+    The copy is also marked as bought for those of the request's pods that exist by now.
+    """
     node, claim = pair.node, pair.claim
     added = (booking_taint(booking.request.key),) if booking is not None else ()
     if node is not None:

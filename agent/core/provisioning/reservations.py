@@ -34,9 +34,9 @@ class Reservations(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, inputs: SchedulingInput) -> "Reservations":
-        """Return the free places of each reservation.
+        """Count how many more instances each capacity reservation can take.
 
-        Starts from the numbers that EC2 reported, and subtracts the claims that may be too recent to be in them.
+        The counts come from EC2. Claims that were launched after EC2 was last asked are subtracted.
         """
         classes = sorted({pool.node_class for pool in inputs.pools})
         left = dict(_free_places(_Types(tuple([inputs.instance_types.get(name, ()) for name in classes]))))
@@ -51,9 +51,10 @@ class Reservations(msgspec.Struct, frozen=True):
             self.left[name] -= places
 
     def closed(self, offerings: OfferingIndex) -> int:
-        """Return the mask of the reserved offerings that are ruled out by a full reservation or by minValues.
+        """Return the mask of the reserved offerings that cannot be launched.
 
-        A reservation has one type in one zone, so it cannot meet a minValues above 1 (except under BestEffort).
+        These are the offerings of full reservations, and those of pools with a strict minValues above 1. A reservation
+        has only one instance type, so it cannot meet such a minValues.
         """
         reserved = union(_reservation_masks(offerings).values())
         wide = union(
@@ -64,11 +65,11 @@ class Reservations(msgspec.Struct, frozen=True):
         return self._full_mask(offerings) | wide
 
     def usable(self, offerings: OfferingIndex, node: NewNode) -> int:
-        """Return the bit mask of the node's offerings, without those in full reservations.
+        """Return the mask of the node's offerings, without those of full reservations.
 
-        Returns 0 if the node's pods must be packed again. That happens if its cheapest offering is in a full
-        reservation and the cheapest remaining one is not reserved. The pods were chosen for the reserved type, and
-        would fit another type poorly. A node without pods never needs packing again.
+        Returns 0 if the node was planned for a reservation that is now full, and the next best offering is not
+        reserved. The caller then packs the node's pods again for another type. A node without pods is exempt from this
+        rule.
         """
         left = node.offerings & ~self._full_mask(offerings)
         if left == node.offerings or not left or not node.content:
@@ -78,10 +79,10 @@ class Reservations(msgspec.Struct, frozen=True):
         return left if suits else 0
 
     def refusal(self, pool: str, offerings: OfferingIndex, serving: int) -> Reason | None:
-        """Return why none of the reserved offerings in the bit mask ``serving`` can be launched.
+        """Explain why none of the reserved offerings in the mask ``serving`` can be launched.
 
-        Call this only when none can. The reason names the full reservations or, if none is full, minValues. Returns
-        None if the mask is empty or includes an offering that is not reserved.
+        The reason is that the reservations are full, or else that they cannot meet minValues. Returns None if the mask
+        is empty, or if it includes offerings that are not reserved.
         """
         reserved = _reservation_masks(offerings)
         serving_reservations = sorted(name for name, mask in reserved.items() if mask & serving)

@@ -45,8 +45,8 @@ class _Repelled(NamedTuple):
 def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Iterable[str] = ()) -> dict[PodKey, Reason]:
     """Return the pods for which no more nodes are bought, each with the reason.
 
-    A pod is blocked while it is paused, or if taints keep it off two nodes that were bought for it. ``retried`` holds
-    the keys of pauses to ignore.
+    A pod is blocked while its launches are backing off. It is also blocked if taints keep it off two nodes that were
+    bought for it. ``retried`` holds the keys of backoffs to ignore.
     """
     pods = tuple(pods)
     reasons = held_back(_without_pauses(cluster, frozenset(retried)), pods)
@@ -57,11 +57,13 @@ def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Iterable[s
 
 
 def undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[Notice], dict[str, Backoff]]:
-    """Find taints that keep pods off new nodes although the NodePool does not declare them.
+    """Find taints that keep pods off new nodes, although the NodePool does not declare these taints.
 
-    Returns notices for the pools, and new records for ``Holds.backoffs``. The records pause no pod. They only count
-    the nodes that had each taint, because a startup taint is soon gone again. A notice lasts while the taint keeps a
-    pod off a new node. Once two nodes have had the taint, it lasts as long as the record.
+    Returns warnings for the pools, and records of how many nodes had each taint. The records are stored in
+    ``Holds.backoffs``, but they delay no launch.
+
+    A warning ends when the taint is gone. If two or more nodes had the taint, the warning lasts until the record
+    expires.
     """
     known, now = cluster.snapshot.approvals.holds.backoffs, cluster.snapshot.now
     records, current = dict[str, Backoff](), dict[str, Backoff]()
@@ -98,8 +100,8 @@ def _without_pauses(cluster: ClusterState, keys: frozenset[str]) -> ClusterState
 def _repelled_pods(cluster: ClusterState, pods: Iterable[Pod], *, unpromised: bool = False) -> Iterator[_Repelled]:
     """Yield the pods that cannot run on the node bought for them, because of an undeclared taint.
 
-    With ``unpromised``, nodes that were bought for no particular pod are checked too. Each is checked against the
-    first pod that tolerates the declared taints.
+    With ``unpromised``, this also checks nodes that were not bought for particular pods. Such a node is tested with the
+    first pod that tolerates its declared taints.
     """
     tainted = [
         (claim, node, taints)
@@ -116,10 +118,10 @@ def _repelled_pods(cluster: ClusterState, pods: Iterable[Pod], *, unpromised: bo
 
 
 def _undeclared_node_taints(claim: NodeClaim, node: Node, now: datetime) -> tuple[Taint, ...]:
-    """Return the node's taints that its claim does not declare. Empty if the node is being removed.
+    """Return the taints that the node has but its claim does not declare; none if the node is being removed.
 
-    Ignores taints about the state of this one node, such as not-ready, and taints that go away by themselves. A
-    startup taint does count once the node is initialized and no longer new.
+    Taints about the node's health, such as not-ready, are ignored. So are startup taints, unless they are still there
+    long after the node was initialized.
     """
     if claim.meta.deleted_at is not None or node.has_taint(names.DISRUPTED_TAINT):
         return ()
@@ -139,9 +141,9 @@ def _declares(owner: NodeClaim | NodePool, taint: Taint) -> bool:
 def _taint_record(
     cluster: ClusterState, pool: NodePool, one: _Repelled, before: Backoff | None, joined: datetime
 ) -> Backoff:
-    """Return the updated record of an undeclared taint, after one more new node was found to have it.
+    """Return the record of an undeclared taint, updated because one more new node has that taint.
 
-    ``before`` is the previous record, if any. ``tries`` in the result is the number of nodes so far.
+    ``before`` is the previous record, if any. The result's ``tries`` is the number of nodes that had the taint.
     """
     pool_generation, class_generation = generations(cluster, pool)
     sentence = (

@@ -212,9 +212,9 @@ def _host_rule(pod: Pod, keeps_out: Iterable[tuple[str, int]], selectors: Select
 
 
 def _count_running(scheduling: Scheduling, nodes: Iterable[ExistingNode], running: Iterable[Running]) -> None:
-    """Create the topology spread counts that the pods to schedule need, and count the running pods.
+    """Set up the topology spread counts for the pods to schedule, and count the running pods in them.
 
-    A spread has a domain wherever a node exists. As in Karpenter, it also has one wherever a pool could launch a node.
+    As in Karpenter, a domain counts if it has a node or if a pool could launch a node there.
     """
     topology, everything = scheduling.placement.topology, scheduling.domains(limited=False)
     for rules in dict.fromkeys(group.rules for group in scheduling.placement.groups):
@@ -228,7 +228,10 @@ def _count_running(scheduling: Scheduling, nodes: Iterable[ExistingNode], runnin
 
 
 def _run_round(scheduling: Scheduling) -> bool:
-    """Place the waiting pods and buy nodes for them within the limits; return whether another round could do more."""
+    """Place the waiting pods, and buy nodes for them within the limits.
+
+    Returns True if pods are still waiting and another round might place them.
+    """
     before = (len(scheduling.bought), len(scheduling.closed), len(scheduling.placement.unavailable))
     new = scheduling.placement.schedule(scheduling.domains())
     # A node that is booked for a ProvisioningRequest takes no other pods, so each request is packed by itself.
@@ -244,10 +247,10 @@ def _run_round(scheduling: Scheduling) -> bool:
 
 
 def _buy_nodes(scheduling: Scheduling, weight: int, new_pods: Sequence[NewPods]) -> None:
-    """Pack the pods onto new nodes, and add the nodes that the limits allow to ``scheduling.bought``.
+    """Pack the pods onto new nodes, and add these nodes to ``scheduling.bought`` as far as the limits allow.
 
     ``weight`` is an index into ``scheduling.offerings``, and selects the pools to buy from. Pods that get no node go
-    back to waiting. If the limits allow no node at all, ``weight`` is added to ``scheduling.closed``.
+    back to waiting. If the limits allow no node at all, these pools are closed for the rest of the run.
     """
     offerings, usage, limits = scheduling.offerings[weight], scheduling.usage, scheduling.inputs.limits
     alike = _group_for_packing(offerings, scheduling.placement.groups, new_pods)
@@ -302,10 +305,10 @@ def _group_for_packing(
 
 
 def _build_result(scheduling: Scheduling, refused: dict[PodKey, Reason]) -> SchedulingResult:
-    """Build the result of the run: its launches, placements in binding order, refusals and prices.
+    """Build the result of the run: launches, placements in binding order, refusals and prices.
 
-    ``refused`` holds the pods that were refused before the run, and is extended in place. A placed pod is added to it
-    if its rules depend on other pods that got no node.
+    ``refused`` holds the pods that were refused before the run. More are added to it: those whose affinity requires
+    another pod that got no node.
     """
     inputs, placement = scheduling.inputs, scheduling.placement
     launches = _build_launches(scheduling, {})
@@ -359,7 +362,10 @@ def _build_launches(scheduling: Scheduling, stuck: Mapping[PodKey, str]) -> list
 
 
 def _earlier_launches(scheduling: Scheduling, stuck: Collection[PodKey]) -> list[Launch]:
-    """Return the launches of ``inputs.decided``, each with the pods now placed on it, except the ``stuck`` ones."""
+    """Return the launches that were decided before this run, with their lists of pods brought up to date.
+
+    The ``stuck`` pods, which cannot be bound, are left out of those lists.
+    """
     decided, on = scheduling.inputs.decided.launches, defaultdict[int, list[PodKey]](list)
     if not decided:
         return []
@@ -390,9 +396,9 @@ def _explain_waiting(scheduling: Scheduling, waiting: Mapping[int, Sequence[PodK
 
 
 def _lower_bound(scheduling: Scheduling, launches: Iterable[Launch]) -> int:
-    """Return a lower bound on the hourly price of this run's new nodes, given the pods that they hold.
+    """Return a lower bound on the hourly price of nodes for the pods that got new nodes in this run.
 
-    The bound lets each pod use any pool that has the same weight as the pod's chosen pool.
+    The bound respects the pools' weights: a pod may only move to a pool of the same weight.
     """
     launched, least = {key for launch in launches for key in launch.pods}, 0
     everything = scheduling.domains(limited=False)

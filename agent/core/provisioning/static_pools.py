@@ -87,10 +87,10 @@ def _replica_launches(
 
 
 def as_written(launch: Launch, pool: NodePool) -> Launch:
-    """Return the launch with its NodeClaim in the form that is sent to the API server.
+    """Return the launch with its NodeClaim as it will be sent to the API server.
 
-    Only a static pool's launch without pods is changed. Its claim requests no resources, and has only the pool's
-    requirements plus any capacity reservation that it uses.
+    Most launches are returned unchanged. The exception is an empty replica of a static pool. Its claim gets no resource
+    requests, and only the pool's own requirements and its capacity reservation.
     """
     if launch.pods or launch.reason.code != "Static":
         return launch

@@ -15,7 +15,7 @@ MOST = 3
 
 
 def topology_refusal(placement: PodPlacement, number: int, everything: Domains, selectors: Selectors) -> str | None:
-    """Return a message that names the topology rules which block the group's next pod in every domain.
+    """Return a message that names the topology rules that leave no domain for the group's next pod.
 
     Returns None if topology rules are not the obstacle. ``number`` is the group's index. ``everything`` holds the
     domains in which nodes could be bought if there were no limits.

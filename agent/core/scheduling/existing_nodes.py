@@ -232,9 +232,10 @@ def _from_launch(
 
 
 def _with_expected_labels(described: Requirements, types: Sequence[InstanceType]) -> Requirements:
-    """Return ``described`` plus the labels that a future node may get from its possible instance types.
+    """Return the labels that a future node may have, as requirements.
 
-    The host name is set to a placeholder.
+    They combine ``described``, which is known for certain, with the labels of the instance types that it allows. The
+    host name is a placeholder.
     """
     possible = [t for t in types if described.get(names.INSTANCE_TYPE).allows(t.name)]
     merged: dict[str, ValueSet] = {

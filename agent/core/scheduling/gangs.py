@@ -126,7 +126,10 @@ def patience(snapshot: Snapshot) -> timedelta:
 
 
 def kept_until(snapshot: Snapshot, gang: Gang) -> datetime | None:
-    """Return when the gang's nodes are given back unless another one becomes ready, or None if it has no nodes."""
+    """Return the deadline by which the gang's next node must become ready, or None if the gang has no nodes.
+
+    After that deadline, all its nodes are given back.
+    """
     bought = [claim.meta.created_at for claim in gang.claims if claim.meta.created_at is not None]
     if not bought:
         return None

@@ -31,7 +31,10 @@ FREE = HostRule()
 
 
 class HostState(msgspec.Struct, frozen=True, gc=False):
-    """For one node: how many of its pods match each selector (``counts``), and how many may (``caps``)."""
+    """Counts the pods on one node by selector, for rules such as anti-affinity and host ports.
+
+    ``counts`` is the number of pods that match each selector. ``caps`` is the highest number allowed.
+    """
 
     counts: Mapping[int, int] = {}
     caps: Mapping[int, int] = {}
@@ -53,7 +56,7 @@ class HostState(msgspec.Struct, frozen=True, gc=False):
         return max(limit, 0)
 
     def bears(self, other: "HostState") -> bool:
-        """Return whether the pods of both nodes could share one node without exceeding the caps of either."""
+        """Return whether the pods of this node and of ``other`` could run on one node without breaking a cap."""
         if not (self.caps or other.caps):
             return True
         return all(

@@ -22,10 +22,10 @@ _Term = PodAffinityTerm | TopologySpread
 
 
 def met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, dict[str, object]]:
-    """Return the field changes that keep running pods from losing a preference when they are moved.
+    """Return changes to running pods, so that moving them cannot break a preference that is met now.
 
-    The result maps each running pod with preferences to new values for its ``Pod`` fields. Preferences that are met
-    now become requirements, and the others are dropped. Empty unless the preference policy is ``Respect``.
+    The result maps each pod to new values for its fields. In these, met preferences have become requirements and unmet
+    preferences are dropped. The result is empty unless the preference policy is ``Respect``.
     """
     preferring = [pod for pod in pods if pod.node_name is not None and _has_preferences(pod)]
     if not preferring or cluster.snapshot.limits.preference_policy != "Respect":

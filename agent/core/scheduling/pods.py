@@ -57,10 +57,10 @@ def gang_sizes(pods: Iterable[Pod]) -> list[str]:
 
 
 def preempting(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey]:
-    """Return the pods for which kube-scheduler is making room by preemption, judging by their nominated node.
+    """Return the pods for which kube-scheduler is making room by preemption.
 
-    A nomination does not count if the node is gone or no longer takes the pod. Joinery also nominates pods itself, to
-    the nodes that it bought or booked for them. Those do not count either: such a pod needs its room until it runs.
+    These are the pods with a nominated node that still accepts them. Nominations that Joinery made itself, for nodes
+    that it bought or booked, do not count.
     """
     nominated = [pod for pod in pods if pod.nominated_node is not None]
     if not nominated:

@@ -47,7 +47,7 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 class Level(msgspec.Struct, frozen=True):
-    """A pod's required constraints plus the preferences not dropped yet, all treated as required."""
+    """One level of strictness for a pod: its required constraints, plus some preferences treated as required."""
 
     alternatives: tuple[Requirements, ...]
     """The node must satisfy one of them."""
@@ -65,12 +65,12 @@ class Level(msgspec.Struct, frozen=True):
         return frozenset(keys - {names.HOSTNAME})
 
     def host(self, matches: frozenset[int], ports: dict[int, int], at_host: set[int]) -> HostRule:
-        """Return the level's rules about pods on the same node, or ``FREE`` if there are none.
+        """Return this level's rules about which pods may share a node, or ``FREE`` if there are none.
 
         Args:
-            matches: The selectors that match the pod.
-            ports: The caps that follow from its host ports.
-            at_host: The selectors that any per-node rule uses.
+            matches: The numbers of the selectors that match the pod.
+            ports: The limits on other pods that follow from the pod's host ports.
+            at_host: The numbers of all selectors that are used by per-node rules.
         """
         caps, wishes = dict(ports), dict[int, int]()
         for term in self.anti_affinity:
@@ -183,10 +183,10 @@ def _with_preferences(
     kept: tuple[Iterable[Affinity], Iterable[AntiAffinity], Iterable[Spread]],
     nodes: Sequence[Requirements],
 ) -> Level | None:
-    """Return the ``required`` level plus these preferences, or None if its node requirements then conflict.
+    """Return the ``required`` level with these preferences added as requirements, or None if they conflict with it.
 
-    ``kept`` holds the preferences about other pods. ``nodes`` holds the preferred node affinity terms, and only the
-    first of them is applied.
+    ``kept`` holds the preferred pod affinities, anti-affinities and spreads. ``nodes`` holds the preferred node
+    affinity terms. Only the first of those terms is added.
     """
     alternatives = required.alternatives
     if nodes:

@@ -43,10 +43,10 @@ class Selectors(msgspec.Struct):
     _memo: dict[tuple[str, tuple[str | None, ...]], tuple[int, ...]] = {}
 
     def number(self, together: Iterable[PodSelector], keys: Iterable[str]) -> int:
-        """Register the set of pods that match all the selectors in ``together``, and return its number.
+        """Return a number that stands for the pods that match all the selectors in ``together``.
 
-        ``keys`` are the topology keys by which these pods are to be counted. A required affinity passes all its terms
-        together, because kube-scheduler counts a pod only if every term selects it.
+        Also records that these pods have to be counted by each topology key in ``keys``. Several selectors are combined
+        for a required pod affinity, where kube-scheduler counts a pod only if every term selects it.
         """
         selected = tuple(dict.fromkeys(together))
         number = self._number_for(frozenset(selected))
@@ -59,7 +59,10 @@ class Selectors(msgspec.Struct):
         return number
 
     def pods_of(self, term: PodAffinityTerm, namespace: str) -> PodSelector:
-        """Return the selector of an affinity term. It covers ``namespace`` unless the term chooses its own."""
+        """Return the pod selector of an affinity term.
+
+        It applies to the namespaces that the term names or selects. If there are none, it applies to ``namespace``.
+        """
         namespaces = set(term.namespaces)
         if term.namespace_selector is not None:
             namespaces |= {n for n, labels in self.namespaces.items() if _selects(term.namespace_selector, labels)}
@@ -103,11 +106,12 @@ class Selectors(msgspec.Struct):
         return ",".join(map(as_written, written)) or "any labels"
 
     def ports(self, host_ports: tuple[HostPort, ...]) -> tuple[dict[int, int], frozenset[int]]:
-        """Express a pod's host ports as selector numbers, so that port conflicts can be found by counting pods.
+        """Convert a pod's host ports into selector numbers, so that port conflicts work like anti-affinity.
 
-        Returns the most pods that the node may have for each number, and the numbers under which this pod is counted.
-        Two pods conflict over a port and protocol if their addresses are equal or one is the wildcard address. So a pod
-        is counted under the port, and also under either its address or the wildcard.
+        Returns (caps, matches). ``caps`` gives, for each number, how many pods with that number a node may have.
+        ``matches`` are the numbers that this pod has.
+
+        Two pods conflict if they use the same port and protocol, either on the same address or on the wildcard address.
         """
         matches: set[int] = set()
         others: set[int] = set()

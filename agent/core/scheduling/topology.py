@@ -86,11 +86,11 @@ class Running(msgspec.Struct, frozen=True):
 
 
 class Topology(msgspec.Struct):
-    """Pod counts per topology domain, for running pods and pods that this plan has placed.
+    """Counts the running and the newly placed pods in each topology domain.
 
-    There are three tables per topology key and selector. ``pods`` counts the selected pods on all nodes, for affinity
-    and anti-affinity. ``inverse`` counts the pods whose required anti-affinity keeps the selected pods out (Karpenter's
-    inverse topologies). ``spreads`` has one table per spread constraint, whose policies decide which nodes count.
+    There are three kinds of tables. ``pods`` counts the pods that match a selector, for affinity and anti-affinity.
+    ``inverse`` counts the pods whose own anti-affinity keeps matching pods away. ``spreads`` has one table for each
+    topology spread constraint.
     """
 
     keys_of: Mapping[int, set[str]]
@@ -136,10 +136,9 @@ class Topology(msgspec.Struct):
         return self.spreads[key]
 
     def see(self, nodes: Iterable[ExistingNode], running: Iterable[Running]) -> None:
-        """Fill the tables from the current cluster.
+        """Count the cluster's running pods in the tables.
 
-        First, each staying node adds its domain to the spread constraints that count the node. Then each running pod
-        is counted in its node's domains.
+        The domain of every node that stays is also added to the spread tables, even if it has no matching pod.
         """
         for node in nodes:
             for spread in self.spreads.values():
@@ -259,7 +258,8 @@ class TopologyRules(msgspec.Struct, frozen=True):
     def allows(self, values: Values, leasts: Sequence[int], waived: frozenset[int]) -> bool:
         """Return whether spread, affinity and anti-affinity allow one more pod on a node in the domains ``values``.
 
-        ``leasts`` and ``waived`` are the results of the methods of those names.
+        ``leasts`` is the pod count of the emptiest domain, for each spread constraint. ``waived`` holds the affinities
+        that need not be met, because this is the first pod of its kind.
         """
         for rule, least in zip(self.spread, leasts, strict=True):
             value = values[rule.at]
@@ -273,10 +273,10 @@ class TopologyRules(msgspec.Struct, frozen=True):
         return not any(table.get(values[at] or "") for at, table in self.anti_affinity)
 
     def crowding(self, values: Values) -> tuple[int, int]:
-        """Return two measures of how crowded the domains ``values`` are for one more of these pods.
+        """Measure how crowded the domains ``values`` are for one more of these pods.
 
-        The first is the number of spread constraints that the pod would break. The second is the number of pods that
-        the constraints already count there. Other pods' constraints are included if they count this pod.
+        Returns (number of spread constraints that the pod would break, number of matching pods already there). This
+        includes other pods' constraints if they select this pod.
         """
         broken = pods = 0
         for at, spread in self.spreads:

@@ -83,11 +83,13 @@ class Storage(msgspec.Struct, frozen=True):
     def situated(
         self, pods: Iterable[Pod], running: Iterable[Pod] = ()
     ) -> tuple[tuple[Pod, ...], dict[PodKey, Reason]]:
-        """Add to each pod what its volumes need: node requirements, attachments and local disk space.
+        """Return copies of the pods that include the needs of their volumes, and reasons for the pods that cannot run.
 
-        Returns copies of the pods, and a reason for each pod whose volumes rule out every node. Such a pod is returned
-        unchanged. A shared volume is attached once, so it counts only for the first pod that uses it. It does not
-        count at all if a ``running`` pod already uses it.
+        The needs are node requirements, volume attachments and local disk space. A pod whose volumes rule out every
+        node is returned unchanged.
+
+        A shared volume is counted for only one pod. It is not counted at all if one of the ``running`` pods already
+        uses it.
         """
         situated, obstacles, shared = [], {}, set(self.attached(running))
         for pod in sorted(pods, key=lambda pod: pod.key):
@@ -262,9 +264,10 @@ def _suits(volume: Volume, claim: VolumeClaim) -> bool:
 
 
 def attached_on(snapshot: Snapshot, storage: Storage, moving: Collection[PodKey]) -> dict[NodeName, dict[str, int]]:
-    """Return, per node and driver, how many volumes are attached or will be attached for the pods bound there.
+    """Return how many volumes each node has attached, by node and then by CSI driver.
 
-    Volumes that only ``moving`` pods use are left out, because those pods request them like any pod being placed.
+    This includes volumes that are about to be attached for pods bound to the node. Volumes that only the ``moving``
+    pods use are left out, because those pods are scheduled anew.
     """
     staying: defaultdict[NodeName, set[tuple[str, str]]] = defaultdict(set)
     leaving: defaultdict[NodeName, set[tuple[str, str]]] = defaultdict(set)

@@ -16,13 +16,13 @@ __all__ = ["PlanInvalid", "binding_order", "verify"]
 
 
 def verify(inputs: SchedulingInput, result: SchedulingResult) -> None:
-    """Check that every pod has exactly one outcome and may run where it is placed, and that all limits hold.
+    """Check that every pod has exactly one outcome, that it may run where it is placed, and that all limits hold.
 
     Rules between pods are checked separately, by ``binding_order``.
 
     Raises:
-        PlanInvalid: with a message that names the pod, launch or limit. Its ``pods`` are the pods on the launches and
-            nodes that are invalid on their own. If there are none, they are the pods of all launches.
+        PlanInvalid: A check failed. Its ``pods`` are the pods on the faulty nodes. If no single node is at fault, they
+            are the pods of all launches.
     """
     pods = {pod.key: pod for pod in inputs.pods}
     try:

@@ -13,7 +13,9 @@ _DELAYS: Final = frozenset({"LaunchRate", "ProtectedMode"})
 
 
 def check_whole_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> None:
-    """Check that a node is launched for a gang only if enough of its pods have a place, or wait for a brake.
+    """Check that no node is launched for a gang that could not start.
+
+    A gang can start if enough of its pods have a place, or are only delayed by the launch rate or protected mode.
 
     Raises:
         PlanInvalid: with the pods of the gang.

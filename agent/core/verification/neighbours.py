@@ -79,7 +79,8 @@ class _Bound(NamedTuple):
 def binding_order(inputs: SchedulingInput, result: SchedulingResult) -> tuple[list[Placement], dict[PodKey, str]]:
     """Find an order in which kube-scheduler can bind the placed pods without breaking a rule between pods.
 
-    Returns the placements in that order, and a reason for each pod that could not be bound.
+    Returns the placements in that order. Pods that cannot be bound in any order are returned separately, each with the
+    reason.
     """
     pods = {pod.key: pod for pod in inputs.pods}
     placed = [pods[p.pod] for p in result.placements]
@@ -121,6 +122,7 @@ class _Binding:
     """Simulates binding pods one after the other, and checks the rules between pods at each step."""
 
     def __init__(self, inputs: SchedulingInput, planned: dict[str, PlannedNode], pods: Sequence[Pod]) -> None:
+        """Index the offerings, and build the rules and the empty counting tables for all ``pods``."""
         self.nodes = planned
         self._everyone = NamespaceLabels(inputs.namespaces, pods)
         self._pools = inputs.pools
@@ -182,9 +184,9 @@ class _Binding:
         return self._labelled.setdefault((pod.meta.namespace, *pod.meta.labels.items()), len(self._labelled))
 
     def _rules_of(self, pod: Pod, labels: int) -> _Rules:
-        """Return the pod's rules about other pods, cached for equal pods.
+        """Return the pod's affinity, anti-affinity and spread rules. Equal pods share one cached result.
 
-        ``labels`` is the pod's number from ``_labels_number``.
+        ``labels`` is a number that stands for the pod's namespace and labels.
         """
         if not (pod.affinity or pod.anti_affinity or pod.spread):
             return _NONE
@@ -277,9 +279,11 @@ class _Binding:
         return self._passed[key]
 
     def _counted_in(self, pod: Pod, labels: int) -> tuple[tuple[_Table, ...], tuple[_Table, ...]]:
-        """Return two sets of tables for the pod, cached by its ``_labels_number``.
+        """Return the counting tables whose selectors match the pod, in two groups.
 
-        The first tables count the pod once it is bound. The second count the pods whose anti-affinity keeps it away.
+        The first group are the tables in which this pod is counted once it is bound. The second group count other pods
+        whose anti-affinity repels this pod. The result is cached by ``labels``, a number that stands for the pod's
+        labels.
         """
         tables = self._counted.get(labels)
         if tables is None:
@@ -352,6 +356,7 @@ class NamespaceLabels:
         return tuple((term.selector, self._namespaces(term, namespace)) for term in terms)
 
     def _namespaces(self, term: PodAffinityTerm, namespace: str) -> frozenset[str]:
+        """Return the namespaces that an affinity term applies to. The default is ``namespace``, the pod's own."""
         if term.namespace_selector is None:
             return frozenset(term.namespaces or (namespace,))
         wanted = term.namespace_selector

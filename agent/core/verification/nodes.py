@@ -79,6 +79,7 @@ class _Offered:
         labels: Mapping[str, str],
         daemons: tuple[Pod, ...],
     ) -> None:
+        """Prepare to compute the room for launches with these requirements and labels."""
         self.types = types
         self.bought = Requirements.of(required)
         self.given = self.bought & Requirements.from_labels({**labels, **_LATER})
@@ -88,9 +89,10 @@ class _Offered:
         self._together: dict[tuple[InstanceTypeName, ...], Resources] = {}
 
     def together(self, launch: Launch) -> Resources:
-        """Return the room that pods surely have: the least of each resource among the launch's instance types.
+        """Return the room that the launch's pods are sure to have, whichever instance type EC2 picks.
 
-        Raises ``PlanInvalid`` if one of the types is not offered as required.
+        That is the smallest amount of each resource among the launch's types. Raises ``PlanInvalid`` if one of the
+        types has no offering that meets the requirements.
         """
         listed = launch.instance_types
         if listed not in self._together:
@@ -117,6 +119,7 @@ class _Launches:
     """Checks launches. Every instance type that a launch may get must suit its pods and have room for them."""
 
     def __init__(self, inputs: SchedulingInput) -> None:
+        """Index the instance types by class and name, and collect one example pod of each DaemonSet."""
         self._errors = inputs.refusals
         self._daemons = daemon_pods(inputs.daemonsets, inputs.bound)
         self._types = {name: {kind.name: kind for kind in listed} for name, listed in inputs.instance_types.items()}
@@ -212,10 +215,10 @@ def _least_room(rooms: Sequence[Resources]) -> Resources:
 
 
 def _may_run(kind: InstanceType, given: Requirements, pod: Pod, place: tuple[str, str] | None = None) -> bool:
-    """Return whether a node of this type with the ``given`` labels meets the pod's node requirements.
+    """Return whether a node of this type, with the ``given`` labels, meets the pod's node requirements.
 
-    Some labels, such as the zone, may have several possible values. An ordinary pod must accept all of them. For a
-    DaemonSet's pod, one is enough. ``place`` restricts the offerings to one zone and capacity type.
+    A label such as the zone may still have several possible values. An ordinary pod must accept all of them, and a
+    DaemonSet's pod at least one. ``place``, if given, fixes the (zone, capacity type).
     """
     if not _depends_on_labels(pod):
         return True

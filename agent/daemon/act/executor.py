@@ -113,9 +113,8 @@ class Actor:
     def carry_out(self, plan: Plan) -> tuple[Action, ...]:
         """Start the plan's actions in the background, and return the ones that were started.
 
-        An action is skipped if its object is busy or backing off. A node is marked for disruption before its
-        replacements are launched. After a crash, the next process can then tell what the replacements are for, and
-        launches nothing twice.
+        An action is skipped if its object is busy or backing off. Replacements are launched only after their old node
+        has been marked for disruption. That order prevents duplicate launches after a crash.
         """
         started, marks = list[Action](), defaultdict[int, list[Future[bool]]](list)
         reviews = sum(key.startswith(_REVIEW) for key in self.busy())
@@ -191,8 +190,8 @@ class Actor:
     def _startable_actions(self, plan: Plan) -> list[Action]:
         """Return the plan's actions that are not backing off.
 
-        Disruptions that wait for replacements come first in the list. A disruption and its replacement launches start
-        together: if one of them is backing off, all are left out.
+        A disruption and its replacement launches are returned together or not at all. Such disruptions come first in
+        the list.
         """
         with self._lock:
             free = [x for x in plan.actions if self._backoff_end(backoff_key(x)) <= plan.now]
@@ -244,9 +243,10 @@ class Actor:
         return False
 
     def _record_failure(self, action: Action, error: Exception, least_seconds: float | None) -> None:
-        """Log a failed action and back off exponentially, for at least ``least_seconds``.
+        """Log a failed action, and make its object back off for at least ``least_seconds``.
 
-        Also publishes a warning Event if the action has an object for it.
+        The back-off doubles with each failure in a row. If the action concerns a NodeClaim, pool or class, a warning
+        Event is published there too.
         """
         rests = backoff_key(action)
         with self._lock:

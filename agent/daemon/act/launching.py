@@ -175,10 +175,10 @@ class _Attempt(msgspec.Struct, frozen=True):
 def _buy(
     context: EffectContext, attempt: _Attempt, capacity_type: CapacityType, candidates: tuple[Override, ...]
 ) -> None:
-    """Ensure the launch template, store the request on the claim, and send the request to EC2.
+    """Launch the claim's instance: create the launch template if needed, save the request on the claim, and send it.
 
-    Does nothing if the claim is gone. Raises ``AwsError`` if the template cannot be created. If that keeps happening,
-    the pool's offerings are also marked as unavailable for a while.
+    Does nothing if the claim is gone. Raises ``AwsError`` if the template cannot be created. After repeated failures of
+    that kind, the pool's offerings are avoided for a while.
     """
     claim = context.cache.get(CLAIMS, attempt.claim.name)
     if not isinstance(claim, NodeClaim):
@@ -236,6 +236,7 @@ def _with_claim_needs(content: TemplateContent, claim: NodeClaim) -> TemplateCon
 
 
 def _instance_tags(context: EffectContext, attempt: _Attempt) -> dict[str, str]:
+    """Return the EC2 tags that tie a new instance to its cluster, pool, class, claim and launch attempt."""
     return {
         names.TAG_NAME: attempt.claim.name,
         names.TAG_CLUSTER: context.cluster.name,
@@ -252,10 +253,11 @@ def _instance_tags(context: EffectContext, attempt: _Attempt) -> dict[str, str]:
 def _send_request(context: EffectContext, claim: Target, request: LaunchRequest, *, repeated: bool) -> None:
     """Send a launch request to EC2, and record the new instance or EC2's refusal.
 
-    Offerings that failed are left out of later requests. After some errors it is unknown whether EC2 has launched the
-    instance. These are raised so that the same request is sent again, unless the claim has already waited too long.
+    Offerings that failed are left out of later requests. ``repeated`` means that an earlier request for this claim has
+    failed.
 
-    Pass ``repeated=True`` if an earlier request for the claim has failed.
+    If it is unknown whether EC2 launched the instance, as after a timeout, the error is raised. A later cycle then
+    sends the same request again. A claim that has waited too long records a refusal instead.
     """
     now, waited = context.clock(), _waited(context, claim) if repeated else timedelta(0)
     try:
@@ -318,11 +320,10 @@ def _leave_out(context: EffectContext, errors: Iterable[CapacityError]) -> None:
 def _record_refusal(
     context: EffectContext, claim: Target, request: LaunchRequest, error: aws.AwsError, *, left: bool = False
 ) -> None:
-    """Remember that EC2 refused the request, set the time of the next attempt, and report the refusal.
+    """Record and report that EC2 refused the request, and set the time of the next attempt.
 
-    The next attempt is due at once if its request will be different. Otherwise it follows a backoff.
-
-    Pass ``left=True`` if offerings were left out for another reason than a lack of capacity.
+    If the next request will use other offerings, it is due at once. Otherwise it follows a backoff. ``left`` means that
+    offerings were ruled out for some reason other than a lack of capacity.
     """
     now = context.clock()
     capacity = isinstance(error, aws.CapacityUnavailable)
@@ -348,7 +349,7 @@ def _report_refusal(context: EffectContext, claim: Target, request: LaunchReques
 
 
 def pending_machine(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Machine:
-    """Return a new instance as EC2 will list it."""
+    """Return a ``Machine`` in state pending for an instance that was just launched and may not be listed yet."""
     return Machine(
         id=instance.id,
         instance_type=instance.instance_type,

@@ -156,9 +156,9 @@ def protect_pool(context: EffectContext, action: SetProtectedMode) -> None:
 
 @effect
 def write_holds(context: EffectContext, action: WriteHolds) -> None:
-    """Store the holds in the ConfigMap that also has the operators' approvals.
+    """Save the holds in Joinery's ConfigMap, so that they survive a restart.
 
-    A hold is something that waits for a time or for an operator's decision, such as a backoff.
+    Holds are the things that wait for a time or for an operator's decision, such as launch backoffs.
     """
     changes = {
         approvals.HELD: " ".join(action.instances) or None,

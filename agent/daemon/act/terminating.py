@@ -140,10 +140,10 @@ def _finalizers_patch(meta: Meta, finalizers: list[str]) -> dict[str, object]:
 
 
 def begin(context: EffectContext, action: BeginTermination) -> None:
-    """Begin a termination: record the deadline, taint the node and exclude it from load balancers.
+    """Begin to terminate a claim: record the drain deadline, taint the node and exclude it from load balancers.
 
-    If the instance is already gone, the node gets the out-of-service taint instead of the exclusion. Kubernetes then
-    removes its pods and detaches its volumes.
+    If the instance is already gone, the node is tainted out-of-service and not excluded. Kubernetes then removes its
+    pods and detaches its volumes.
     """
     if action.deadline is not None:
         date_deadline(context, action.claim, action.deadline)

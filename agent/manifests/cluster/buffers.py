@@ -165,10 +165,10 @@ def _placeholder_pod(template: Mapping[str, Any], namespace: str) -> Pod:
 
 
 def _buffer_replicas(spec: CapacityBufferSpec, pod: Pod, running: int) -> int:
-    """Return how many pods the buffer keeps room for.
+    """Return how many pods the buffer keeps room for. ``running`` is the workload's number of replicas.
 
-    That is the larger of ``spec.replicas`` and ``spec.percentage`` of ``running``, the workload's replicas. The result
-    is capped by ``spec.limits``. With only limits set, it is as many pods as they allow. With nothing set, it is 0.
+    The buffer can ask for a fixed number or for a percentage of ``running``, and the larger one counts. ``spec.limits``
+    caps the result. A buffer with only limits gets as many pods as they allow. A buffer with none of these gets 0.
     """
     wanted = [] if spec.replicas is None else [spec.replicas]
     if spec.percentage is not None and spec.scalable_ref is not None:

@@ -49,7 +49,10 @@ def decoding_faults(encoded: bytes, read: Callable[[bytes], object]) -> tuple[tu
 
 
 def _faults_from_error(obj: object, error: WireFault) -> list[Wrong]:
-    """Translate a decoder's error into faults with a place in ``obj``, a readable message and a stand-in value."""
+    """Translate a decoder's error into faults.
+
+    Each fault has its place in ``obj``, a readable message, and a substitute value with which decoding can go on.
+    """
     if isinstance(error.__cause__, QuantityError):
         return list(_quantity_faults(obj, ()))
     match = _PLACED.fullmatch(str(error))
@@ -117,9 +120,9 @@ def _resource_list_faults(listed: Mapping[str, Any], place: Place) -> Iterator[W
 
 
 def _place_from_path(obj: object, path: str, got: str) -> Place:
-    """Convert a path from a decoder's error message to a place in ``obj``.
+    """Convert the path in a decoder's error message to a place in ``obj``.
 
-    The decoder does not name the key of a map entry, so the first entry whose value has the type ``got`` is chosen.
+    Such a path omits the keys of maps. For each map, this picks the first entry whose value has the type ``got``.
     """
     place: Place = ()
     for field, item in _STEP.findall(path):

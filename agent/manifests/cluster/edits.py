@@ -46,10 +46,10 @@ _RESOLVED: Final = {
 def edited(
     documents: Iterable[Document], edits: Iterable[Document], removed: Iterable[tuple[str, str]] = ()
 ) -> tuple[list[Document], list[Note]]:
-    """Simulate applying and deleting objects. Returns the resulting objects, and notes on the assumptions made.
+    """Simulate applying and deleting objects. Return the resulting objects, and notes on the assumptions made.
 
-    The NodeClaims of a deleted pool are marked as deleted. The pods of an applied workload are dropped, because the
-    workload creates them anew.
+    Deleting a pool also marks its NodeClaims as deleted. Applying a workload removes its existing pods, since it will
+    create new ones.
 
     Args:
         documents: The existing objects.
@@ -135,9 +135,9 @@ def _apply_edit(old: dict[str, Any], edit: Document) -> dict[str, Any]:
 
 
 def _annotations_after_edit(old: dict[str, Any], new: dict[str, Any], kind: str) -> dict[str, Any]:
-    """Return the new object's annotations, with Joinery's own taken over from the old object.
+    """Return the new object's annotations, plus those that Joinery had written on the old object.
 
-    The hash annotation is updated only if the edit changes a hashed field.
+    The hash annotation is recomputed only if the edit changes a hashed field.
     """
     hash_key, version_key, hash_of = _HASHED[kind]
     ours = (hash_key, version_key, names.PROTECTED)

@@ -244,10 +244,10 @@ class _Reading(msgspec.Struct):
             )
 
     def expand(self) -> None:
-        """Create the pods and volume claims that the workloads from files would create.
+        """Create the pods and volume claims that the workloads in the files would create.
 
-        A workload is skipped if its pods are already present, if it is being deleted, or if it has an owner. A
-        hand-written CronJob counts as running now.
+        A workload is skipped if its pods are already present, if it is being deleted, or if another object owns it. A
+        CronJob without a status is treated as if it were running now.
         """
         given = labels_by_namespace(self.all_of(Pod)) if self._workloads else {}
         for document, workload in self._workloads:
@@ -288,10 +288,10 @@ class _Reading(msgspec.Struct):
         )
 
     def _keep(self, document: Document, value: Value, made: Mapping[str, Any] | None = None) -> None:
-        """Store a model object. If it has no name or is a duplicate, record a fault instead.
+        """Store a model object, or record a fault if it has no name, is a duplicate or has invalid timestamps.
 
-        Invalid timestamps are also recorded as faults. For a pod, the claims of its ephemeral volumes are stored too.
-        ``made`` is the manifest of a generated object, such as a workload's pod.
+        For a pod, this also stores the claims of its ephemeral volumes. They are read from ``made`` if the pod was
+        generated from a workload, and from ``document`` otherwise.
         """
         meta = value.meta
         if not meta.name:

@@ -20,7 +20,7 @@ class _Scope(msgspec.Struct, rename="camel"):
     values: tuple[str, ...] | None = None
 
     def covers(self, pod: Pod) -> bool:
-        """Return whether the pod is in this scope. Pods of buffers count as having no deadline."""
+        """Return whether the pod is in this scope. A buffer's pods are assumed to have no activeDeadlineSeconds."""
         if self.scope_name == "PriorityClass":
             by_name = self.operator in {"In", "NotIn"}
             matches = pod.priority_class in (self.values or ()) if by_name else bool(pod.priority_class)
