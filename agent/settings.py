@@ -12,7 +12,7 @@ from agent.manifests.faults import path_text
 from agent.manifests.meanings import meanings
 from agent.manifests.scalars import Between, Flag, Matching, NonEmpty, Whole
 from agent.manifests.scheduler_config import COPY, SETTING, DefaultSpreadConstraint
-from agent.manifests.text import TextError, decoded
+from agent.manifests.text import TextError, decode_text
 from agent.manifests.written import Rule, Written
 from agent.model import names
 from agent.model.plan import DecisionSettings
@@ -253,7 +253,7 @@ def load(path: str) -> Settings:
 def _read_document(path: str) -> dict[str, Any]:
     """Return the only document of a YAML file. Raises ``SettingsError``."""
     try:
-        text = decoded(Path(path).read_bytes())
+        text = decode_text(Path(path).read_bytes())
     except OSError as error:
         is_uninstalled = path == DEFAULT_PATH and isinstance(error, FileNotFoundError)
         hint = "; install.sh writes it on control-plane nodes" if is_uninstalled else ""

@@ -92,7 +92,7 @@ def lived(load: Load, hours: float) -> Day:
             world.run(LOOK_SECONDS)
             last = world.processes[-1].journal.last()
             assert last is not None
-            demand.look(last[0])
+            demand.update(last[0])
             price = sum(nano_usd(kind, how) for kind, _, how in world.fleet().elements())
             spent += price * LOOK_SECONDS / 3600
         found = read_demand(Path(folder) / "demand.jsonl")

@@ -52,7 +52,7 @@ def record(stays: Sequence[Stay]) -> tuple[float, float]:
             for _, number in together:
                 if there.pop(number, None) is None:
                     there[number] = _named(stays[number], number)
-            demand.look(msgspec.structs.replace(nothing, now=now, pods=tuple(there.values())))
+            demand.update(msgspec.structs.replace(nothing, now=now, pods=tuple(there.values())))
         gc.collect()
         kept = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()

@@ -125,31 +125,31 @@ class Resolver:
             return ResolvedClass(conditions=_with_ready((validity,)))
         old = previous or ResolvedClass()
         parts = _PartResolver(old)
-        images, amis = parts.ask(
+        images, amis = parts.resolve(
             "AMIsReady", lambda: self._images.resolve(spec, pinned), _missing_image_reason(spec), old.images
         )
-        subnets, nets = parts.ask(
+        subnets, nets = parts.resolve(
             "SubnetsReady", lambda: self._subnets(spec.subnet_selector_terms), _NO_SUBNET, old.subnets
         )
-        groups, sgs = parts.ask(
+        groups, sgs = parts.resolve(
             "SecurityGroupsReady",
             lambda: self._security_groups(spec.security_group_selector_terms),
             _NO_GROUP,
             old.security_group_names,
         )
-        profile, iam = parts.ask(
+        profile, iam = parts.resolve(
             "InstanceProfileReady",
             lambda: self._instance_profile(spec),
             _missing_profile_reason(spec),
             old.instance_profile,
         )
-        group, placed = parts.ask(
+        group, placed = parts.resolve(
             "PlacementGroupReady",
             lambda: placement_group(self._session, spec.placement_group_selector),
             _NO_PLACEMENT_GROUP if spec.placement_group_selector else None,
             old.placement_group,
         )
-        reservations, odcrs = parts.ask(
+        reservations, odcrs = parts.resolve(
             "CapacityReservationsReady",
             lambda: capacity_reservations(self._session, spec.capacity_reservation_selector_terms, group),
             None,
@@ -301,7 +301,7 @@ class _PartResolver:
     def __init__(self, previous: ResolvedClass) -> None:
         self._true_conditions = {c.type: c for c in previous.conditions if c.status == "True"}
 
-    def ask(
+    def resolve(
         self, kind: str, ask: Callable[[], T], missing: tuple[str, str] | None, old: T
     ) -> tuple[T | None, Condition]:
         """Call ``ask`` to read one part from AWS. Return the part, or None on failure, and a status condition.

@@ -24,7 +24,7 @@ class _LoaderWithoutDocumentation(JSONFileLoader):
         return None
 
 
-def session(region: str) -> boto3.Session:
+def create_session(region: str) -> boto3.Session:
     """Create a boto3 session whose models have no documentation. Raises ``BotoCoreError`` for an invalid region."""
     core = botocore.session.get_session()
     core.get_component("data_loader").file_loader = _LoaderWithoutDocumentation()

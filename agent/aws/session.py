@@ -58,7 +58,7 @@ class AwsSession:
         self._lock = threading.Lock()  # making a client is not thread-safe in boto3, using one is
         self._clients: dict[tuple[str, int], object] = {}
         with mapped("session"):
-            self._session = models.session(region)
+            self._session = models.create_session(region)
 
     @overload
     def client(self, service: Literal["ec2"]) -> "EC2Client": ...

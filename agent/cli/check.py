@@ -2,7 +2,7 @@
 
 import click
 
-from agent.cli.files import named, read_documents, unusable
+from agent.cli.files import expand_folders, read_documents, unusable_class_faults
 from agent.cli.options import settings_option
 from agent.manifests import Checked, Document, Documents, check_documents
 from agent.manifests.cluster.objects import FOREIGN, why_unread
@@ -32,7 +32,7 @@ def check(files: tuple[str, ...], settings: str, kubeconfig: str | None, output:
     Exit codes: 0 no faults, 1 faults, 64 wrong usage.
     """
     if files:
-        _check_files(named(files), output)
+        _check_files(expand_folders(files), output)
     else:
         from agent.cli.installation import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
 
@@ -47,7 +47,7 @@ def _check_files(files: tuple[str, ...], output: str) -> None:
     for name in files:
         file = read_documents(name)
         checked = check_documents(file.documents, advise=True)
-        faults += [*file.faults, *checked.faults, *unusable(file.documents)]
+        faults += [*file.faults, *checked.faults, *unusable_class_faults(file.documents)]
         notes += [*_skipped_notes(file, checked), *checked.notes]
         objects += sum(document.model is not None for document in file.documents)
         if not (file.documents or file.faults or file.lists):

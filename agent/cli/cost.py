@@ -75,10 +75,10 @@ def _print_past_cost(record: Path | None, settings: str, since: datetime, output
 
     Raises ``ClickException`` if the file has no entries for that period.
     """
-    from agent.cli.history import recorded  # noqa: PLC0415 - only the record's place stands in the settings
+    from agent.cli.history import read_history  # noqa: PLC0415 - only the record's place stands in the settings
     from agent.report.history import spent  # noqa: PLC0415
 
-    period = spent(recorded(record, settings), since, datetime.now(UTC))
+    period = spent(read_history(record, settings), since, datetime.now(UTC))
     if period is None:
         raise click.ClickException("the record has no entries for that time")
     click.echo(cost_text.past_document(period) if output == "json" else cost_text.past(period), nl=output == "json")

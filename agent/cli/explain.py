@@ -84,7 +84,7 @@ def explain(*, target: tuple[str, str], question: Question, namespace: str | Non
     if kind in NAMESPACED:
         name = _qualified_name(name, namespace)
     answer = whatif.plan_options(question)
-    whatif.notes(question, answer)
+    whatif.print_notes(question, answer)
     if kind == "pod":
         pod = explain_pod(answer.snapshot, answer.plan, PodKey(name))
         if pod is None:

@@ -10,13 +10,13 @@ import click
 from agent.cli.options import STDIN
 from agent.manifests import Document, Documents, is_surely_valid_class, load_documents
 from agent.manifests.faults import Fault
-from agent.manifests.text import TextError, decoded
+from agent.manifests.text import TextError, decode_text
 from agent.model.reasons import system_reason
 
 _SUFFIXES: Final = (".yaml", ".yml", ".json")
 
 
-def named(files: Iterable[str], *more: str | None) -> tuple[str, ...]:
+def expand_folders(files: Iterable[str], *more: str | None) -> tuple[str, ...]:
     """Return the paths in ``files``, with each folder replaced by the manifests in it, as kubectl does.
 
     ``more`` are the command's other file arguments. They are only validated, not returned.
@@ -58,14 +58,14 @@ def read_documents(file: str) -> Documents:
 def read_text(file: str) -> str:
     """Return the decoded text of a file; ``-`` is standard input. Raises ``ClickException`` if it cannot be read."""
     try:
-        return decoded(sys.stdin.buffer.read() if file == STDIN else Path(file).read_bytes())
+        return decode_text(sys.stdin.buffer.read() if file == STDIN else Path(file).read_bytes())
     except OSError as error:
         raise click.ClickException(f"{file}: cannot be read: {system_reason(error)}") from error
     except TextError as error:
         raise click.ClickException(f"{file}: {error}") from error
 
 
-def unusable(documents: Iterable[Document]) -> Iterable[Fault]:
+def unusable_class_faults(documents: Iterable[Document]) -> Iterable[Fault]:
     """Return faults for the EC2NodeClasses that pass validation but that the daemon still could not use."""
     classes = (document for document in documents if document.kind == "EC2NodeClass" and document.model is not None)
     doubtful = [document for document in classes if not is_surely_valid_class(document.obj)]

@@ -28,19 +28,19 @@ def history(since: datetime | None, settings: str, record: Path | None, output: 
     Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
     """
     first = since or datetime.now(UTC) - timedelta(days=1)
-    entries = recorded(record, settings)
+    entries = read_history(record, settings)
     # The last entry before the period gives the state at its start.
     before = [entry for entry in entries if entry.at < first][-1:]
     entries = [*before, *(entry for entry in entries if entry.at >= first)]
     if not entries:
         raise click.ClickException("the record has no entries for that time")
     if output == "json":
-        click.echo(history_text.document(entries, first))
+        click.echo(history_text.history_json(entries, first))
     else:
-        click.echo(history_text.text(entries, first), nl=False)
+        click.echo(history_text.history_table(entries, first), nl=False)
 
 
-def recorded(record: Path | None, settings: str) -> list[Entry]:
+def read_history(record: Path | None, settings: str) -> list[Entry]:
     """Return the entries of a history file: ``record`` if given, else the local daemon's file.
 
     Prints a note if lines are damaged. Raises ``ClickException`` if the file cannot be read.

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.cli.files import named, read_text
+from agent.cli.files import expand_folders, read_text
 from agent.cli.groups import Group
 from agent.cli.options import settings_option
 from agent.manifests.text import TextError
@@ -64,7 +64,7 @@ def _describe_from_files(files: tuple[str, ...]) -> "Descriptions":
     from agent.groups import Descriptions  # noqa: PLC0415 - see above
 
     known = Descriptions()
-    for file in named(files):
+    for file in expand_folders(files):
         try:
             known.add(read_text(file))
         except TextError as error:
@@ -81,7 +81,7 @@ def _describe_from_aws(names: tuple[str, ...], region: str | None, settings: str
 
     from agent.aws.errors import AwsError, mapped  # noqa: PLC0415 - likewise
     from agent.aws.session import AwsSession  # noqa: PLC0415 - likewise
-    from agent.groups.reading import describe  # noqa: PLC0415 - likewise
+    from agent.groups.reading import describe_groups  # noqa: PLC0415 - likewise
     from agent.settings import SettingsError, load  # noqa: PLC0415 - likewise
 
     try:
@@ -93,7 +93,7 @@ def _describe_from_aws(names: tuple[str, ...], region: str | None, settings: str
             raise click.UsageError("the AWS region is not known; add --region, or read saved answers with -f")
         session = AwsSession(chosen)
         try:
-            return describe(session, names)
+            return describe_groups(session, names)
         finally:
             session.close()
     except (AwsError, SettingsError) as error:

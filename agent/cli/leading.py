@@ -36,7 +36,7 @@ def namespace_of(settings: str) -> str:
         raise click.ClickException(str(error)) from error
 
 
-def unled(settings: str, kubeconfig: str | None) -> str:
+def no_leader_warning(settings: str, kubeconfig: str | None) -> str:
     """Return a warning if no daemon is the leader, such as "no daemon has led since 17:57 UTC".
 
     Returns "" if there is a leader, or if that cannot be found out.

@@ -76,7 +76,7 @@ def plan(
         answer = whatif.only_disruption(answer)
     if save is not None:
         _save_snapshot(answer.snapshot, save)
-    whatif.notes(question, answer)
+    whatif.print_notes(question, answer)
     _print_plan(answer.snapshot, answer.plan, output)
     if detailed_exitcode and (answer.plan.launches or plan_json.disruptions(answer.plan)):
         raise click.exceptions.Exit(SOMETHING_TO_DO)
@@ -99,7 +99,7 @@ def _print_effect_of_edits(question: Question, edits: whatif.Edits, output: str)
     edited = with_edits(question, edits)
     before, after = forecast(edited.before), forecast(edited.after)
     answer = whatif.Answer(edited.after, after.first, edited.brakes, edited.provided)
-    whatif.notes(question, answer)
+    whatif.print_notes(question, answer)
     changes = difference(before, after)
     if output == "json":
         document = plan_json.document(answer.plan) | {"edits": forecast_text.document(before, after, changes)}

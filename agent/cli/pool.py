@@ -4,7 +4,7 @@ import click
 import msgspec
 
 from agent.cli.administrator import admin_kubeconfig
-from agent.cli.files import named, read_documents
+from agent.cli.files import expand_folders, read_documents
 from agent.manifests import Document, check_documents
 from agent.manifests.cluster.objects import objects
 from agent.model.ec2 import NodeClass
@@ -39,7 +39,7 @@ def chosen_pool(name: str | None, files: tuple[str, ...], kubeconfig: str | None
 
 def _documents_from_files(files: tuple[str, ...]) -> list[Document]:
     """Return the documents in the files. If they have faults, print all of them and exit with code 1."""
-    loaded = [read_documents(file) for file in named(files)]
+    loaded = [read_documents(file) for file in expand_folders(files)]
     documents = [document for file in loaded for document in file.documents]
     faults = [*(fault for file in loaded for fault in file.faults), *check_documents(tuple(documents)).faults]
     for fault in faults:

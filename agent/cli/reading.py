@@ -12,20 +12,20 @@ import msgspec
 from agent.aws.offline import ShippedTypes, shipped_types, zones
 from agent.cli.administrator import admin_kubeconfig
 from agent.cli.default_spread import spread_by_default
-from agent.cli.files import named, read_documents, unusable
+from agent.cli.files import expand_folders, read_documents, unusable_class_faults
 from agent.cli.options import SETTINGS_VARIABLE
 from agent.cli.question import Answer, Edits, Question, say
 from agent.core.decide import decide
 from agent.core.devices.counting import with_devices
-from agent.core.provisioning.node_overlays import overlaid
+from agent.core.provisioning.node_overlays import apply_overlays
 from agent.kube.errors import KubeError
 from agent.kube.live import live_documents
 from agent.kube.times import utc_now
 from agent.manifests import CLUSTER, Document
 from agent.manifests.catalog import parse_catalog
-from agent.manifests.cluster.edits import edited
+from agent.manifests.cluster.edits import simulate_edits
 from agent.manifests.cluster.objects import Objects, objects
-from agent.manifests.cluster.workloads import scaled
+from agent.manifests.cluster.workloads import scale_workloads
 from agent.manifests.device_selectors import matches
 from agent.model.ec2 import InstanceType, NodeClass
 from agent.model.kubernetes import Meta
@@ -79,10 +79,10 @@ def with_edits(question: Question, edits: Edits) -> Edited:
 
     settings = _load_settings(question)
     documents, faults = _load_documents(question)
-    applied, more = _read_files(named(edits.files, question.catalog, *question.files))
+    applied, more = _read_files(expand_folders(edits.files, question.catalog, *question.files))
     if missing := _first_missing_object(documents, edits):
         raise click.UsageError(f"--without {missing}: there is no such object")
-    changed, notes = edited(documents, applied, edits.removed)
+    changed, notes = simulate_edits(documents, applied, edits.removed)
     after, types = _parse_or_exit(changed, [*faults, *more], question.catalog)
     say(str(note) for note in notes)
     before = objects(documents)
@@ -156,9 +156,9 @@ def _load_documents(question: Question) -> tuple[list[Document], list[str]]:
                 return list(live_documents(api)), []
         except KubeError as error:
             raise click.ClickException(f"{error}; to read manifests from files, use -f") from error
-    documents, faults = _read_files(named(question.files, question.catalog))
+    documents, faults = _read_files(expand_folders(question.files, question.catalog))
     wanted = {name: int(count) for name, _, count in (text.rpartition("=") for text in question.replicas)}
-    scaled_documents, missing = scaled(documents, wanted)
+    scaled_documents, missing = scale_workloads(documents, wanted)
     if missing:
         raise click.UsageError(f"--replicas {min(missing)}: no workload in the files has that name")
     return scaled_documents, faults
@@ -193,7 +193,7 @@ def _parse_or_exit(
     read = objects(documents)
     say(str(fault) for fault in read.faults if fault.source == CLUSTER)
     faults += [str(fault) for fault in read.faults if fault.source != CLUSTER]
-    faults += map(str, unusable(document for document in documents if document.source != CLUSTER))
+    faults += map(str, unusable_class_faults(document for document in documents if document.source != CLUSTER))
     types: tuple[InstanceType, ...] | None = None
     if catalog is not None:
         try:
@@ -221,7 +221,7 @@ def _build_snapshot(
     for name in wanted:
         node_class = known.get(name) or NodeClass(Meta(name), "")
         made[name] = types if isinstance(types, tuple) else types.instance_types(node_class)
-    corrected = overlaid(made, read.pools, read.overlays)
+    corrected = apply_overlays(made, read.pools, read.overlays)
     snapshot = Snapshot(
         now=now,
         cluster=Cluster(settings.cluster_name, "", settings.region),

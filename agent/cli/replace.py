@@ -11,7 +11,7 @@ from agent.cli import whatif
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.options import settings_option
-from agent.groups.giving_back import commands
+from agent.groups.giving_back import removal_commands
 from agent.groups.outlook import Outlook, outlook
 from agent.groups.replacing import Replacing
 from agent.kube.api import KubeApi
@@ -136,7 +136,7 @@ def _drain_nodes(replacing: Replacing, api: KubeApi, ahead: Outlook, nodes: Sequ
     try:
         for node in replacing.run([node.name for node in nodes]):
             click.echo(f"node {node.name} is empty. To give its machine back:")
-            for command in commands(node, session, before):
+            for command in removal_commands(node, session, before):
                 click.echo(f"  {command}")
             before.append((node.provider_id or "").rpartition("/")[2])
     except KeyboardInterrupt:

@@ -96,9 +96,9 @@ def report(
         path = record or demand_path(_load_settings(settings))
         both = _replay_before_and_after(since, path, Edits(edits, removed), files, replace_fixed=replace_fixed)
         if output == "json":
-            click.echo(pretty(replay_text.document(*both)).decode())
+            click.echo(pretty(replay_text.comparison_json(*both)).decode())
         else:
-            click.echo(replay_text.render(*both), nl=False)
+            click.echo(replay_text.comparison_table(*both), nl=False)
         if publish:
             _publish_to_status_page(path, _describe_edits(edits, removed, replace_fixed=replace_fixed), both)
         return
@@ -165,7 +165,7 @@ def _describe_edits(edits: tuple[str, ...], removed: tuple[tuple[str, str], ...]
 def _publish_to_status_page(path: Path, edits: str, both: tuple[Replay, Replay, tuple[int, int]]) -> None:
     """Save the comparison of the two replays for the daemon's status page."""
     try:
-        shown.publish(shown.replayed(edits, *both), path)
+        shown.publish(shown.summarize_replays(edits, *both), path)
     except FileError as error:
         raise click.ClickException(f"the status page does not show it: {error}") from error
     click.echo("note: the status page shows this now", err=True)

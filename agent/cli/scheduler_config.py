@@ -12,7 +12,7 @@ import click
 
 from agent.manifests.documents import load_documents
 from agent.manifests.scheduler_config import SETTING, SchedulerConfigError, config_path, required_constraints
-from agent.manifests.text import TextError, decoded
+from agent.manifests.text import TextError, decode_text
 from agent.model.reasons import system_reason
 
 STATIC_POD: Final = "/etc/kubernetes/manifests/kube-scheduler.yaml"
@@ -42,7 +42,7 @@ def scheduler_config(manifest: str, out: str | None) -> None:
 def _parse_file(path: str, parse: Callable[[Mapping[str, Any]], T]) -> T:
     """Return ``parse`` applied to the first document of a YAML file. Raises ``ClickException`` on failure."""
     try:
-        found = load_documents(decoded(Path(path).read_bytes()), path)
+        found = load_documents(decode_text(Path(path).read_bytes()), path)
         if found.faults:
             raise click.ClickException(str(found.faults[0]))
         return parse(found.documents[0].obj if found.documents else {})

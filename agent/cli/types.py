@@ -167,7 +167,7 @@ def types(
         chosen, node_class = found.pool, found.node_class
     pools = (chosen,) if chosen is not None else ()
     known = _read_catalogue(catalog) if catalog is not None else source.offered(node_class or _DEFAULT_CLASS, pools)
-    listed = instance_types.ordered(
+    listed = instance_types.sort_types(
         instance_types.list_instance_types(known.types, chosen, node_class, known.unable), sort
     )
     if patterns:

@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from agent.cli.administrator import kubeconfig_option
-from agent.cli.leading import unled
+from agent.cli.leading import no_leader_warning
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
 from agent.cli.question import Answer, Edits, Question, ask_daemon, say, seen_by_daemon
 from agent.core.decide import decide
@@ -27,7 +27,7 @@ __all__ = [
     "Edits",
     "Question",
     "ask_daemon",
-    "notes",
+    "print_notes",
     "only_disruption",
     "options",
     "plan_options",
@@ -203,13 +203,13 @@ def _replay_snapshot(question: Question, file: str, *, disrupt: bool) -> Answer:
     return Answer(snapshot, _decide_or_raise(snapshot), snapshot.limits, None)
 
 
-def notes(question: Question, answer: Answer) -> None:
+def print_notes(question: Question, answer: Answer) -> None:
     """Print the notes that apply to a plan, on standard error.
 
     They tell the user if no daemon would carry the plan out, which prices were used, and what the plan leaves out.
     """
     is_live = not question.files and question.snapshot is None
-    if is_live and (why := unled(os.environ.get(SETTINGS_VARIABLE) or SETTINGS, question.kubeconfig)):
+    if is_live and (why := no_leader_warning(os.environ.get(SETTINGS_VARIABLE) or SETTINGS, question.kubeconfig)):
         say([f"{why}, so none of this happens; {START}"])
     if question.files and answer.plan.launches and not answer.snapshot.daemonsets:
         say(["the files contain no DaemonSets, such as a network agent, so new nodes keep no room for their pods"])

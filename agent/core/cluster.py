@@ -151,7 +151,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         staying. Otherwise both are returned unchanged.
         """
         node = self.node_of(claim)
-        if node is None or not self.is_kept(claim):
+        if node is None or not self.is_disruption_cancelled(claim):
             return StateNode(node, claim)
         taints = tuple(taint for taint in node.taints if taint.key != names.DISRUPTED_TAINT)
         conditions = tuple(condition for condition in claim.conditions if condition.type != "DisruptionReason")
@@ -212,7 +212,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         ours = {node.name for claim in self.snapshot.claims if (node := self.node_of(claim)) is not None}
         return tuple(node for node in marked if node.name not in ours and not self.is_control_plane(node))
 
-    def missing(self, claim: NodeClaim) -> tuple[ClaimName, ...]:
+    def failed_replacements(self, claim: NodeClaim) -> tuple[ClaimName, ...]:
         """Return the names of the claim's replacements that have failed.
 
         A replacement has failed if it does not exist, is being deleted, or was not initialized in time.
@@ -229,7 +229,7 @@ class ClusterState(msgspec.Struct, frozen=True):
             or (late and not replacement.is_true("Initialized"))
         )
 
-    def is_kept(self, claim: NodeClaim) -> bool:
+    def is_disruption_cancelled(self, claim: NodeClaim) -> bool:
         """Return whether the disruption of the claim's node has begun and must now be cancelled.
 
         There are three causes: a replacement has failed, a crash left the node half marked, or a node under repair was
@@ -239,7 +239,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         if claim.meta.deleted_at is not None or claim.interruption is not None or claim.name in self.snapshot.busy:
             return False
         if claim.is_true("DisruptionReason"):
-            return not waits_for(claim) or bool(self.missing(claim)) or self.is_spared(claim)
+            return not waits_for(claim) or bool(self.failed_replacements(claim)) or self.is_spared(claim)
         node = self.node_of(claim)
         return node is not None and node.has_taint(names.DISRUPTED_TAINT)
 

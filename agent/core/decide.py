@@ -18,7 +18,7 @@ from agent.core.lifecycle.certificate_requests import reviews
 from agent.core.lifecycle.memory import next_memory
 from agent.core.lifecycle.pod_events import pod_events
 from agent.core.lifecycle.serving_certificates import notices as serving_notices
-from agent.core.lifecycle.unbound import Unbound, unbound
+from agent.core.lifecycle.unbound import Unbound, track_unbound_pods
 from agent.core.parts import FaultBarrier
 from agent.core.provisioning import capacity_buffers, node_overlays
 from agent.core.provisioning.baking import BakingPlan, plan_baking, with_baked_images
@@ -51,60 +51,60 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
         recommendations.with_risky_offerings(holds.with_unwritten_holds(seen)),
     )
     cluster = ClusterState.of(snapshot)
-    cluster = parts.of("pauses between purchases", cluster, holds.with_backoffs, cluster)
+    cluster = parts.run("pauses between purchases", cluster, holds.with_backoffs, cluster)
     steps = {
-        claim.name: parts.of(
+        claim.name: parts.run(
             f"the next step of NodeClaim {claim.name}", claims.Step(), _next_claim_step, cluster, claim
         )
         for claim in snapshot.claims
         if claim.name not in snapshot.busy
     }
-    events, pods_seen = parts.of("pods that came and went", ((), snapshot.memory.pods), pod_events, cluster)
+    events, pods_seen = parts.run("pods that came and went", ((), snapshot.memory.pods), pod_events, cluster)
     asleep = orphans.Sweep((), (), snapshot.memory.orphans, snapshot.approvals.holds.instances)
-    swept = parts.of("instances without a NodeClaim", asleep, orphans.sweep, cluster)
+    swept = parts.run("instances without a NodeClaim", asleep, orphans.sweep, cluster)
     held = msgspec.structs.replace(
         cluster.snapshot.approvals.holds, instances=swept.held, at_risk=recommendations.at_risk(snapshot)
     )
     stepped = [action for step in steps.values() for action in step.actions]
-    left = parts.of("NodeClaims that are given up", cluster, holds.with_deletions, cluster, stepped)
+    left = parts.run("NodeClaims that are given up", cluster, holds.with_deletions, cluster, stepped)
     provisioned, disrupted = _provision_and_disrupt(left, events, parts, buy=not holds.is_unwritten(seen, held))
     # Pods of nodes that go may share a new node with pending ones, so launches for both are in one answer.
     scheduled = disrupted.scheduled
-    waiting = parts.of("pods that are not bound", Unbound(), unbound, cluster, scheduled.placements)
+    waiting = parts.run("pods that are not bound", Unbound(), track_unbound_pods, cluster, scheduled.placements)
     paused = provisioned.backoffs | disrupted.backoffs | waiting.refused
     held = msgspec.structs.replace(held, backoffs=held.backoffs | paused)
-    held = msgspec.structs.replace(held, moved=parts.of("pods that have moved", held.moved, recent_moves, cluster))
-    answers = parts.of("ProvisioningRequests", Answers(), answer_requests, left, scheduled)
+    held = msgspec.structs.replace(held, moved=parts.run("pods that have moved", held.moved, recent_moves, cluster))
+    answers = parts.run("ProvisioningRequests", Answers(), answer_requests, left, scheduled)
     past = (disrupted.failed, disrupted.unconsolidatable)
-    memory = parts.of("the memory", snapshot.memory, next_memory, cluster, steps, swept, pods_seen, *past)
-    baking = parts.of("baking", BakingPlan(), plan_baking, left, scheduled)
+    memory = parts.run("the memory", snapshot.memory, next_memory, cluster, steps, swept, pods_seen, *past)
+    baking = parts.run("baking", BakingPlan(), plan_baking, left, scheduled)
     memory = msgspec.structs.replace(memory, unused_images=baking.unused_images)
     unwritten = holds.unwritten(seen.approvals.holds, held)
     joined = frozenset(pool for n, s in steps.items() if s.joined and (pool := cluster.claim[n].pool) is not None)
     actions: tuple[Action, ...] = (
         *(action for step in steps.values() for action in step.actions),
         *swept.actions,
-        *parts.of("certificate requests", (), reviews, cluster),
-        *parts.of("offerings of launches", (), with_overrides, cluster, scheduled.launches),
+        *parts.run("certificate requests", (), reviews, cluster),
+        *parts.run("offerings of launches", (), with_overrides, cluster, scheduled.launches),
         *disrupted.actions,
-        *parts.of("protected mode", (), node_pools.protect, cluster, memory.join_failures, joined),
+        *parts.run("protected mode", (), node_pools.protect, cluster, memory.join_failures, joined),
         *events,
-        *parts.of("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
-        *parts.of("statuses of NodeOverlays", (), node_overlays.statuses, cluster),
-        *parts.of("statuses of CapacityBuffers", (), capacity_buffers.statuses, cluster, scheduled),
+        *parts.run("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
+        *parts.run("statuses of NodeOverlays", (), node_overlays.statuses, cluster),
+        *parts.run("statuses of CapacityBuffers", (), capacity_buffers.statuses, cluster, scheduled),
         *answers.actions,
     )
     notices = (
         *_pause_notices(snapshot),
         *(notice for step in steps.values() for notice in step.notices),
         *swept.notices,
-        *parts.of("faults of manifests", (), node_pools.notices, cluster),
-        *parts.of("serving certificates", (), serving_notices, cluster),
+        *parts.run("faults of manifests", (), node_pools.notices, cluster),
+        *parts.run("serving certificates", (), serving_notices, cluster),
         *provisioned.notices,
         *disrupted.notices,
     )
     prices = (scheduled.price_nano_usd, scheduled.lower_bound_nano_usd)
-    price = parts.of("the price", Price(), _plan_price, cluster, actions, *prices)
+    price = parts.run("the price", Price(), _plan_price, cluster, actions, *prices)
     times = [step.next_at for step in steps.values()]
     times += [scheduled.next_at, disrupted.next_at, waiting.next_at, answers.next_at, baking.next_at]
     return Plan(
@@ -132,12 +132,12 @@ def _provision_and_disrupt(
     """
     if not buy:
         cluster = _with_flags(cluster, provision=False)
-    left, provisioned = parts.of("nodes for pods", (None, None), _provision_with_retries, cluster, parts)
+    left, provisioned = parts.run("nodes for pods", (None, None), _provision_with_retries, cluster, parts)
     if left is None or provisioned is None:
         # Nodes to which pods are on their way would look empty.
         left, provisioned = _with_flags(cluster, disrupt=False), Provisioned((), SchedulingResult(), ())
     asked = (provisioned.pods, provisioned.result, events, parts)
-    disrupted = parts.of("disruption", Disruption(provisioned.result), plan_disruption, left, *asked)
+    disrupted = parts.run("disruption", Disruption(provisioned.result), plan_disruption, left, *asked)
     return provisioned, disrupted
 
 
@@ -173,7 +173,7 @@ def _refusals_for_faults(parts: FaultBarrier) -> Iterable[Refusal]:
 def _next_claim_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     if claim.meta.deleted_at is not None:
         return termination.next_step(cluster, claim)
-    return trials.next_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
+    return trials.next_trial_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
 
 
 def _pause_notices(snapshot: Snapshot) -> tuple[Notice, ...]:

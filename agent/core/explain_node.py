@@ -11,7 +11,7 @@ import msgspec
 from agent.core.cluster import ClusterState
 from agent.core.disruption.candidates import Candidate, candidates
 from agent.core.disruption.disrupt import METHODS
-from agent.core.disruption.stranded import stranded
+from agent.core.disruption.stranded import stranded_pod
 from agent.core.lifecycle.node_pools import paused
 from agent.core.lifecycle.startup import Startup, startup
 from agent.core.provisioning.headroom import headroom
@@ -86,7 +86,7 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
     causes = tuple(_causes(cluster, plan, candidate)) if candidate is not None and not message else ()
     message = message or _verdict(causes)
     pods = tuple(filter(is_reschedulable, cluster.pods_on.get(node.name, ()))) if node is not None else ()
-    one = stranded(cluster, pods, node.name) if node is not None else None
+    one = stranded_pod(cluster, pods, node.name) if node is not None else None
     if one is not None and (state in {"Goes", "Leaving"} or any(c.blocker == f"Pod {one.pod}" for c in causes)):
         message += f"; what would help pod {one.pod}: {one.advice}"
     labels = claim.meta.labels

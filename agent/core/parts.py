@@ -22,7 +22,7 @@ class FaultBarrier:
         self.tolerant = tolerant
         self.faults: list[Fault] = []
 
-    def of(self, part: str, default: D, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | D:
+    def run(self, part: str, default: D, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | D:
         """Call the function and return its result. If it raises and ``tolerant`` is set, return ``default``.
 
         The fault is then recorded under the name ``part``.

@@ -246,7 +246,7 @@ class Daemon:
             self.jobs.every(TEMPLATES_SECONDS, "templates", self.chores.list_templates)
         if self.interruptions is not None:
             self.interruptions.start()
-            self.jobs.every(INTERRUPTIONS_SECONDS, "interruptions", self.interruptions.ask)
+            self.jobs.every(INTERRUPTIONS_SECONDS, "interruptions", self.interruptions.poll_ec2)
         # In a dry run too: the credential lasts a day, and observing may go on for weeks. Renewing it stores nothing in
         # the cluster.
         self.jobs.every(IDENTITY_SECONDS, "identity", self.chores.renew_identity)

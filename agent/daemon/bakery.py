@@ -82,7 +82,7 @@ class Bakery:
         if before is not None and not is_due and (not builders or before.fault is not None):
             return False
         if builders:
-            self._machines.look_soon()
+            self._machines.poll_soon()
         listed, rest = self._list(before or Baking())
         consoles = {m.id: self._console(m.id, listed) for m in builders if m.state == "running"}
         with self._lock:

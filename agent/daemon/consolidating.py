@@ -155,7 +155,7 @@ class Consolidating:
             self._running = self._pool.submit(self._run_search, snapshot)
             self._running.add_done_callback(lambda _: self._wakeup())
 
-    def told(self, plan: Plan) -> Plan:
+    def annotate(self, plan: Plan) -> Plan:
         """Return a copy of the plan that also reports the problems of the last consolidation search."""
         notices, faults = plan.notices, tuple(fault for fault in self._faults if fault not in plan.faults)
         if self._failure:

@@ -26,7 +26,7 @@ class Faults:
         self._files: dict[str, str] = {}
         """The path of the saved snapshot for each current fault; empty if it could not be written."""
 
-    def told(self, snapshot: Snapshot, plan: Plan) -> Plan:
+    def annotate(self, snapshot: Snapshot, plan: Plan) -> Plan:
         """Log each new fault of the plan, and save the snapshot that reproduces it to a file.
 
         Returns a copy of the plan with the file names added to the faults, and with a notice for each fault.

@@ -95,7 +95,7 @@ class Interruptions:
         self._stopped.set()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def ask(self) -> None:
+    def poll_ec2(self) -> None:
         """Poll EC2 for interruptions and failed status checks, and handle them. This runs as a periodic job.
 
         The queue announces interruptions too, but not failed checks. Does nothing unless this process leads.
@@ -135,7 +135,7 @@ class Interruptions:
         is_paused = any(approvals.paused for approvals in self._context.cache.items("approvals"))
         return failed_checks(session, now) if self._settings.repair and not is_paused else ()
 
-    def take(self, queue: Queue) -> float:
+    def handle_batch(self, queue: Queue) -> float:
         """Receive a batch of messages, handle them and delete the finished ones. Return the seconds to wait afterwards.
 
         Does nothing unless this process leads. An unreadable queue is logged and reported in an Event.
@@ -164,7 +164,7 @@ class Interruptions:
         """Handle messages from the queue until stopped. Unexpected errors are logged and followed by a pause."""
         while not self._stopped.is_set():
             try:
-                pause = self.take(queue)
+                pause = self.handle_batch(queue)
             except Exception:
                 # Do not crash: the messages would be delivered again and crash the next process too.
                 log.exception("interruptions.failed")

@@ -111,7 +111,7 @@ class Loop:
         if self.actor is not None:
             # Collect finished actions first, so that the snapshot does not show them as in progress.
             self.actor.collect()
-        memory = self._learnt()
+        memory = self._absorb_lessons()
         try:
             snapshot = self._take_snapshot(now, memory)
         except NotYet as reason:
@@ -120,12 +120,12 @@ class Loop:
             return timedelta(seconds=1)
         parts = FaultBarrier(tolerant=True)
         plan = decide(snapshot, tolerant=True)
-        plan = self.consolidating.told(plan)
-        plan = parts.of("what failed", plan, self.faults.told, snapshot, plan)
+        plan = self.consolidating.annotate(plan)
+        plan = parts.run("what failed", plan, self.faults.annotate, snapshot, plan)
         leads = self.actor is None or self.leading()
         if leads:
             # Upkeep returns each deletion only once, so only the process that will carry it out may ask.
-            more = parts.of("upkeep", (), self.upkeep, snapshot)
+            more = parts.run("upkeep", (), self.upkeep, snapshot)
             plan = msgspec.structs.replace(plan, actions=(*write(plan), *plan.actions, *more))
         self.memory = plan.memory
         if snapshot.provision:
@@ -134,9 +134,9 @@ class Loop:
         if self.actor is not None and leads:
             started = self.actor.carry_out(plan)
         if leads:
-            parts.of("consolidation", None, self.consolidating.consider, snapshot, plan)
+            parts.run("consolidation", None, self.consolidating.consider, snapshot, plan)
         self._set_polling_interval(snapshot, plan)
-        parts.of("what is told of the cycle", None, self.publisher.publish, snapshot, plan, started)
+        parts.run("what is told of the cycle", None, self.publisher.publish, snapshot, plan, started)
         for fault in parts.faults:
             log.error("cycle.fault", part=fault.part, error=fault.message, at=fault.trace)
         self.progress(f"{len(snapshot.nodes)} nodes, {len(snapshot.claims)} claims, {len(started)} actions begun")
@@ -161,7 +161,7 @@ class Loop:
             consolidated=self.consolidating.answer(),
         )
 
-    def _learnt(self) -> Memory:
+    def _absorb_lessons(self) -> Memory:
         """Add the queued results of actions to the memory, empty the queue, and return the new memory."""
         with self._lock:
             lessons, self._lessons = self._lessons, []

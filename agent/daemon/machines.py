@@ -85,7 +85,7 @@ class Machines:
         self._due.set()
         self._wake()
 
-    def look_soon(self) -> None:
+    def poll_soon(self) -> None:
         """Trigger a poll."""
         self._due.set()
         self._wake()
@@ -94,7 +94,7 @@ class Machines:
         """Poll EC2 until stopped. An exception is stored in ``failed`` and ends the thread."""
         try:
             while not self._stopped.is_set():
-                self.look()
+                self.poll()
                 self._due.wait(self.interval_seconds)
                 self._due.clear()
         except BaseException as error:
@@ -102,7 +102,7 @@ class Machines:
             self._wake()
             raise
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read the instances from EC2 once, and wake the loop if the list has changed.
 
         If EC2 cannot be read, the list becomes None and the error is stored in ``fault``.

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from agent.core.provisioning.node_overlays import overlaid
+from agent.core.provisioning.node_overlays import apply_overlays
 from agent.core.scheduling.default_spread import DefaultSpread
 from agent.daemon.buffers import CapacityBuffers
 from agent.daemon.classes import Classes
@@ -55,7 +55,7 @@ class Observer:
         if (requests := watched_requests(self.cache, observing=self.dry_run)) is None:
             raise NotYet("the ProvisioningRequests have not been read yet")
         classes, pools = self.classes.models(), self.cache.items("nodepools")
-        known = overlaid(self.market.instance_types(classes), pools, self.cache.items("nodeoverlays"))
+        known = apply_overlays(self.market.instance_types(classes), pools, self.cache.items("nodeoverlays"))
         look = self.machines.view()
         snapshot = Snapshot(
             now=now,

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.disruption.validation import consolidated
+from agent.core.disruption.validation import extract_consolidation
 from agent.model.plan import Snapshot
 
 MEMORY_MIB: Final = 512
@@ -34,7 +34,7 @@ def search(raw: bytes) -> bytes:
     plan = decide(whole, tolerant=True)
     if any(fault.message.startswith("MemoryError") for fault in plan.faults):
         raise MemoryError
-    return msgspec.msgpack.encode(consolidated(whole, plan))
+    return msgspec.msgpack.encode(extract_consolidation(whole, plan))
 
 
 def main() -> None:

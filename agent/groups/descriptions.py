@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 import botocore.session
 import msgspec
 
-from agent.manifests.text import TextError, parsed
+from agent.manifests.text import TextError, parse_documents
 
 Description = Mapping[str, Any]
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class Descriptions(msgspec.Struct):
             "LaunchConfigurations": self.launch_configurations,
             "Images": self.images,
         }
-        answers = [document for document in parsed(text) if isinstance(document, dict)]
+        answers = [document for document in parse_documents(text) if isinstance(document, dict)]
         found = [(key, answer[key]) for answer in answers for key in _SHAPES if key in answer]
         if not found:
             *first, last = _SHAPES

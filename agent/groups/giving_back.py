@@ -8,7 +8,7 @@ from agent.aws.session import AwsSession
 from agent.model.kubernetes import Node
 
 
-def commands(node: Node, session: AwsSession | None, before: Collection[str] = ()) -> list[str]:
+def removal_commands(node: Node, session: AwsSession | None, before: Collection[str] = ()) -> list[str]:
     """Return the shell commands that terminate an empty node's instance and delete the node.
 
     The commands also shrink the instance's Auto Scaling group, so that it launches no replacement.

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from agent.groups.kubelet import KubeletOptions
-from agent.groups.shell import Command, Edit, Script, Step, edited, expanded, known_variables, masked
+from agent.groups.shell import Command, Edit, Script, Step, apply_edits, expanded, known_variables, mask_substitutions
 from agent.groups.sources import Source, quoted
 from agent.manifests.scripts import has_join_command
 
@@ -114,7 +114,7 @@ class JoinRewriter:
             self.notes.append(
                 f"{source.place()}: parts of this script are not understood; read all of it in the result"
             )
-        text = self._without_hostname_override(source, edited(source.text, edits))
+        text = self._without_hostname_override(source, apply_edits(source.text, edits))
         if source.is_main and _JOIN in text and _PREAMBLE not in text:
             first, _, rest = text.partition("\n")
             return f"{first}\n{_PREAMBLE}{rest}"
@@ -258,7 +258,7 @@ class JoinRewriter:
 
         Adds a note if the command has ``--config`` but no JoinConfiguration was found.
         """
-        text, restore = masked(expanded(" ".join(words), self._variables))
+        text, restore = mask_substitutions(expanded(" ".join(words), self._variables))
         for name, value in re.findall(r"--([a-z-]+)(?:[= ](?!-)(\S+))?", text):
             if name in {*_KEPT_FLAGS, "control-plane", "discovery-file"}:
                 self.kubelet.join_flags[name] = restore(value)
@@ -302,7 +302,7 @@ class JoinRewriter:
             return text
         lines = text.split("\n")
         for number, line in enumerate(lines):
-            hidden, restore = masked(line)
+            hidden, restore = mask_substitutions(line)
             lines[number] = restore(_NAME_FLAG.sub("", hidden))
         self.notes.append(f"{source.name}: the kubelet's --hostname-override is removed, because {NAMES_NODE}")
         return "\n".join(lines)

@@ -8,7 +8,7 @@ from typing import Any, Final
 import yaml
 from pydantic import ValidationError
 
-from agent.groups.shell import Command, expanded, masked
+from agent.groups.shell import Command, expanded, mask_substitutions
 from agent.groups.sources import Source, quoted
 from agent.manifests.kubelet import kubelet_configuration
 from agent.manifests.scalars import DNS_SUBDOMAIN, NAME_PART
@@ -148,7 +148,7 @@ class KubeletOptions:
 
         Returns False if the text is not valid YAML.
         """
-        body, restore = masked(expanded(textwrap.dedent(re.sub(r"(?m)^\t+", "", text)), self._variables))
+        body, restore = mask_substitutions(expanded(textwrap.dedent(re.sub(r"(?m)^\t+", "", text)), self._variables))
         generated = re.compile(r"(?m)^ *(\$[\w{}]+) *$")
         try:
             documents = list(yaml.load_all(generated.sub("", re.sub(r"\$\{(\w+)\}", r"$\1", body)), yaml.BaseLoader))
@@ -188,7 +188,7 @@ class KubeletOptions:
 
     def take(self, flag: str, value: str, place: str) -> None:
         """Record one kubelet flag as labels, taints or a setting, or add a note on why it is left out."""
-        text, restore = masked(value)
+        text, restore = mask_substitutions(value)
         items = [restore(item).strip() for item in re.sub("[\"']", "", text).split(",") if item.strip()]
         if flag in _LABEL_FLAGS:
             for item in items:
@@ -214,7 +214,7 @@ class KubeletOptions:
 
     def _read_line(self, line: str, place: str, *, is_removed: bool) -> bool:
         """Collect the kubelet's flags from one line, and return whether it had any."""
-        text, restore = masked(expanded(line, self._variables))
+        text, restore = mask_substitutions(expanded(line, self._variables))
         text, is_read = re.sub(r"""\\?["']|\\$| #.*""", "", text), False
         is_passed_on = False  # EKS's bootstrap.sh hands all that follows to the kubelet
         for flag, value in _FLAG.findall(text):
@@ -345,7 +345,7 @@ def _unmasked(value: Any, restore: Callable[[str], str]) -> Any:  # noqa: ANN401
 
 def _join_masked(words: Iterable[str]) -> str:
     """Join the words with spaces, masking each command substitution as a single word."""
-    return masked(" ".join(words))[0]
+    return mask_substitutions(" ".join(words))[0]
 
 
 def _as_mapping(value: object) -> Mapping[str, Any]:

@@ -176,7 +176,7 @@ def _set_image(
 ) -> str:
     """Set ``amiFamily`` and ``amiSelectorTerms`` in ``spec``. Returns the image's architecture, or "" if unknown."""
     root = str(disks[0]["deviceName"]) if disks else str((image or {}).get("RootDeviceName", ""))
-    operating_system = system(image_id, image, user_data.old_text, root)
+    operating_system = detect_system(image_id, image, user_data.old_text, root)
     spec["amiFamily"] = operating_system.family
     if image_id.startswith(_PARAMETER):
         parameter = image_id.removeprefix(_PARAMETER)
@@ -427,7 +427,7 @@ class System(msgspec.Struct, frozen=True):
     architecture: str = ""
 
 
-def system(image: str, described: Mapping[str, Any] | None, user_data: str, root_device: str) -> System:
+def detect_system(image: str, described: Mapping[str, Any] | None, user_data: str, root_device: str) -> System:
     """Return the operating system of a group's image.
 
     Args:

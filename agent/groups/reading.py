@@ -9,7 +9,7 @@ from agent.aws.session import AwsSession
 from agent.groups.descriptions import ATTACHMENTS, Description, Descriptions, specifications
 
 
-def describe(session: AwsSession, names: Sequence[str]) -> Descriptions:
+def describe_groups(session: AwsSession, names: Sequence[str]) -> Descriptions:
     """Read the named groups, or all groups if no name is given, with everything that ``import_group`` needs.
 
     Raises:

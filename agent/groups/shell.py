@@ -82,7 +82,7 @@ class Script:
         self.documents = list(_find_documents(text))
         # The parser fails on some here-documents and counts bytes, so it gets ASCII with their bodies blanked out.
         hidden = (Edit(d.start, d.end, re.sub(r"[^\n]", "x", text[d.start : d.end])) for d in self.documents)
-        self._root = _PARSER.parse(edited(text, hidden).encode("ascii", "replace") + b"\n").root_node
+        self._root = _PARSER.parse(apply_edits(text, hidden).encode("ascii", "replace") + b"\n").root_node
         self.steps = list(self._find_steps(self._root, None))
         self.is_readable = not self._root.has_error
         self.conditional_lines = {
@@ -134,7 +134,7 @@ class Script:
         return Command(tuple(words), tuple(part.start_byte for part in parts), parts[-1].end_byte) if words else None
 
 
-def edited(text: str, edits: Iterable[Edit]) -> str:
+def apply_edits(text: str, edits: Iterable[Edit]) -> str:
     """Return the text with these edits applied. An edit that starts inside another one is dropped."""
     pieces, done = list[str](), 0
     for edit in sorted(edits, key=lambda edit: (edit.start, -edit.end)):
@@ -164,7 +164,7 @@ def expanded(text: str, values: Mapping[str, str]) -> str:
     return _VARIABLE.sub(lambda found: values.get(found[1] or found[2], found[0]), text)
 
 
-def masked(text: str) -> tuple[str, Callable[[str], str]]:
+def mask_substitutions(text: str) -> tuple[str, Callable[[str], str]]:
     """Replace each ``$(command)`` and ``{{ template }}`` by a one-word placeholder.
 
     Returns the masked text and a function that restores the originals in any part of it.

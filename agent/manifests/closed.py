@@ -8,7 +8,7 @@ from agent.manifests.examine import examine
 from agent.manifests.faults import path_text
 from agent.manifests.scalars import BudgetDuration
 from agent.manifests.schedules import Schedule
-from agent.manifests.text import TextError, parsed
+from agent.manifests.text import TextError, parse_documents
 from agent.manifests.written import Written
 from agent.model import names
 from agent.model.durations import parse_duration
@@ -37,7 +37,7 @@ def parse_closed(text: str) -> tuple[tuple[Closed, ...], tuple[str, ...]]:
         return (), ()
     at = f"metadata.annotations[{names.CLOSED}]"
     try:
-        examined = examine(_Annotation, {"windows": next(iter(parsed(text)), None)})
+        examined = examine(_Annotation, {"windows": next(iter(parse_documents(text)), None)})
     except TextError as error:
         return (), (f"{at}: {error}; the pool stays open",)
     if examined.value is None or examined.faults:

@@ -26,7 +26,7 @@ from agent.manifests.nodeoverlay import NodeOverlayManifest
 from agent.manifests.nodepool import NodePoolManifest
 from agent.manifests.notes import class_notes, pool_notes
 from agent.manifests.provisioningrequest import ProvisioningRequestManifest
-from agent.manifests.text import TextError, parsed, value
+from agent.manifests.text import TextError, parse_documents, value
 from agent.manifests.written import Written
 from agent.model.names import AWS_GROUP, BUFFERS_GROUP, CLOSED, HEADROOM, KARPENTER_GROUP
 from agent.model.requests import ATOMIC, CHECK_CAPACITY
@@ -119,7 +119,7 @@ def load_documents(text: str, source: str) -> Documents:
     faults: list[Fault] = []
     lists = False
     try:
-        for number, raw in enumerate(parsed(text)):
+        for number, raw in enumerate(parse_documents(text)):
             items = _list_items(raw)
             lists |= items is not None
             for document in _documents((raw,), _Context(source, text)):

@@ -8,7 +8,7 @@ from agent.manifests.examine import examine
 from agent.manifests.faults import path_text
 from agent.manifests.scalars import Between, BudgetDuration, Quantity, Whole
 from agent.manifests.schedules import Schedule
-from agent.manifests.text import TextError, parsed
+from agent.manifests.text import TextError, parse_documents
 from agent.manifests.written import Rule, Written
 from agent.model import names
 from agent.model.durations import parse_duration
@@ -50,7 +50,7 @@ def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
         return (), ()
     at = f"metadata.annotations[{names.HEADROOM}]"
     try:
-        examined = examine(_Annotation, {"rooms": next(iter(parsed(text)), None)})
+        examined = examine(_Annotation, {"rooms": next(iter(parse_documents(text)), None)})
     except TextError as error:
         return (), (f"{at}: {error}; no room is kept",)
     if examined.value is None or examined.faults:

@@ -77,7 +77,7 @@ _WHOLE: Final = msgspec.json.Decoder(msgspec.Raw)
 _TRAILING: Final = re.compile(r"trailing characters \(byte (\d+)\)")
 
 
-def decoded(raw: bytes) -> str:
+def decode_text(raw: bytes) -> str:
     """Decode a file's bytes as UTF-8, UTF-16 or UTF-32, detecting which. Raises ``TextError`` if that fails."""
     encoding = next((name for mark, name in _ENCODINGS if raw.startswith(mark)), "")
     if not encoding:
@@ -93,7 +93,7 @@ def decoded(raw: bytes) -> str:
         raise TextError("text", sentence) from error
 
 
-def parsed(text: str) -> Iterator[Any]:
+def parse_documents(text: str) -> Iterator[Any]:
     """Parse a YAML or JSON text and yield each of its documents.
 
     In a Kubernetes List in JSON, the items stay undecoded (``msgspec.Raw``) to save memory; ``value`` decodes them.

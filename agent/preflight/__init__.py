@@ -26,37 +26,37 @@ from agent.preflight.finding import Finding, Level
 from agent.preflight.site import Site
 from agent.preflight.statements import fix_for
 
-__all__ = ["QUESTIONS", "Finding", "Level", "Site", "run_checks"]
+__all__ = ["CHECKS", "Finding", "Level", "Site", "run_checks"]
 
-QUESTIONS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
-    ("api-server", cluster.answers),
-    ("crds", cluster.kinds),
-    ("rights", cluster.rights),
-    ("credential", credential.life),
-    ("daemon", cluster.daemon),
-    ("kubeadm", joining.configuration),
-    ("discovery", joining.discovery),
-    ("endpoint", joining.endpoint),
-    ("aws", joining.account),
-    ("token", joining.published),
-    ("token-rights", simulated.writing),
-    (admission.CHECK, admission.proofs),
-    ("nodeclass", launching.classes),
-    ("node-role", simulated.nodes),
-    ("node-trust", isolation.trust_policies),
-    ("hop-limit", isolation.hop_limits),
-    ("kubelets", isolation.node_restriction),
-    ("launch", launching.rights),
-    ("baking", launching.baking),
-    ("nodepool", pools.usable),
-    ("quota", quotas.enough),
-    (queue.CHECK, queue.read),
-    ("network", cluster.plugin),
-    ("cloud-provider", cluster.cloud_provider),
-    ("neighbours", cluster.others),
-    ("marks", scheduling.ignored),
-    ("taints", scheduling.taints),
-    ("scheduler", scheduling.default_spread),
+CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
+    ("api-server", cluster.check_api_server),
+    ("crds", cluster.check_crds),
+    ("rights", cluster.check_rbac),
+    ("credential", credential.check_credential),
+    ("daemon", cluster.check_daemon),
+    ("kubeadm", joining.check_kubeadm_config),
+    ("discovery", joining.check_discovery),
+    ("endpoint", joining.check_endpoint),
+    ("aws", joining.check_aws_identity),
+    ("token", joining.check_published_token),
+    ("token-rights", simulated.check_token_rights),
+    (admission.CHECK, admission.check_admission),
+    ("nodeclass", launching.check_node_classes),
+    ("node-role", simulated.check_node_roles),
+    ("node-trust", isolation.check_trust_policies),
+    ("hop-limit", isolation.check_hop_limits),
+    ("kubelets", isolation.check_node_restriction),
+    ("launch", launching.check_launch_rights),
+    ("baking", launching.check_baking_rights),
+    ("nodepool", pools.check_node_pools),
+    ("quota", quotas.check_quotas),
+    (queue.CHECK, queue.check_interruptions),
+    ("network", cluster.check_pod_network),
+    ("cloud-provider", cluster.check_cloud_provider),
+    ("neighbours", cluster.check_other_autoscalers),
+    ("marks", scheduling.check_marks),
+    ("taints", scheduling.check_taints),
+    ("scheduler", scheduling.check_default_spread),
 )
 """Every check with its name, ordered so that later checks build on earlier ones."""
 
@@ -72,9 +72,9 @@ def run_checks(site: Site) -> Iterator[Finding]:
     An error that stops several checks is spelled out only once.
     """
     told: dict[str, str] = {}
-    for name, question in QUESTIONS:
+    for name, check in CHECKS:
         try:
-            yield from question(site)
+            yield from check(site)
         except (KubeError, AwsError, JoinError) as error:
             fix = fix_for(error, site) if isinstance(error, Denied) else ""
             first = told.setdefault(str(error), name)

@@ -21,7 +21,7 @@ CHECK: Final = "admission"
 _SHOWN: Final = 3
 
 
-def proofs(site: Site) -> Iterator[Finding]:
+def check_admission(site: Site) -> Iterator[Finding]:
     """Report how well the ``admission`` setting protects against a stolen bootstrap token.
 
     With ``attested``, machines must prove their identity through AWS STS. This then also checks that STS answers, and

@@ -47,7 +47,7 @@ class _Review(msgspec.Struct):
     status: _Allowed
 
 
-def answers(site: Site) -> Iterator[Finding]:
+def check_api_server(site: Site) -> Iterator[Finding]:
     """Check that the API server answers, and that no control-plane node runs a Kubernetes version that is too old."""
     versions = control_plane_versions(site.api)
     found = re.match(r"v1\.(\d+)", versions[0])
@@ -58,7 +58,7 @@ def answers(site: Site) -> Iterator[Finding]:
         yield Finding("api-server", "ok", f"{site.api.server} answers, {', '.join(versions)}")
 
 
-def kinds(site: Site) -> Iterator[Finding]:
+def check_crds(site: Site) -> Iterator[Finding]:
     """Check that the CRDs of NodePool, NodeClaim, EC2NodeClass and ProvisioningRequest are installed."""
     missing = []
     for name, path in (
@@ -82,7 +82,7 @@ def kinds(site: Site) -> Iterator[Finding]:
         yield Finding("crds", "ok", "the CRDs are installed")
 
 
-def rights(site: Site) -> Iterator[Finding]:
+def check_rbac(site: Site) -> Iterator[Finding]:
     """Check that the daemon's Kubernetes identity has every RBAC permission that `joinery install` grants.
 
     Sends one SelfSubjectAccessReview for each permission.
@@ -130,7 +130,7 @@ def _is_allowed(site: Site, namespace: str, group: str, asked: tuple[str, str, s
     return msgspec.json.decode(site.api.create(_REVIEWS, body), type=_Review).status.allowed
 
 
-def daemon(site: Site) -> Iterator[Finding]:
+def check_daemon(site: Site) -> Iterator[Finding]:
     """Check that some Joinery daemon is the leader, on any control-plane node. Warns if none is."""
     since = no_leader_since(site.api, site.settings.namespace, site.clock())
     if since:
@@ -139,7 +139,7 @@ def daemon(site: Site) -> Iterator[Finding]:
         yield Finding("daemon", "ok", "a daemon leads")
 
 
-def others(site: Site) -> Iterator[Finding]:
+def check_other_autoscalers(site: Site) -> Iterator[Finding]:
     """Check that no other autoscaler is running. Karpenter is a failure; Cluster Autoscaler is a warning.
 
     Karpenter is detected by its Lease, and Cluster Autoscaler by the labels of its pods.
@@ -155,7 +155,7 @@ def others(site: Site) -> Iterator[Finding]:
         yield Finding("neighbours", "ok", "neither Karpenter nor Cluster Autoscaler is running")
 
 
-def plugin(site: Site) -> Iterator[Finding]:
+def check_pod_network(site: Site) -> Iterator[Finding]:
     """Check that the DaemonSet of a known pod network exists. Without a pod network no node becomes Ready."""
     running = {d["metadata"]["name"] for d in site.listed(paths.daemonsets())}
     found = sorted(PLUGINS[name] for name in running & PLUGINS.keys())
@@ -168,7 +168,7 @@ def plugin(site: Site) -> Iterator[Finding]:
         )
 
 
-def cloud_provider(site: Site) -> Iterator[Finding]:
+def check_cloud_provider(site: Site) -> Iterator[Finding]:
     """Report whether the AWS cloud controller manager runs, and how nodes are named.
 
     The result is always "ok": the manager finds nodes by provider ID, which all of Joinery's nodes have.

@@ -11,7 +11,7 @@ from agent.preflight.site import Site
 _SOON_SECONDS = 3 * 3600
 
 
-def life(site: Site) -> Iterator[Finding]:
+def check_credential(site: Site) -> Iterator[Finding]:
     """Check that the daemon's ServiceAccount token is readable and not about to expire.
 
     The result is "unknown" if the kubeconfig names no token file, because only a token's expiry can be read here.

@@ -38,7 +38,7 @@ class _ClusterConfiguration(msgspec.Struct, rename="camel"):
     api_server: _ApiServer = _ApiServer()
 
 
-def node_restriction(site: Site) -> Iterator[Finding]:
+def check_node_restriction(site: Site) -> Iterator[Finding]:
     """Check that the API server has NodeRestriction and the Node authorizer enabled.
 
     They limit each kubelet to changing its own Node and reading the Secrets of its own pods. The flags are read from
@@ -94,7 +94,7 @@ def _merge_flags(pairs: list[tuple[str, str]]) -> dict[str, str]:
     return {name: ",".join(value for other, value in pairs if other == name) for name, _ in pairs}
 
 
-def trust_policies(site: Site) -> Iterator[Finding]:
+def check_trust_policies(site: Site) -> Iterator[Finding]:
     """Check that only the EC2 service may assume the IAM roles of the worker nodes.
 
     Anyone else who can assume such a role could pose as any instance, by using its ID as the session name.
@@ -145,7 +145,7 @@ def _as_list(value: Any) -> list[Any]:  # noqa: ANN401 - a policy has one value 
     return value if isinstance(value, list) else [value]
 
 
-def hop_limits(site: Site) -> Iterator[Finding]:
+def check_hop_limits(site: Site) -> Iterator[Finding]:
     """Check that only pods with hostNetwork can get an instance's credentials from the metadata service.
 
     Covers the node classes, the base and control-plane instances, and the instance that runs this command.

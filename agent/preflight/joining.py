@@ -29,7 +29,7 @@ depend on the same clock.
 _TIMEOUT_SECONDS: Final = 5.0
 
 
-def configuration(site: Site) -> Iterator[Finding]:
+def check_kubeadm_config(site: Site) -> Iterator[Finding]:
     """Check that the ConfigMaps kubeadm-config and kubelet-config exist.
 
     `kubeadm init` creates them, but some people delete them or build the cluster without kubeadm.
@@ -48,7 +48,7 @@ def configuration(site: Site) -> Iterator[Finding]:
         yield Finding("kubeadm", "ok", f"{' and '.join(_CONFIGURATION)} exist")
 
 
-def discovery(site: Site) -> Iterator[Finding]:
+def check_discovery(site: Site) -> Iterator[Finding]:
     """Check that joining nodes can discover the cluster through the ConfigMap kube-public/cluster-info.
 
     The ConfigMap is requested anonymously. Joinery's own join script does not need anonymous access. So a refusal
@@ -79,7 +79,7 @@ def discovery(site: Site) -> Iterator[Finding]:
         yield Finding("discovery", "ok", "nodes can read kube-public/cluster-info")
 
 
-def endpoint(site: Site) -> Iterator[Finding]:
+def check_endpoint(site: Site) -> Iterator[Finding]:
     """Check the API server endpoint at which nodes join, by opening a TLS connection from this machine.
 
     The check fails if the address is a loopback address or unreachable, or if its certificate cannot be verified with
@@ -109,7 +109,7 @@ def endpoint(site: Site) -> Iterator[Finding]:
     yield Finding("endpoint", "ok", f"nodes join at {facts.endpoint}, whose certificate is signed by the pinned CA")
 
 
-def account(site: Site) -> Iterator[Finding]:
+def check_aws_identity(site: Site) -> Iterator[Finding]:
     """Report this machine's AWS identity, and warn if its clock differs from AWS's."""
     answer = site.caller
     yield Finding("aws", "ok", f"{answer['Arn']} in {site.settings.region}")
@@ -135,7 +135,7 @@ def _parse_http_date(text: str) -> datetime:
     return parsedate_to_datetime(text)
 
 
-def published(site: Site) -> Iterator[Finding]:
+def check_published_token(site: Site) -> Iterator[Finding]:
     """Check the two parameters that Joinery publishes in SSM Parameter Store for joining machines.
 
     The bootstrap token must be accepted by the API server, and should not be overdue for rotation. The join facts

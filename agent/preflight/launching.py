@@ -23,7 +23,7 @@ FEW_ADDRESSES: Final = 16
 """AWS itself keeps five addresses of each subnet; a node takes one, and its load balancers some more."""
 
 
-def classes(site: Site) -> Iterator[Finding]:
+def check_node_classes(site: Site) -> Iterator[Finding]:
     """Yield a finding for each EC2NodeClass: the AWS resources that it resolves to, or why it is not ready.
 
     Also warns about nearly full subnets, and if there is no class at all.
@@ -54,7 +54,7 @@ def _free(addresses: int) -> str:
     return count(addresses, "free address", "free addresses")
 
 
-def rights(site: Site) -> Iterator[Finding]:
+def check_launch_rights(site: Site) -> Iterator[Finding]:
     """Check with EC2 dry runs that the daemon may launch and terminate instances.
 
     Tries CreateLaunchTemplate, RunInstances (which needs PassRole) and CreateFleet. TerminateInstances is tried only
@@ -89,7 +89,7 @@ def rights(site: Site) -> Iterator[Finding]:
         )
 
 
-def baking(site: Site) -> Iterator[Finding]:
+def check_baking_rights(site: Site) -> Iterator[Finding]:
     """Check the rights for baked images if baking is on, and report each class whose bakes fail."""
     if not site.settings.bake_images:
         return

@@ -8,7 +8,7 @@ from agent.preflight.finding import Finding
 from agent.preflight.site import Site
 
 
-def usable(site: Site) -> Iterator[Finding]:
+def check_node_pools(site: Site) -> Iterator[Finding]:
     """Check each NodePool, and warn if there is none."""
     if not site.pools:
         yield Finding(

@@ -16,7 +16,7 @@ CHECK: Final = "interruptions"
 ACTIONS: Final = ("sqs:DeleteMessage", "sqs:GetQueueUrl", "sqs:ReceiveMessage")
 
 
-def read(site: Site) -> Iterator[Finding]:
+def check_interruptions(site: Site) -> Iterator[Finding]:
     """Check that the daemon may read the interruption queue and poll EC2 for interruptions.
 
     A missing queue gives a warning if any pool allows spot instances, and is fine otherwise.

@@ -29,7 +29,7 @@ SMALLEST: Final = 2
 """vCPUs of the smallest instance of today's families."""
 
 
-def enough(site: Site) -> Iterator[Finding]:
+def check_quotas(site: Site) -> Iterator[Finding]:
     """Check that the account's vCPU quotas are large enough. Yields one finding each for on-demand and spot.
 
     Each quota is compared with the vCPUs in use and with the pools' CPU limits. A capacity type that no pool allows is
@@ -46,10 +46,10 @@ def enough(site: Site) -> Iterator[Finding]:
             fix = f"to check it, allow {statements_for(QUOTA, site)}"
             yield Finding("quota", "unknown", f"vCPUs of {capacity_type} instances: {error}", fix)
             continue
-        yield compared(capacity_type, quota, pools, used[capacity_type])
+        yield compare_quota(capacity_type, quota, pools, used[capacity_type])
 
 
-def compared(capacity_type: str, quota: int, pools: Sequence[NodePool], used: int = 0) -> Finding:
+def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], used: int = 0) -> Finding:
     """Compare a vCPU quota with the ``used`` vCPUs and with the sum of the pools' CPU limits.
 
     The finding is "fail" if no further node fits in the quota, "warn" if the limits exceed it, and otherwise "ok".

@@ -14,7 +14,7 @@ from agent.preflight.finding import Finding
 from agent.preflight.site import Site
 
 
-def taints(site: Site) -> Iterator[Finding]:
+def check_taints(site: Site) -> Iterator[Finding]:
     """Warn about taints that the daemon has seen on several new nodes although their NodePool does not declare them."""
     try:
         stored = approvals(site.api.get(paths.config_maps(site.settings.namespace, CONFIG_MAP))).holds.backoffs
@@ -32,7 +32,7 @@ def taints(site: Site) -> Iterator[Finding]:
         yield Finding("taints", "ok", "no undeclared taint has kept pods off new nodes repeatedly")
 
 
-def default_spread(site: Site) -> Iterator[Finding]:
+def check_default_spread(site: Site) -> Iterator[Finding]:
     """Check that Joinery knows kube-scheduler's default topology spread constraints.
 
     Warns if kube-scheduler has a configuration file but the setting defaultSpreadConstraints is unset.
@@ -55,7 +55,7 @@ def _is_configured(pod: dict[str, object]) -> bool:
         return True
 
 
-def ignored(site: Site) -> Iterator[Finding]:
+def check_marks(site: Site) -> Iterator[Finding]:
     """Warn about pods and nodes on which an annotation such as do-not-disrupt was set as a label by mistake.
 
     Such a label does not protect against disruption.

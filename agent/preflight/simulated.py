@@ -16,7 +16,7 @@ _READ: Final = "ssm:GetParameter"
 _WRITE: Final = "ssm:PutParameter"
 
 
-def nodes(site: Site) -> Iterator[Finding]:
+def check_node_roles(site: Site) -> Iterator[Finding]:
     """Check that each node class's IAM role may read the two SSM parameters that a machine needs to join.
 
     They hold the bootstrap token and the join facts (API endpoint, CA hashes and so on). IAM only simulates the calls.
@@ -30,7 +30,7 @@ def nodes(site: Site) -> Iterator[Finding]:
         yield Finding("node-role", "unknown", message, "compare its key policy with docs/security.md: kms:Decrypt")
 
 
-def writing(site: Site) -> Iterator[Finding]:
+def check_token_rights(site: Site) -> Iterator[Finding]:
     """Check that this machine's IAM role may write the two SSM parameters that machines need to join.
 
     IAM only simulates the calls, so nothing is written.

@@ -77,7 +77,7 @@ class Demand:
         self._fixed: tuple[Node, ...] = ()
         self._daemonsets: tuple[DaemonSet, ...] = ()
 
-    def look(self, snapshot: Snapshot) -> None:
+    def update(self, snapshot: Snapshot) -> None:
         """Append a line to the record with the changes to pods, fixed nodes and DaemonSets since the last call.
 
         Writes nothing if nothing has changed. The full state is written instead of the changes in four cases: on the

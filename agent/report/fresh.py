@@ -40,7 +40,7 @@ def fresh_packing(snapshot: Snapshot, plan: Plan) -> Packing:
     If starting from scratch would be cheaper, the result also says how much the next consolidation will save, or why it
     cannot save anything. ``plan`` must have been made from ``snapshot``.
     """
-    fresh = decide(emptied(snapshot))
+    fresh = decide(without_launched_nodes(snapshot))
     next_saving, kept_by = _next_consolidation_saving(snapshot) if fresh.price.after < plan.price.before else (0, "")
     return Packing(
         nodes=len(fresh.launches),
@@ -72,7 +72,7 @@ def _next_consolidation_saving(snapshot: Snapshot) -> tuple[int, str]:
     return 0, f"node {found.node}: {policy if policy and not any(c.applies for c in found.causes) else found.message}"
 
 
-def emptied(snapshot: Snapshot) -> Snapshot:
+def without_launched_nodes(snapshot: Snapshot) -> Snapshot:
     """Return a copy of the snapshot without any of the nodes that Joinery has launched.
 
     Their pods become pending, or are dropped if they cannot be rescheduled. The copy is set up for a what-if plan:

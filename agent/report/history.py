@@ -120,7 +120,7 @@ class History:
         still = bool(self._entries) and snapshot.now - self._entries[-1].at < REPEAT_AFTER
         return not still or _fingerprint(snapshot) != self._fingerprint
 
-    def look(self, snapshot: Snapshot, fleet: Fleet, journal: "Journal") -> tuple[Change, ...]:
+    def update(self, snapshot: Snapshot, fleet: Fleet, journal: "Journal") -> tuple[Change, ...]:
         """Record the current costs, and return the nodes that were launched or removed since the last call.
 
         If neither nodes nor prices have changed, a new entry is written only every ``REPEAT_AFTER``.

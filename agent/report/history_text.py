@@ -13,7 +13,7 @@ from agent.report.history import Entry
 from agent.report.json_text import API_VERSION, pretty
 
 
-def text(entries: Sequence[Entry], since: datetime) -> str:
+def history_table(entries: Sequence[Entry], since: datetime) -> str:
     """Return a table of the launches and removals since ``since``, oldest first, and a summary line.
 
     Each row also has the cluster's hourly cost after the change.
@@ -52,7 +52,7 @@ def _summary_line(entries: Sequence[Entry], changes: Sequence[f.Change]) -> str:
     return f"{whole}. The cluster cost {usd(entries[0].per_hour)}/h at first and {usd(entries[-1].per_hour)}/h at last."
 
 
-def document(entries: Sequence[Entry], since: datetime) -> bytes:
+def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
     """Return the launches and removals since ``since`` as JSON, oldest first."""
     changes = [
         {**msgspec.to_builtins(change), "cost": round(change.cost, 9), "clusterPerHour": round(entry.per_hour, 9)}

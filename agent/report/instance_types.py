@@ -146,7 +146,7 @@ def _requirements_text(entries: Iterable[Requirement]) -> str:
     return " and ".join(f"{e.key} {e.operator} {', '.join(e.values)}".rstrip() for e in entries)
 
 
-def ordered(types: Iterable[ListedType], by: Order) -> list[ListedType]:
+def sort_types(types: Iterable[ListedType], by: Order) -> list[ListedType]:
     """Return the types sorted by one column, then by name."""
     keys: dict[Order, Callable[[ListedType], int]] = {
         "name": lambda _: 0,

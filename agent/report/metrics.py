@@ -61,11 +61,11 @@ class Metrics:
         self._pod_starts = PodStarts(prefix, self._registry)
         self._registry.register(_Gauges(prefix, published))
 
-    def look(self, snapshot: Snapshot, journal: Journal, *, leads: bool) -> None:
+    def update(self, snapshot: Snapshot, journal: Journal, *, leads: bool) -> None:
         """Update the counters and histograms with what changed since the last call. Only the leader counts."""
-        self._lifecycle.look(snapshot, journal, leads=leads)
-        self._starts.look(snapshot, leads=leads)
-        self._pod_starts.look(snapshot, leads=leads)
+        self._lifecycle.update(snapshot, journal, leads=leads)
+        self._starts.update(snapshot, leads=leads)
+        self._pod_starts.update(snapshot, leads=leads)
 
     def text(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
@@ -147,7 +147,7 @@ class NodeLifecycle:
         self._was_leader = False
         """Whether this daemon was the leader at the last update."""
 
-    def look(self, snapshot: Snapshot, journal: Journal, *, leads: bool) -> None:
+    def update(self, snapshot: Snapshot, journal: Journal, *, leads: bool) -> None:
         """Update the metrics with the changes to NodeClaims since the previous call.
 
         Changes are counted only if this process is the leader now and was the leader at the previous call. Otherwise
@@ -255,7 +255,7 @@ class NodeStarts:
         """Each NodeClaim as last seen, and the steps that it had finished."""
         self._was_leader = False
 
-    def look(self, snapshot: Snapshot, *, leads: bool) -> None:
+    def update(self, snapshot: Snapshot, *, leads: bool) -> None:
         """Record the startup steps that have finished since the previous call.
 
         Nothing is recorded unless this daemon was the leader at both calls.
@@ -289,7 +289,7 @@ class PodStarts:
         """The UIDs of the pods that had started recently at the last update."""
         self._was_leader = False
 
-    def look(self, snapshot: Snapshot, *, leads: bool) -> None:
+    def update(self, snapshot: Snapshot, *, leads: bool) -> None:
         """Record the pods that have started since the previous call.
 
         Nothing is recorded unless this daemon was the leader at both calls.

@@ -68,7 +68,7 @@ class Line(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
         return msgspec.structs.replace(self, at=other.at) == other
 
 
-def line(snapshot: Snapshot, plan: Plan, before: Line | None) -> Line:
+def record_line(snapshot: Snapshot, plan: Plan, before: Line | None) -> Line:
     """Return the line that observe mode records for a plan.
 
     The line lists the nodes that the plan would launch and remove. It also counts the refused pods and the nodes that

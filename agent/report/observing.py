@@ -6,7 +6,7 @@ from typing import Final
 from agent.model.actions import Action
 from agent.model.plan import Plan, Snapshot
 from agent.report.journal import Publisher
-from agent.report.observed import Line, line
+from agent.report.observed import Line, record_line
 from agent.report.record import REPEAT_AFTER, Record, read_lines
 
 MOST_BYTES: Final = 8 << 20
@@ -26,7 +26,7 @@ class Observing:
         Unchanged decisions are appended again only after ``REPEAT_AFTER``.
         """
         self._publisher.publish(snapshot, plan, started)
-        observed = line(snapshot, plan, self._last)
+        observed = record_line(snapshot, plan, self._last)
         news = self._last is None or not observed.same(self._last) or observed.at - self._last.at >= REPEAT_AFTER
         if news and self._record.append(observed):
             self._last = observed

@@ -103,7 +103,7 @@ def page(
         nodes=ordered(fleet.nodes, "phase"),
         types=types(fleet),
         steps=steps(fleet.plan),
-        starts=starts(fleet),
+        starts=startup_rows(fleet),
         most=MOST_ROWS,
         few=FEWER_ROWS,
     )
@@ -135,7 +135,7 @@ def steps(plan: Sequence[Step]) -> list[Steps]:
     ]
 
 
-def starts(fleet: Fleet) -> list[Start]:
+def startup_rows(fleet: Fleet) -> list[Start]:
     """Return the table rows with node startup times: each pool's median, then the most recently launched nodes."""
     rows = [
         Start(pool.name, counted_starts(pool.startup), pool.startup.ready_seconds, pool.startup.steps)

@@ -12,7 +12,7 @@ from agent.report.json_text import API_VERSION, Json, dollars
 _DAY: Final = timedelta(days=1)
 
 
-def render(before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> str:
+def comparison_table(before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> str:
     """Return a table that compares two replays of the same period, followed by the difference in cost.
 
     Args:
@@ -47,10 +47,10 @@ def render(before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def document(before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> Json:
+def comparison_json(before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> Json:
     """Return JSON that compares two replays of the same period.
 
-    ``before`` used the current manifests, and ``after`` the edited ones. ``fixed_per_hour`` is as for ``render``.
+    ``before`` used the current manifests, and ``after`` the edited ones. ``fixed_per_hour`` is as for ``comparison_table``.
     """
     fixed = _period_costs(after, fixed_per_hour)
     return {

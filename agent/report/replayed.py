@@ -56,7 +56,7 @@ class Replayed(msgspec.Struct, frozen=True, rename="camel"):
         return sum(day.edited for day in self.days)
 
 
-def replayed(edits: str, before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> Replayed:
+def summarize_replays(edits: str, before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> Replayed:
     """Return a summary that compares two replays day by day, for the status page.
 
     Args:

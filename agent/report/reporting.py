@@ -91,7 +91,7 @@ class Reporting:
         if self._server is not None:
             self._server.start()
         every(METRICS_SECONDS, "metrics", self.count)
-        every(HISTORY_SECONDS, "history", self.keep)
+        every(HISTORY_SECONDS, "history", self.record_costs)
         every(DEMAND_SECONDS, "demand", self.keep_demand)
         every(TOKEN_SECONDS, "expiry", self.look_at_token)
         every(LEASE_SECONDS, "leader", self.look_at_lease)
@@ -158,9 +158,9 @@ class Reporting:
     def count(self) -> None:
         """Update the metrics' counters and histograms from the last snapshot. A periodic job."""
         if (last := self._journal.last()) is not None:
-            self._metrics.look(last[0], self._journal, leads=self._running().leading)
+            self._metrics.update(last[0], self._journal, leads=self._running().leading)
 
-    def keep(self) -> None:
+    def record_costs(self) -> None:
         """Add an entry for the last cycle to the cost record, if one is due. This runs as a periodic job.
 
         It also retries entries that could not be written. After a start, it waits up to ``PRICES_SECONDS`` for prices
@@ -175,18 +175,18 @@ class Reporting:
             return
         if (published := self.published()) is not None:
             snapshot, _, fleet = published
-            self._history.look(snapshot, fleet, self._journal)
+            self._history.update(snapshot, fleet, self._journal)
 
     def keep_demand(self) -> None:
         """Update the record of the cluster's pods, which can later be replayed with other NodePools. A periodic job."""
         if (last := self._journal.last()) is not None:
-            self._demand.look(last[0])
+            self._demand.update(last[0])
 
     def tell(self) -> None:
         """Post new troubles to the webhook, if this daemon is the leader. A periodic job."""
         published = self.published()
         if published is not None and self._webhook is not None and self._running().leading:
-            self._webhook.look(published[2])
+            self._webhook.post_new(published[2])
 
     def look_at_token(self) -> None:
         """Read and store the expiry time of the newest bootstrap token. A periodic job.

@@ -48,7 +48,7 @@ class Webhook:
         """When each posted trouble was last seen, by code and name."""
         self._last_post_failed = False
 
-    def look(self, fleet: Fleet) -> None:
+    def post_new(self, fleet: Fleet) -> None:
         """Post the troubles that need action and have not been posted yet.
 
         A trouble is posted again if it returns after being absent for ``ENDED_AFTER``. If the post fails, the next call

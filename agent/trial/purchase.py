@@ -54,7 +54,7 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
     if not available:
         raise TrialError(_all_refused(pool, inputs.refusals))
     allowed = available & usage.within(offerings)
-    if (reason := usage.forbidding(offerings, pool.name, allowed or available)) is not None:
+    if (reason := usage.why_forbidden(offerings, pool.name, allowed or available)) is not None:
         raise TrialError(reason.message)
     cheapest = lowest(allowed)
     zone = Requirements.from_labels({names.ZONE: offerings.listed[cheapest].offering.zone})

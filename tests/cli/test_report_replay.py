@@ -24,7 +24,7 @@ def record(tmp_path: Path) -> str:
     fixed = snapshot(nodes=(), pods=(running,)).nodes
     late = seen_pod("late", meta=meta("late", created_at=NOW + 24 * HOUR))
     for hours, pods in ((0, (running,)), (10, ()), (24, (late,))):
-        demand.look(snapshot(now=NOW + hours * HOUR, pods=pods, nodes=fixed))
+        demand.update(snapshot(now=NOW + hours * HOUR, pods=pods, nodes=fixed))
     return str(tmp_path / "demand.jsonl")
 
 

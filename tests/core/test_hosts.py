@@ -68,7 +68,7 @@ def test_two_nodes_bear_each_other_when_every_cap_holds_for_all_their_pods(
     one: list[HostRule], two: list[HostRule]
 ) -> None:
     (first, left), (second, right) = _filled(one), _filled(two)
-    assert first.bears(second) == _holds([*left, *right])
+    assert first.can_merge_with(second) == _holds([*left, *right])
 
 
 def _filled(pods: list[HostRule]) -> tuple[HostState, list[HostRule]]:

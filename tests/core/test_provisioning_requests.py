@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.forecast.carried_out import joined
+from agent.core.forecast.carried_out import expected_node
 from agent.core.provisioning.request_progress import GATHERING
 from agent.core.provisioning.requests import booked_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
@@ -44,7 +44,7 @@ def fixed(name: str = "fixed", cpu: str = "4") -> Node:
 def with_nodes(asked: Snapshot, ready: int | None = None) -> Snapshot:
     """Return the snapshot after its launches: the first ``ready`` have a node, the others only a claim."""
     launches = decide(asked).launches
-    pairs = [joined(ClusterState.of(asked), launch, NOW) for launch in launches[:ready]]
+    pairs = [expected_node(ClusterState.of(asked), launch, NOW) for launch in launches[:ready]]
     claims = (*(claim for claim, _ in pairs), *(launch.draft.claim(NOW) for launch in launches[len(pairs) :]))
     cordon: dict[str, Any] = {"unschedulable": True, "taints": (UNSCHEDULABLE,)}
     nodes = (replace(node, **cordon) if booked_for(claim) else node for claim, node in pairs)

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.provisioning.node_overlays import overlaid
+from agent.core.provisioning.node_overlays import apply_overlays
 from agent.manifests import parse_node_overlay
 from agent.model import names
 from agent.model.actions import WriteOverlayStatus
@@ -36,7 +36,7 @@ def of_type(*kinds: str) -> Requirement:
 def applied(
     *overlays: NodeOverlay, pools: tuple[NodePool, ...] = (), types: tuple[InstanceType, ...] = TYPES
 ) -> dict[str, InstanceType]:
-    found = overlaid({CLASS: types}, pools or (pool(),), overlays)
+    found = apply_overlays({CLASS: types}, pools or (pool(),), overlays)
     return {kind.name: kind for kind in found.instance_types[CLASS]}
 
 
@@ -46,7 +46,7 @@ def prices(types: dict[str, InstanceType], name: str = "t3.medium") -> list[int]
 
 def planned(*overlays: NodeOverlay, **fields: Any) -> Plan:
     about: dict[str, Any] = {"pods": (pod(),), "pools": (pool(),)} | fields
-    found = overlaid({CLASS: TYPES}, about["pools"], overlays)
+    found = apply_overlays({CLASS: TYPES}, about["pools"], overlays)
     return decide(snapshot(instance_types=found.instance_types, overlays=found.overlays, **about))
 
 
@@ -224,11 +224,11 @@ def test_capacities_conflict_by_resource() -> None:
     def extra(name: str) -> Resources:
         return Resources(extended=((name, 1),))
 
-    found = overlaid(
+    found = apply_overlays(
         {CLASS: TYPES}, (pool(),), (overlay("a", capacity=extra("x/y")), overlay("b", capacity=extra("x/z")))
     )
     assert [o.faults for o in found.overlays] == [(), ()]
-    found = overlaid(
+    found = apply_overlays(
         {CLASS: TYPES}, (pool(),), (overlay("a", capacity=extra("x/y")), overlay("b", capacity=extra("x/y")))
     )
     assert ["conflicts" in "".join(o.faults) for o in found.overlays] == [True, False]

@@ -13,7 +13,7 @@ from tests.core.test_parts import contradictory
 
 
 def told(faults: Faults, world: Snapshot) -> Plan:
-    return faults.told(world, decide(world, tolerant=True))
+    return faults.annotate(world, decide(world, tolerant=True))
 
 
 def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path) -> None:
@@ -30,7 +30,7 @@ def test_a_fault_that_lasts_is_written_once_and_only_the_newest_files_are_kept(t
     assert told(faults, contradictory()).faults == told(faults, contradictory()).faults
     assert len(list(tmp_path.iterdir())) == 1
     for number in range(MOST + 3):
-        faults.told(snapshot(), Plan(NOW, faults=(Fault(f"part {number}", "broken"),)))
+        faults.annotate(snapshot(), Plan(NOW, faults=(Fault(f"part {number}", "broken"),)))
     assert len(list(tmp_path.iterdir())) == MOST
 
 

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.disruption.validation import consolidated
+from agent.core.disruption.validation import extract_consolidation
 from agent.daemon.consolidating import AGAIN, FAILED_REST, REST, Consolidating, SearchFailed, SearchProcess, _why
 from agent.daemon.search import search
 from agent.model.plan import Consolidated, Plan, Snapshot
@@ -27,7 +27,7 @@ FLEET = world(*scattered(1, ("t3.large", "t3.xlarge")))
 
 def test_a_process_finds_what_the_decision_would() -> None:
     answer = msgspec.msgpack.decode(SearchProcess()(msgspec.msgpack.encode(FLEET)), type=Consolidated)
-    assert answer == consolidated(FLEET, decide(FLEET))
+    assert answer == extract_consolidation(FLEET, decide(FLEET))
 
 
 def test_a_process_that_fails_says_why() -> None:
@@ -114,7 +114,7 @@ class Daemon:
         self.now += after if isinstance(after, timedelta) else timedelta(seconds=after)
         found = self.consolidating.answer()
         seen = msgspec.structs.replace(there, now=self.now, consolidate=False, consolidated=found)
-        plan = self.consolidating.told(decide(seen))
+        plan = self.consolidating.annotate(decide(seen))
         self.consolidating.consider(seen, plan)
         return plan
 

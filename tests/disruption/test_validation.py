@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.disruption.validation import consolidated
+from agent.core.disruption.validation import extract_consolidation
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Budget
@@ -20,7 +20,7 @@ HALF = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium"
 
 def found(there: Snapshot) -> Consolidated:
     """As the process that looks for it says."""
-    return consolidated(there, decide(there))
+    return extract_consolidation(there, decide(there))
 
 
 def later(there: Snapshot, said: Consolidated) -> Plan:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.disruption.validation import consolidated
+from agent.core.disruption.validation import extract_consolidation
 from agent.core.explain_node import explain_node
 from agent.core.scheduling.must_finish import must_finish
 from agent.model import names
@@ -103,7 +103,7 @@ def test_the_daemon_taints_what_its_search_has_found_and_keeps_the_taint_between
     asked = world(own(1, runner(), kind="t3.xlarge"))
     loop = replace(asked, consolidate=False)
     assert taints(decide(loop)) == {}
-    answered = replace(loop, consolidated=consolidated(asked, decide(asked)))
+    answered = replace(loop, consolidated=extract_consolidation(asked, decide(asked)))
     assert taints(decide(answered)) == {"workers-1": "Underutilized"}
     assert taints(decide(world(own(1, runner(), kind="t3.xlarge", **tainted()), consolidate=False))) == {}
 

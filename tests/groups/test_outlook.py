@@ -1,7 +1,7 @@
 """Where the pods of nodes would go that are to be replaced, and what keeps them."""
 
 from agent.core.cluster import ClusterState
-from agent.groups.giving_back import commands
+from agent.groups.giving_back import removal_commands
 from agent.groups.outlook import outlook
 from agent.model import names
 from agent.model.kubernetes import Node, PodDisruptionBudget
@@ -48,10 +48,10 @@ def test_pods_that_would_not_come_back_or_may_not_go_are_named():
 
 def test_without_anybody_to_ask_the_commands_fit_any_group():
     node = old("old-1", provider_id=ProviderId("aws:///eu-west-1a/i-0abc"))
-    end, forget = commands(node, None)
+    end, forget = removal_commands(node, None)
     assert end.startswith("aws autoscaling terminate-instance-in-auto-scaling-group --instance-id i-0abc --should-dec")
     assert forget == "kubectl delete node old-1"
-    assert commands(old("metal"), None) == ["kubectl delete node metal"]
+    assert removal_commands(old("metal"), None) == ["kubectl delete node metal"]
 
 
 def test_nothing_is_marked_in_the_cluster_that_was_asked_about():

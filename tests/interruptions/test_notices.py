@@ -82,7 +82,7 @@ def test_what_ec2_takes_back_counts_as_short_there(site: Site) -> None:
     member = site.fleet.add()
     site.sandbox.ec2.give_notice("interrupt", member.instance)
     site.until("a taint", lambda: site.fleet.taints(member) == [TAINT])
-    [error] = daemon.loop._learnt().capacity_errors
+    [error] = daemon.loop._absorb_lessons().capacity_errors
     assert (error.capacity_type, error.instance_type, error.zone) == ("spot", KIND, member.zone)
     assert error.until > datetime.now(UTC)
 
@@ -96,12 +96,12 @@ def test_nodes_leave_a_capacity_block_ten_minutes_before_ec2_ends_their_instance
         about = {"id": name, "type": KIND, "zone": "ap-northeast-2a", "count": 1, "kind": "capacity-block"}
         site.sandbox.ec2.admin("/_reservations", about | {"endDate": f"{end:%Y-%m-%dT%H:%M:%S.000Z}"})
     member, other = (site.fleet.add(spot=False, block=name) for name in ends)
-    daemon.interruptions.ask()
+    daemon.interruptions.poll_ec2()
     assert site.fleet.taints(member) == [TAINT]
     deadline = parse_time(site.fleet.claim(member)["metadata"]["annotations"][names.TERMINATION_TIMESTAMP])
     assert deadline == ends["cr-1"] - timedelta(minutes=30)
     assert untouched(site, other)
-    [error] = daemon.loop._learnt().capacity_errors
+    [error] = daemon.loop._absorb_lessons().capacity_errors
     assert (error.capacity_type, error.reservation) == ("reserved", "cr-1")
 
 
@@ -203,7 +203,7 @@ def test_who_does_not_lead_leaves_the_queue_alone(site: Site) -> None:
     member = site.fleet.add()
     site.sandbox.ec2.give_notice("interrupt", member.instance)
     assert standby.interruptions is not None
-    standby.interruptions.ask()
+    standby.interruptions.poll_ec2()
     assert site.waiting() > 0
     assert untouched(site, member)
     standby.leadership.compete()
@@ -218,7 +218,7 @@ def test_without_a_queue_ec2_is_asked(site: Site) -> None:
     site.sandbox.ec2.give_notice("interrupt", spot.instance)
     site.sandbox.ec2.give_notice("schedule", scheduled.instance, code="system-reboot")
     assert daemon.interruptions is not None
-    daemon.interruptions.ask()
+    daemon.interruptions.poll_ec2()
     assert [site.fleet.taints(m) for m in (spot, scheduled)] == [[TAINT], [TAINT]]
     assert untouched(site, quiet)
 

@@ -19,9 +19,9 @@ def failing(site: Site, member: Member, seconds: int, check: str = "instance") -
 def ask(site: Site, daemon: Daemon, *members: Member) -> None:
     site.until("the nodes in the cache", lambda: all(daemon.cache.get("nodes", m.instance) for m in members))
     site.until("their claims", lambda: all(daemon.cache.get("nodeclaims", m.claim) for m in members if m.claim))
-    daemon.machines.look()
+    daemon.machines.poll()
     assert daemon.interruptions is not None
-    daemon.interruptions.ask()
+    daemon.interruptions.poll_ec2()
 
 
 def test_an_instance_of_ours_that_has_failed_a_check_for_two_minutes_gets_no_time_to_drain(site: Site) -> None:

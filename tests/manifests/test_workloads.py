@@ -8,7 +8,7 @@ import pytest
 
 from agent.manifests import load_documents
 from agent.manifests.cluster.objects import Objects, objects
-from agent.manifests.cluster.workloads import scaled
+from agent.manifests.cluster.workloads import scale_workloads
 from tests.kube.apihttp import Json
 
 TEMPLATE = {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"resources": {"requests": {"cpu": "1"}}}]}}
@@ -79,7 +79,7 @@ def test_every_workload_can_have_another_number_of_pods(kind: str, spec: Json) -
     version = "batch/v1" if kind.endswith("Job") else "apps/v1"
     obj = {"apiVersion": version, "kind": kind, "metadata": {"name": "w"}, "spec": spec}
     written = load_documents(json.dumps(obj), "f").documents
-    documents, missing = scaled(written, {f"{kind.lower()}/w": 3, "other": 2})
+    documents, missing = scale_workloads(written, {f"{kind.lower()}/w": 3, "other": 2})
     assert (len(names(objects(documents))), missing) == (3, {"other"})
 
 

@@ -20,12 +20,12 @@ __all__ = ["server", "session", "site", "world"]
 def checked(site: Site, *conditions: Condition) -> list[Finding]:
     baking = dataclasses.replace(site, settings=site.settings.model_copy(update={"bake_images": True}))
     vars(baking).update(classes=(ParsedNodeClass(Meta("default"), class_spec(), conditions),), node_roles={})
-    return list(launching.baking(baking))
+    return list(launching.check_baking_rights(baking))
 
 
 def test_without_the_rights_it_warns_and_prints_all_that_baking_needs(site: Site, world: World) -> None:
     world.server.fault("DescribeSnapshots", code="UnauthorizedOperation", status=403, times=-1)
-    assert list(launching.baking(site)) == []
+    assert list(launching.check_baking_rights(site)) == []
     [found] = checked(site)
     statements = json.loads(found.fix.partition(": ")[2])
     actions = {action.removeprefix("ec2:") for statement in statements for action in several(statement["Action"])}

@@ -59,7 +59,7 @@ def with_pool(site: Site, instance_type: str, capacity_type: str = "on-demand") 
 
 
 def tried(site: Site, world: World) -> tuple[list[Finding], dict[str, Any]]:
-    found = list(launching.rights(site))
+    found = list(launching.check_launch_rights(site))
     calls = world.server.calls("RunInstances")
     return found, calls[0]["form"] if calls else {}
 
@@ -148,6 +148,6 @@ def test_subnets_without_ipv6_are_named_where_nodes_need_it(site: Site, world: W
 
 
 def test_a_class_is_told_with_what_its_terms_found(site: Site) -> None:
-    [described] = launching.classes(site)
+    [described] = launching.check_node_classes(site)
     free = sum(subnet.free_addresses for _, resolved in site.resolved for subnet in resolved.subnets)
     assert described.message.startswith(f"default: 2 subnets with {free} free addresses, 1 security group, images ami-")

@@ -8,7 +8,7 @@ from pathlib import Path
 from agent.aws.session import AwsSession
 from agent.kube.api import KubeApi
 from agent.model import names
-from agent.preflight.scheduling import ignored
+from agent.preflight.scheduling import check_marks
 from agent.preflight.site import Site
 from agent.settings import Settings
 from tests.kube.install_server import InstallServer
@@ -23,7 +23,7 @@ def test_a_label_in_place_of_an_annotation_is_told(tmp_path: Path) -> None:
     session = AwsSession("eu-west-1")
     with KubeApi.from_kubeconfig(str(cluster.kubeconfig(tmp_path / "conf"))) as api:
         site = Site(settings, api, "", session, lambda: datetime(2026, 3, 2, tzinfo=UTC))
-        [found] = ignored(site)
+        [found] = check_marks(site)
     cluster.close()
     session.close()
     assert (found.level, found.check) == ("warn", "marks")

@@ -11,7 +11,7 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
-from agent.preflight.quotas import STANDARD, compared, in_use, vcpus
+from agent.preflight.quotas import STANDARD, compare_quota, in_use, vcpus
 from tests.loopback import Loopback
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World
@@ -42,24 +42,24 @@ def _pool(name: str, cpu_milli: int | None, capacity_type: str = "on-demand") ->
 
 
 def test_pools_that_may_buy_more_than_the_account_are_told() -> None:
-    found = compared("on-demand", 32, [_pool("a", 20_000), _pool("b", 13_000)])
+    found = compare_quota("on-demand", 32, [_pool("a", 20_000), _pool("b", 13_000)])
     assert found.level == "warn"
     assert found.message == "32 vCPUs of on-demand instances; pools are limited to 33"
     assert "Service Quotas" in found.fix
 
 
 def test_pools_within_the_quota_are_fine_and_one_without_a_limit_is_mentioned() -> None:
-    assert compared("on-demand", 33, [_pool("a", 20_000), _pool("b", 13_000)]).level == "ok"
-    assert "some have no limit" in compared("on-demand", 33, [_pool("a", 20_000), _pool("b", None)]).message
+    assert compare_quota("on-demand", 33, [_pool("a", 20_000), _pool("b", 13_000)]).level == "ok"
+    assert "some have no limit" in compare_quota("on-demand", 33, [_pool("a", 20_000), _pool("b", None)]).message
 
 
 def test_an_account_without_room_for_one_more_node_is_told() -> None:
-    found = compared("on-demand", 5, [_pool("a", 2_000)], used=4)
+    found = compare_quota("on-demand", 5, [_pool("a", 2_000)], used=4)
     assert (found.level, found.message.partition("; ")[0]) == (
         "fail",
         "5 vCPUs of on-demand instances, of which 4 are in use",
     )
-    assert compared("on-demand", 6, [_pool("a", 2_000)], used=4).level == "ok"
+    assert compare_quota("on-demand", 6, [_pool("a", 2_000)], used=4).level == "ok"
 
 
 def test_what_runs_is_counted_against_the_quota_that_it_uses(world: World) -> None:

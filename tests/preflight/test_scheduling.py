@@ -12,7 +12,7 @@ from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.approvals import BACKOFFS, CONFIG_MAP
 from agent.model import names
-from agent.preflight.scheduling import default_spread, taints
+from agent.preflight.scheduling import check_default_spread, check_taints
 from agent.preflight.site import Site
 from agent.settings import Settings
 from tests.build import NOW
@@ -39,7 +39,7 @@ def test_a_taint_that_several_new_nodes_had_is_named(looked: Looked, nodes: int,
     cluster.store(paths.node_pools("workers"), pool() | {"metadata": {"name": "workers", "generation": 1}})
     data = {BACKOFFS: msgspec.json.encode(decide(world(nodes)).holds.backoffs).decode()}
     cluster.store(paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
-    [found] = taints(site)
+    [found] = check_taints(site)
     assert found.level == level
     assert ("startupTaints" in found.message) == (level == "warn")
 
@@ -50,4 +50,4 @@ def test_a_configuration_of_the_scheduler_that_nobody_has_read_is_named(looked: 
     about = {"name": "kube-scheduler-a", "namespace": "kube-system", "labels": {"component": "kube-scheduler"}}
     pod = {"metadata": about, "spec": {"containers": [{"command": ["kube-scheduler", flag]}]}}
     cluster.store(paths.pods("kube-system", "kube-scheduler-a"), pod)
-    assert [found.level for found in default_spread(site)] == [level]
+    assert [found.level for found in check_default_spread(site)] == [level]

@@ -150,7 +150,7 @@ def test_an_explicit_deny_and_missing_credentials_are_not_mended_by_a_statement(
 
 
 def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(site: Site, iam: Iam) -> None:
-    found = [*simulated.writing(site), *simulated.nodes(site)]
+    found = [*simulated.check_token_rights(site), *simulated.check_node_roles(site)]
     assert [(f.check, f.level) for f in found] == [("token-rights", "ok"), ("node-role", "ok")]
     asked = {(f["PolicySourceArn"], f["ActionNames.member.1"]) for f in iam.asked if "PolicySourceArn" in f}
     assert asked == {
@@ -164,7 +164,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
 ) -> None:
     [statement] = NODE[0]["Statement"]
     iam.documents["node"] = [{"Statement": [{**statement, "Resource": statement["Resource"][0]}]}]
-    [found] = simulated.nodes(site)
+    [found] = simulated.check_node_roles(site)
     assert found.level == "fail"
     assert found.message.endswith(f"ssm:GetParameter is not allowed on {FACTS}")
     [missing] = json.loads(found.fix.partition(": ")[2])
@@ -173,7 +173,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
 
 def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: Site, iam: Iam) -> None:
     iam.denies = True
-    for found in (*simulated.writing(site), *simulated.nodes(site)):
+    for found in (*simulated.check_token_rights(site), *simulated.check_node_roles(site)):
         assert found.level == "unknown"
         assert "could not be checked" in found.message
         assert SIMULATE in found.fix
@@ -181,5 +181,5 @@ def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: Site, iam: Iam
 
 def test_a_class_whose_role_is_not_known_is_told(site: Site) -> None:
     vars(site)["node_roles"] = {}
-    [found] = simulated.nodes(site)
+    [found] = simulated.check_node_roles(site)
     assert (found.level, found.check) == ("unknown", "node-role")

@@ -74,13 +74,13 @@ def test_api_servers_of_several_versions_are_named_and_the_lowest_must_be_new_en
         containers = [{"name": "c", "image": f"registry.k8s.io/kube-apiserver:{version}"}]
         server.put(paths.pods("kube-system", name), {"spec": {"containers": containers}})
     server.fail("GET", "/version", 200, '{"gitVersion": "v1.36.0"}')
-    [found] = cluster.answers(site)
+    [found] = cluster.check_api_server(site)
     assert (found.level, "v1.29.4, v1.36.0" in found.message) == ("fail", True)
 
 
 def test_cluster_info_is_read_as_nobody(server: ApiServer, site: Site) -> None:
     server.put(INFO, {})
-    assert [f.level for f in joining.discovery(site)] == ["ok"]
+    assert [f.level for f in joining.check_discovery(site)] == ["ok"]
     assert "Authorization" not in server.calls[-1].headers
 
 
@@ -90,13 +90,13 @@ def test_only_a_script_that_runs_kubeadm_itself_needs_anonymous_access(
 ) -> None:
     server.put(INFO, {})
     server.fail("GET", "/cluster-info", code, status(code, "", "no"))
-    assert [f.level for f in joining.discovery(site)] == ["ok"]
+    assert [f.level for f in joining.check_discovery(site)] == ["ok"]
 
     for name, script in (("leaves-it", "#!/bin/sh\napt-get install kubeadm"), ("joins", "#!/bin/sh\nkubeadm join")):
         spec = CLASS["spec"] | {"userData": script}
         server.put(paths.node_classes(name), CLASS | {"metadata": {}, "spec": spec})
     server.fail("GET", "/cluster-info", code, status(code, "", "no"))
-    [found] = joining.discovery(Site(site.settings, site.api, "", site.session, utc_now))
+    [found] = joining.check_discovery(Site(site.settings, site.api, "", site.session, utc_now))
     assert found.level == "fail"
     assert "EC2NodeClass joins calls kubeadm join" in found.message
     assert f"HTTP {code}" in found.message
@@ -104,11 +104,11 @@ def test_only_a_script_that_runs_kubeadm_itself_needs_anonymous_access(
 
 def test_the_configmaps_of_kubeadm_are_missed(server: ApiServer, site: Site) -> None:
     server.put(paths.config_maps("kube-system", "kubelet-config"), {})
-    [found] = joining.configuration(site)
+    [found] = joining.check_kubeadm_config(site)
     assert found.level == "fail"
     assert found.message.startswith("kube-system has no ConfigMap kubeadm-config,")
     server.put(paths.config_maps("kube-system", "kubeadm-config"), {})
-    assert [f.level for f in joining.configuration(site)] == ["ok"]
+    assert [f.level for f in joining.check_kubeadm_config(site)] == ["ok"]
 
 
 @pytest.mark.parametrize("name", ["instance-id", "private-dns"])
@@ -118,5 +118,5 @@ def test_the_aws_cloud_controller_manager_wants_no_names_of_its_own(
     server.put(paths.pods("kube-system", "aws-cloud-controller-manager-x"), {})
     (tmp_path / "agent.yaml").write_text(f"{SETTINGS}nodeName: {name}\n")
     named = Site(load(str(tmp_path / "agent.yaml")), site.api, "", site.session, utc_now)
-    [found] = cluster.cloud_provider(named)
+    [found] = cluster.check_cloud_provider(named)
     assert (found.level, found.fix) == ("ok", "")

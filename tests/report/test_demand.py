@@ -26,9 +26,9 @@ def test_pods_are_kept_with_when_they_came_ran_and_went_but_without_their_names(
     path = tmp_path / "demand.jsonl"
     demand = Demand(path)
     apart = (PodAffinityTerm("kubernetes.io/hostname", (Requirement("app", "In", ("secret-project",)),)),)
-    demand.look(seen(0, own("web-0", anti_affinity=apart)))
-    demand.look(seen(1, own("web-0", "i-1", anti_affinity=apart), own("web-1", "i-2", anti_affinity=apart)))
-    demand.look(seen(5, own("web-1", "i-2", anti_affinity=apart)))
+    demand.update(seen(0, own("web-0", anti_affinity=apart)))
+    demand.update(seen(1, own("web-0", "i-1", anti_affinity=apart), own("web-1", "i-2", anti_affinity=apart)))
+    demand.update(seen(5, own("web-1", "i-2", anti_affinity=apart)))
     found = read_demand(path)
     assert found is not None
     gone, there = sorted(found.stays, key=lambda stay: stay.went is None)
@@ -49,9 +49,9 @@ def test_pods_that_differ_in_labels_that_nothing_selects_have_one_shape(tmp_path
     for minute in range(50):
         name = f"job-{minute}"
         about = meta(name, namespace="shop", labels={"app": "jobs", "batch.kubernetes.io/controller-uid": name})
-        demand.look(seen(minute, pod(name, meta=about)))
+        demand.update(seen(minute, pod(name, meta=about)))
     apart = (PodAffinityTerm("kubernetes.io/hostname", (Requirement("app", "In", ("jobs",)),)),)
-    demand.look(seen(50, own("web-0", anti_affinity=apart), pod("job-50", meta=about)))
+    demand.update(seen(50, own("web-0", anti_affinity=apart), pod("job-50", meta=about)))
     whole, *others, last = path.read_text().splitlines()
     assert ("shapes" in whole, any("shapes" in line for line in others)) == (True, False)
     # A rule that asks for a label has everything told anew, with it.
@@ -62,16 +62,16 @@ def test_nothing_is_written_while_nothing_changes(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
     demand = Demand(path)
     for minute in range(5):
-        demand.look(seen(minute, own("web-0", "i-1")))
+        demand.update(seen(minute, own("web-0", "i-1")))
     assert len(path.read_text().splitlines()) == 1
 
 
 def test_a_pod_that_is_told_again_after_a_day_or_a_restart_counts_once(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
     first = Demand(path)
-    first.look(seen(0, own("web-0", "i-1"), own("web-1", "i-1")))
-    first.look(seen(25 * 60, own("web-0", "i-1"), own("web-1", "i-1")))
-    Demand(path).look(seen(26 * 60, own("web-0", "i-1")))
+    first.update(seen(0, own("web-0", "i-1"), own("web-1", "i-1")))
+    first.update(seen(25 * 60, own("web-0", "i-1"), own("web-1", "i-1")))
+    Demand(path).update(seen(26 * 60, own("web-0", "i-1")))
     found = read_demand(path)
     assert found is not None
     assert sorted(stay.went is None for stay in found.stays) == [False, True]
@@ -80,8 +80,8 @@ def test_a_pod_that_is_told_again_after_a_day_or_a_restart_counts_once(tmp_path:
 def test_a_record_whose_beginning_was_dropped_is_read_from_the_next_whole_line(tmp_path: Path) -> None:
     path = tmp_path / "demand.jsonl"
     demand = Demand(path)
-    demand.look(seen(0, own("web-0", "i-1")))
-    demand.look(seen(25 * 60, own("web-0", "i-1")))
+    demand.update(seen(0, own("web-0", "i-1")))
+    demand.update(seen(25 * 60, own("web-0", "i-1")))
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[1:]))
     found = read_demand(path)

@@ -2,7 +2,7 @@
 
 from agent.core.decide import decide
 from agent.report import cost_text
-from agent.report.fresh import emptied, fresh_packing
+from agent.report.fresh import fresh_packing, without_launched_nodes
 from tests.build import pod, snapshot
 from tests.report.fleets import drawn, joined
 
@@ -34,7 +34,7 @@ def test_a_fresh_packing_says_what_could_be_saved_and_what_cannot_be_beaten() ->
 
 def test_fixed_nodes_and_their_pods_stay_where_they_are() -> None:
     seen = drawn()[0]
-    left = emptied(seen)
+    left = without_launched_nodes(seen)
     assert [n.name for n in left.nodes] == ["database"]
     assert all(p.node_name is None for p in left.pods)
 

@@ -25,7 +25,7 @@ HOUR = timedelta(hours=1)
 
 def look(history: History, seen: Snapshot, minutes: float, journal: Journal | None = None) -> tuple[Change, ...]:
     now = msgspec.structs.replace(seen, now=NOW + timedelta(minutes=minutes))
-    return history.look(now, drawn(now)[2], journal or Journal(None))
+    return history.update(now, drawn(now)[2], journal or Journal(None))
 
 
 def with_node() -> Snapshot:

@@ -49,14 +49,14 @@ def test_each_step_from_pending_to_bound_is_timed_once_by_what_kubernetes_wrote(
     times = [made + timedelta(seconds=s) for s in (2, 40, 52)]
     steps = [conditions(kind, at=at) for kind, at in zip(("Launched", "Registered", "Initialized"), times, strict=True)]
     metrics, journal = of(snapshot()), Journal(None)
-    metrics.look(snapshot(pods=(waiting,)), journal, leads=True)
+    metrics.update(snapshot(pods=(waiting,)), journal, leads=True)
     for reached in range(4):
         claim, node, machine = joined(1, meta=about, conditions=tuple(c for s in steps[:reached] for c in s))
         seen = snapshot(claims=(claim,), nodes=(node,), machines=(machine,), pods=(waiting,))
         for _ in range(2):
-            metrics.look(seen, journal, leads=True)
+            metrics.update(seen, journal, leads=True)
     bound = pod(node=node.name, meta=waiting.meta, started_at=times[2] + timedelta(seconds=1))
-    metrics.look(msgspec.structs.replace(seen, pods=(bound,)), journal, leads=True)
+    metrics.update(msgspec.structs.replace(seen, pods=(bound,)), journal, leads=True)
     found = samples(metrics)
     took = {
         step: found["joinery_provisioning_duration_seconds_sum", ("workers", step)]
@@ -73,8 +73,8 @@ def test_what_another_process_has_done_is_not_counted_again() -> None:
     seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
     metrics = of(seen)
     for leads in (True, True, False, False, True):
-        metrics.look(seen, journal, leads=leads)
-    metrics.look(snapshot(), journal, leads=False)
+        metrics.update(seen, journal, leads=leads)
+    metrics.update(snapshot(), journal, leads=False)
     assert not [name for name, _ in samples(metrics) if name.endswith(("created_total", "terminated_total"))]
 
 
@@ -82,11 +82,11 @@ def test_a_node_that_went_is_counted_with_the_reason_and_the_time_it_took() -> N
     claim, node, machine = joined(1)
     seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
     metrics = of(seen)
-    metrics.look(seen, journal, leads=True)
+    metrics.update(seen, journal, leads=True)
     journal.publish(*drawn(seen)[:2], ())
     deleted = msgspec.structs.replace(claim, meta=msgspec.structs.replace(claim.meta, deleted_at=NOW))
-    metrics.look(msgspec.structs.replace(seen, claims=(deleted,)), journal, leads=True)
-    metrics.look(snapshot(now=NOW + timedelta(seconds=70)), journal, leads=True)
+    metrics.update(msgspec.structs.replace(seen, claims=(deleted,)), journal, leads=True)
+    metrics.update(snapshot(now=NOW + timedelta(seconds=70)), journal, leads=True)
     found = samples(metrics)
     assert found["joinery_nodeclaims_disrupted_total", ("on-demand", "workers", "empty")] == 1
     assert found["joinery_voluntary_disruption_decisions_total", ("empty", "delete", "empty")] == 1
@@ -98,9 +98,9 @@ def test_a_node_that_was_deleted_and_gone_between_two_looks_is_counted_too() -> 
     claim, node, machine = joined(1)
     seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
     metrics = of(seen)
-    metrics.look(seen, journal, leads=True)
+    metrics.update(seen, journal, leads=True)
     journal.publish(*drawn(seen)[:2], ())
-    metrics.look(snapshot(), journal, leads=True)
+    metrics.update(snapshot(), journal, leads=True)
     found = samples(metrics)
     assert found["joinery_nodeclaims_disrupted_total", ("on-demand", "workers", "empty")] == 1
     assert found["joinery_nodes_terminated_total", ("on-demand", "workers", "ap-northeast-2a")] == 1
@@ -125,17 +125,17 @@ def test_a_node_that_waited_for_a_new_one_counts_as_replaced() -> None:
     claim, node, machine = joined(1)
     seen, journal = snapshot(claims=(claim,), nodes=(node,), machines=(machine,)), Journal(None)
     metrics = of(seen)
-    metrics.look(seen, journal, leads=True)
+    metrics.update(seen, journal, leads=True)
     journal.publish(*drawn(seen)[:2], ())
     about = msgspec.structs.replace(claim.meta, deleted_at=NOW, annotations={names.REPLACED_BY: '["workers-2"]'})
-    metrics.look(snapshot(claims=(msgspec.structs.replace(claim, meta=about),)), journal, leads=True)
+    metrics.update(snapshot(claims=(msgspec.structs.replace(claim, meta=about),)), journal, leads=True)
     assert samples(metrics)["joinery_voluntary_disruption_decisions_total", ("empty", "replace", "empty")] == 1
 
 
 def test_a_claim_that_never_got_a_node_is_a_terminated_claim_but_no_terminated_node() -> None:
     metrics, journal = of(snapshot()), Journal(None)
-    metrics.look(snapshot(claims=(joined(1, conditions=())[0],)), journal, leads=True)
-    metrics.look(snapshot(), journal, leads=True)
+    metrics.update(snapshot(claims=(joined(1, conditions=())[0],)), journal, leads=True)
+    metrics.update(snapshot(), journal, leads=True)
     assert [name for name, _ in samples(metrics) if "terminated" in name] == ["joinery_nodeclaims_terminated_total"]
 
 
@@ -146,7 +146,7 @@ def test_each_start_of_a_pod_is_counted_once_and_the_count_of_a_summary_never_st
     metrics, journal = of(snapshot()), Journal(None)
     before, new = started("before-the-daemon"), [started(f"web-{n}") for n in range(LATEST + 1)]
     for pods in ((before,), (before, *new), (before, *new)):
-        metrics.look(snapshot(pods=pods), journal, leads=True)
+        metrics.update(snapshot(pods=pods), journal, leads=True)
     found = samples(metrics)
     assert found["joinery_pods_startup_duration_seconds_count", ()] == LATEST + 1
     assert found["joinery_pods_startup_duration_seconds_sum", ()] == 40 * (LATEST + 1)

@@ -16,7 +16,7 @@ from agent.model import names
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
 from agent.report import observed_text
-from agent.report.observed import Account, Fixed, Line, Unwanted, Wanted, account, line
+from agent.report.observed import Account, Fixed, Line, Unwanted, Wanted, account, record_line
 from agent.report.observing import MOST_BYTES, Observing, read
 from tests.build import machine, meta, node, pod, pool, snapshot
 
@@ -134,7 +134,7 @@ def test_a_line_is_kept_when_the_plan_changes_and_every_ten_minutes(tmp_path: Pa
 def test_while_the_batch_window_is_open_what_was_wanted_stands_as_long_as_its_pods_wait() -> None:
     before = Line(START, (LARGE, SMALL))
     world = snapshot(pods=(pod(),), provision=False)
-    assert line(world, decide(world), before).wanted == (LARGE,)
+    assert record_line(world, decide(world), before).wanted == (LARGE,)
 
 
 def test_nodes_of_nobody_are_counted_by_type_with_their_price() -> None:
@@ -142,7 +142,7 @@ def test_nodes_of_nobody_are_counted_by_type_with_their_price() -> None:
     fixed = [node(machine(n), meta=meta(f"fixed-{n}", labels=labels), taints=()) for n in (1, 2)]
     strange = node(machine(3), meta=meta("strange", labels={names.INSTANCE_TYPE: "x9.huge"}), taints=())
     world = snapshot(nodes=(*fixed, strange), pools=(pool(),))
-    [large, huge] = line(world, decide(world), None).fixed
+    [large, huge] = record_line(world, decide(world), None).fixed
     assert (large.instance_type, large.count) == ("t3.large", 2)
     assert large.price_nano_usd is not None
     assert huge == Fixed("x9.huge", 1)

@@ -226,7 +226,7 @@ def observed(*looks: Snapshot) -> dict[str, tuple[float, float]]:
     """Return the count and the sum of each step after a new daemon has seen these snapshots."""
     metrics, name = of(snapshot()), "joinery_nodes_startup_step_duration_seconds"
     for seen in looks:
-        metrics.look(seen, Journal(None), leads=True)
+        metrics.update(seen, Journal(None), leads=True)
     found = samples(metrics)
     return {key[1]: (n, found[f"{name}_sum", key]) for (kind, key), n in found.items() if kind == f"{name}_count"}
 

@@ -45,24 +45,24 @@ def fleet(minutes: float, *troubles: Trouble) -> Fleet:
 
 def test_a_trouble_is_told_once_and_again_only_after_it_had_ended(hook: Webhook) -> None:
     for minutes in (0, 1, 10, 30):
-        hook.look(fleet(minutes, LIMIT))
-    hook.look(fleet(31))
-    hook.look(fleet(35, LIMIT))
+        hook.post_new(fleet(minutes, LIMIT))
+    hook.post_new(fleet(31))
+    hook.post_new(fleet(35, LIMIT))
     assert len(Hook.got) == 2, "after twenty minutes without a look it may have ended"
-    hook.look(fleet(60))
-    hook.look(fleet(61, LIMIT))
+    hook.post_new(fleet(60))
+    hook.post_new(fleet(61, LIMIT))
     assert len(Hook.got) == 3
 
 
 def test_text_of_the_cluster_calls_nobody(hook: Webhook) -> None:
-    hook.look(fleet(0, LIMIT))
+    hook.post_new(fleet(0, LIMIT))
     assert Hook.got == [
         "Joinery, cluster team:\n• 3 pods wait: &lt;!channel&gt; the nodes would cost $4 &amp; more",
     ]
 
 
 def test_what_ends_by_itself_is_not_told(hook: Webhook) -> None:
-    hook.look(fleet(0, SHORT))
+    hook.post_new(fleet(0, SHORT))
     assert Hook.got == []
 
 
@@ -70,11 +70,11 @@ def test_what_could_not_be_delivered_is_told_later_and_the_url_stays_secret(
     hook: Webhook, capsys: pytest.CaptureFixture[str]
 ) -> None:
     Hook.status = 500
-    hook.look(fleet(0, LIMIT))
-    hook.look(fleet(1, LIMIT))
+    hook.post_new(fleet(0, LIMIT))
+    hook.post_new(fleet(1, LIMIT))
     Hook.status = 200
-    hook.look(fleet(2, LIMIT))
-    hook.look(fleet(3, LIMIT))
+    hook.post_new(fleet(2, LIMIT))
+    hook.post_new(fleet(3, LIMIT))
     assert len(Hook.got) == 3
     said = capsys.readouterr().out
     assert said.count("webhook.failed") == 1
@@ -84,7 +84,7 @@ def test_what_could_not_be_delivered_is_told_later_and_the_url_stays_secret(
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1:1/secret", "no url, secret", "http://[/secret"])
 def test_a_dead_or_broken_address_is_a_sentence(url: str, capsys: pytest.CaptureFixture[str]) -> None:
-    Webhook(url).look(fleet(0, LIMIT))
+    Webhook(url).post_new(fleet(0, LIMIT))
     said = capsys.readouterr().out
     assert "webhook.failed" in said
     assert "secret" not in said

@@ -9,7 +9,7 @@ import pytest
 from agent.core.forecast.replay import Replay
 from agent.report.fleet import Share
 from agent.report.history import Entry, History
-from agent.report.replayed import DAY, Published, publish, replayed
+from agent.report.replayed import DAY, Published, publish, summarize_replays
 from agent.report.weeks import Hours, busiest, days, with_cost_added
 from agent.report.weeks_picture import Part, picture
 from tests.build import NOW
@@ -62,7 +62,7 @@ def test_the_days_of_a_replay_stand_in_those_that_were(tmp_path: Path) -> None:
     record.touch()
     shown = Published(record)
     assert shown.last() is None
-    found = replayed("with spot.yaml", played(48 * 10**9), played(12 * 10**9, unserved=2), (10**9, 10**9))
+    found = summarize_replays("with spot.yaml", played(48 * 10**9), played(12 * 10**9, unserved=2), (10**9, 10**9))
     publish(found, record)
     assert shown.last() == found
     assert found.edited == pytest.approx(3 * 12 + 60)

@@ -57,11 +57,11 @@ def test_no_command_says_that_a_node_is_launching_while_ec2_refuses_it():
 def test_a_full_disk_is_trouble_until_there_is_room_and_the_entry_is_written_then(tmp_path):
     reporting, record = reporting_of(settings_in(tmp_path)), tmp_path / "history.jsonl"
     record.symlink_to("/dev/full")
-    reporting.keep()
+    reporting.record_costs()
     assert headline(reporting) == "The daemon cannot write to its disk"
     assert "no space left on device" in reporting.published()[2].trouble[0].message
     record.unlink()
-    reporting.keep()
+    reporting.record_costs()
     assert headline(reporting) == "All is well"
     assert [entry.at for entry in read_lines(record, Entry)[0]] == [NOW]
 

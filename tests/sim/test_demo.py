@@ -139,8 +139,8 @@ def test_a_mark_of_joinerys_on_a_fixed_node_is_seen() -> None:
 
 def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
     bill = Bill()
-    assert bill.look([instance(1, ours=True), instance(2, ours=True)], 0.0) == []
-    ended = bill.look([instance(1, state="terminated", ours=True), instance(2, ours=True)], 10.0)
+    assert bill.update([instance(1, ours=True), instance(2, ours=True)], 0.0) == []
+    ended = bill.update([instance(1, state="terminated", ours=True), instance(2, ours=True)], 10.0)
     assert [e.instance.id for e in ended] == ["i-1"]
     minute = round(0.052e9 / 60)
     assert bill.entries["i-1"].nano(7200.0) == minute
@@ -150,8 +150,8 @@ def test_a_machine_is_billed_by_the_second_and_for_a_minute_at_least() -> None:
 
 def test_the_price_of_the_same_nodes_kept_leaves_out_their_replacement() -> None:
     bill = Bill()
-    bill.look([instance(1, ours=True), instance(2, ours=True)], 0.0)
-    bill.look([instance(1, state="terminated", ours=True), instance(2, ours=True), instance(3, ours=True)], 10.0)
+    bill.update([instance(1, ours=True), instance(2, ours=True)], 0.0)
+    bill.update([instance(1, state="terminated", ours=True), instance(2, ours=True), instance(3, ours=True)], 10.0)
     nodes_of_the_workers = ["i-1", "i-1", "i-2"]
     assert dollars(bill.hourly_nano(nodes_of_the_workers)) == "$0.1040"
 

@@ -201,7 +201,7 @@ class Process:
 
     def _look(self) -> None:
         while True:
-            self.machines.look()
+            self.machines.poll()
             if not self.machines._due.is_set():
                 self._sleep(self.machines.interval_seconds)
             self.machines._due.clear()
@@ -228,7 +228,7 @@ class Process:
         """Whoever does not lead looks less often here whether it does by now."""
         queue = self.interruptions._queue
         assert queue is not None
-        pause = self.interruptions.take(queue)
+        pause = self.interruptions.handle_batch(queue)
         return max(pause, 5.0) if pause else 0.0
 
     def _every(self, step: Callable[[], float]) -> None:

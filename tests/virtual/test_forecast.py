@@ -115,7 +115,7 @@ def test_a_day_played_again_with_the_same_pool_costs_what_it_did(tmp_path: Path)
             if world.random.random() < 0.01:
                 world.land.deploy("queue", world.random.choice((0, 0, 3, 7)), cpu="1500m")
             world.run(30)
-            demand.look(seen(world))
+            demand.update(seen(world))
             spent += sum(nano_usd(kind, how) for kind, _, how in world.fleet().elements()) * 30 / HOUR
         found = read_demand(tmp_path / "demand.jsonl")
         assert found is not None

@@ -119,7 +119,7 @@ def _rounded_up(asked: int | None, capacity: Capacity) -> int | None:
 
 
 @lru_cache(maxsize=1 << 14)
-def times(alternatives: tuple[Variant, ...], inventory: Inventory, matches: Matcher) -> int:
+def count_allocations(alternatives: tuple[Variant, ...], inventory: Inventory, matches: Matcher) -> int:
     """Return how many pods with the same ResourceClaims the node's free devices can serve, at most ``MOST_TIMES``.
 
     ``alternatives`` are the different ways to satisfy one pod's claims. They are used up in order of preference.

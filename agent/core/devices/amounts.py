@@ -25,8 +25,8 @@ from agent.core.devices.allocation import (
     Matcher,
     Variant,
     consumption,
+    count_allocations,
     is_selected,
-    times,
     variants,
 )
 from agent.core.devices.inventories import Inventories
@@ -156,7 +156,9 @@ class Amounts:
                     if amounts[DEVICES + driver]
                 }
             )
-            amounts.update({name: times(each, inventory, self._matches) for name, each in self._counted.items()})
+            amounts.update(
+                {name: count_allocations(each, inventory, self._matches) for name, each in self._counted.items()}
+            )
             self._supplies[inventory] = +amounts
         return self._supplies[inventory]
 
@@ -234,7 +236,7 @@ class Amounts:
         return Demand(requests, refusal, alike)
 
     def _fits(self, alternatives: tuple[Variant, ...], inventories: Iterable[Inventory]) -> bool:
-        return any(times(alternatives, inventory, self._matches) for inventory in inventories)
+        return any(count_allocations(alternatives, inventory, self._matches) for inventory in inventories)
 
     def _is_implied(self, alternatives: tuple[Variant, ...], requests: Resources, inventory: Inventory) -> bool:
         """Return whether simply counting the inventory's devices gives the right number of times that the claims fit.
@@ -243,7 +245,7 @@ class Amounts:
         """
         there = self._device_counts(inventory)
         counts = [there[name] // amount for name, amount in requests.extended if name.startswith(DEVICES)]
-        return bool(counts) and min(counts) == times(alternatives, inventory, self._matches)
+        return bool(counts) and min(counts) == count_allocations(alternatives, inventory, self._matches)
 
     def _requests(self, variant: Variant) -> Resources:
         """Return the resource requests for one allocation of the variant: device counts and extended resources."""

@@ -9,10 +9,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
-from agent.core.devices.allocation import Inventory, Matcher, times
+from agent.core.devices.allocation import Inventory, Matcher, count_allocations
 from agent.core.devices.amounts import Amounts, impossible
 from agent.core.devices.inventories import Inventories
-from agent.core.devices.missing import Failures, foreseen, paused_resource, uninstalled
+from agent.core.devices.missing import Failures, missing_devices_of, paused_resource, uninstalled
 from agent.core.devices.pods import ClaimingPods, on_types, where_devices_are
 from agent.core.lifecycle.backoff import in_force
 from agent.core.scheduling.requirements import Requirements
@@ -62,7 +62,9 @@ def with_devices(snapshot: Snapshot, objects: DeviceObjects, matches: Matcher) -
         for one in snapshot.requests
     )
     drivers, absent = amounts.drivers(), uninstalled(snapshot, objects, inventories)
-    missing = {pool.name: tuple(foreseen(snapshot, pool, inventories, drivers, absent)) for pool in snapshot.pools}
+    missing = {
+        pool.name: tuple(missing_devices_of(snapshot, pool, inventories, drivers, absent)) for pool in snapshot.pools
+    }
     overdue, unsuitable = failures.overdue(), failures.unsuitable()
     claims = (
         _counted_claim(claim, snapshot, amounts, inventories, _lacking(claim, missing, overdue))
@@ -146,7 +148,11 @@ def _counted_daemonset(
     if demand.refusal:
         return daemonset
     if demand.alternatives:
-        kinds = {kind for (_, kind), there in inventories.of_type.items() if times(demand.alternatives, there, matches)}
+        kinds = {
+            kind
+            for (_, kind), there in inventories.of_type.items()
+            if count_allocations(demand.alternatives, there, matches)
+        }
         template = on_types(template, kinds)
     return replace(daemonset, template=template)
 

@@ -53,7 +53,7 @@ _PAUSE: Final = timedelta(hours=1)
 _UNTIL_RESUMED: Final = timedelta(days=3650)
 
 
-def foreseen(
+def missing_devices_of(
     snapshot: Snapshot, pool: NodePool, inventories: Inventories, drivers: Mapping[str, str], absent: Collection[str]
 ) -> Iterator[MissingDevices]:
     """Yield the devices that the pool's new nodes are known not to offer.

@@ -17,12 +17,12 @@ from agent.core.disruption.closing import Closed
 from agent.core.disruption.drift import Drifted
 from agent.core.disruption.emptiness import Empty
 from agent.core.disruption.expiration import Expired
-from agent.core.disruption.finishing import finishing
+from agent.core.disruption.finishing import finishing_actions
 from agent.core.disruption.half_sets import GangIncomplete
 from agent.core.disruption.interruption import Interrupted
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
-from agent.core.disruption.queue import Continued, continued
+from agent.core.disruption.queue import Continued, continue_disruptions
 from agent.core.disruption.repair import Unhealthy, blocked_repairs
 from agent.core.disruption.static import Static
 from agent.core.disruption.terminate_first import TerminateFirst
@@ -88,7 +88,7 @@ def plan_disruption(
         parts: Runs each reason separately, so that a fault in one does not stop the others.
     """
     snapshot = cluster.snapshot
-    begun = continued(cluster) if snapshot.machines is not None else Continued()
+    begun = continue_disruptions(cluster) if snapshot.machines is not None else Continued()
     seen = {event.claim.name: event.at for event in events}
     every = candidates(cluster, scheduled.placements, seen)
     planning = Planning(cluster, every, pods, scheduled, seen)
@@ -106,7 +106,7 @@ def plan_disruption(
             left = [c for c in every if c.claim.name not in must and c.claim.name not in planning.gone]
             is_calm = not _run_method(method, planning, left, parts)
     is_seen = snapshot.disrupt and snapshot.machines is not None
-    tainted = parts.of("nodes whose work finishes", (), finishing, planning) if is_seen else ()
+    tainted = parts.run("nodes whose work finishes", (), finishing_actions, planning) if is_seen else ()
     if any(claim.name in snapshot.busy for claim in snapshot.claims if claim.is_true("Initialized")):
         # A busy claim is no candidate, and possibly no event will signal when it is free again.
         planning.times.append(snapshot.now + SOON)
@@ -129,6 +129,6 @@ def _run_method(method: Method, planning: Planning, left: Sequence[Candidate], p
     If the method fails, its ``fall_back`` runs instead, and the other methods are not affected.
     """
     before, part = len(planning.actions), f"nodes that are {method.reason}"
-    if parts.of(part, part, method.disrupt, planning, left) is not None:
-        parts.of(part, None, method.fall_back, planning, left)
+    if parts.run(part, part, method.disrupt, planning, left) is not None:
+        parts.run(part, None, method.fall_back, planning, left)
     return len(planning.actions) > before

@@ -66,7 +66,7 @@ class NewNodePrices(msgspec.Struct, dict=True):
         numbers = sorted(units, key=lambda number: (bool(demands[number].host.needs), number))
         chosen, counts = [demands[number] for number in numbers], [units[number] for number in numbers]
         total = (sum(map(mul, amounts, counts)) for amounts in zip(*(d.amounts for d in chosen), strict=True))
-        mask = reduce(and_, (demand.offerings for demand in chosen)) & offerings.holding(tuple(total))
+        mask = reduce(and_, (demand.offerings for demand in chosen)) & offerings.with_room_for(tuple(total))
         packing = Packing(offerings, chosen)
         if mask and (packing.min_values or any(demand.host is not FREE for demand in chosen)):
             node = filled_with(packing, counts)
@@ -80,6 +80,6 @@ class NewNodePrices(msgspec.Struct, dict=True):
         for offerings, demands in self.pools:
             for number, demand in enumerate(demands):
                 packing = Packing(offerings, (demand,))
-                if packing.holding(demand):
+                if packing.with_room_for(demand):
                     worth[number] = min(worth[number], packing.cost(0))
         return worth

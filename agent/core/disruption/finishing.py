@@ -29,7 +29,7 @@ LONG_RUNNING: Final = timedelta(days=2)
 """A pod that has run for so long may never end. Its node is paid for anyway, so it takes new pods."""
 
 
-def finishing(planning: Planning) -> tuple[SetFinishing, ...]:
+def finishing_actions(planning: Planning) -> tuple[SetFinishing, ...]:
     """Return the actions that set or remove the finishing taint.
 
     The taint keeps new pods off a node that will be disrupted once its pods have finished. Also updates

@@ -14,7 +14,7 @@ from agent.model.constraints import PodCount, Selector
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 
 
-def counted(budget: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
+def with_budget_status(budget: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
     """Return the budget with its status computed from ``pods``, the pods of the whole cluster."""
     expected, healthy, desired = _count_pods(budget, pods)
     enough = expected > 0 and desired is not None and healthy >= desired

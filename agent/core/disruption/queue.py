@@ -32,7 +32,7 @@ class Continued(msgspec.Struct, frozen=True):
     """New entries for ``Holds.backoffs``."""
 
 
-def continued(cluster: ClusterState) -> Continued:
+def continue_disruptions(cluster: ClusterState) -> Continued:
     """Return the next actions for the nodes that earlier cycles marked for disruption.
 
     A node is removed once all its replacements are ready. The disruption is cancelled instead if a replacement has
@@ -45,12 +45,12 @@ def continued(cluster: ClusterState) -> Continued:
         if node is None or claim.meta.deleted_at is not None or claim.name in cluster.snapshot.busy:
             continue
         if why is None or why.status != "True":
-            if cluster.is_kept(claim):
+            if cluster.is_disruption_cancelled(claim):
                 actions.append(_undisrupt(claim, node, "is needed again, so it is not disrupted"))
-        elif cluster.is_kept(claim) and cluster.is_spared(claim):
+        elif cluster.is_disruption_cancelled(claim) and cluster.is_spared(claim):
             actions.append(_undisrupt(claim, node, "stays: it is annotated karpenter.sh/do-not-repair"))
-        elif cluster.is_kept(claim):
-            missing = cluster.missing(claim)
+        elif cluster.is_disruption_cancelled(claim):
+            missing = cluster.failed_replacements(claim)
             what = f"NodeClaim {missing[0]} did not become a node" if missing else "it has no replacement"
             actions.append(_undisrupt(claim, node, f"stays: {what}"))
             # A replacement that was never created has not failed: the process that planned it died.

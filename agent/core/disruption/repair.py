@@ -71,7 +71,7 @@ class Unhealthy(Method):
         sick = {node.name: found for node in cluster.snapshot.nodes if (found := health.problems(node, limits))}
         planning.times += [problem.due_at for found in sick.values() for problem in found]
         due = [c for c in due_for_repair(cluster, planning.candidates) if c.claim.name not in planning.gone]
-        braked = brakes(cluster)
+        braked = pools_too_unhealthy(cluster)
         holds = {c.claim.name: self.hold(cluster, c) or braked.get(c.pool.name) for c in due}
         free = [c for c in due if holds[c.claim.name] is None]
         # Room on other nodes with a problem does not count: the pods would have to move again.
@@ -115,7 +115,7 @@ def _stuck_pool_notices(planning: Planning) -> Iterator[Notice]:
     """Yield a warning for each pool in which a repair is overdue, or too many nodes are unhealthy to repair any."""
     cluster = planning.cluster
     held = {one.node: one.message for one in planning.blocked if one.reason == Unhealthy.reason}
-    told, braked = set[PoolName](), brakes(cluster)
+    told, braked = set[PoolName](), pools_too_unhealthy(cluster)
     repairing = {claim.pool for claim in cluster.snapshot.claims if health.is_under_repair(claim)}
     repairing |= {action.pool for action in planning.actions if action.reason.code == Unhealthy.reason}
     for c in due_for_repair(cluster, planning.candidates):
@@ -133,7 +133,7 @@ def _due_problems(cluster: ClusterState, node: Node) -> list[health.Problem]:
     return health.due_problems(node, cluster.snapshot.limits, cluster.snapshot.now)
 
 
-def brakes(cluster: ClusterState) -> dict[PoolName, Hold]:
+def pools_too_unhealthy(cluster: ClusterState) -> dict[PoolName, Hold]:
     """Return the pools that have too many unhealthy nodes to repair any, each with the explanation.
 
     A node with a problem counts even before it is due for repair. Nodes that are starting, or leaving for another

@@ -9,7 +9,7 @@ import msgspec
 from agent.core.cluster import ClusterState
 from agent.core.disruption.candidates import Candidate, Hold
 from agent.core.disruption.savings import Replacement
-from agent.core.disruption.stranded import first_lost_pod, tied_by
+from agent.core.disruption.stranded import first_lost_pod, why_tied_to_node
 from agent.core.provisioning.scheduler import schedule
 from agent.core.provisioning.static_pools import as_written, missing_replicas
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
@@ -97,7 +97,7 @@ def simulate(
         if (key := pod.key) in homes and key in without_place
     }
     stuck = _stuck_static_nodes(going, static, {n.name: n.reason.message for n in notices})
-    tied = {pod.key for pod in inputs.pods if pod.key in refused and tied_by(pod, homes[pod.key].node.name)}
+    tied = {pod.key for pod in inputs.pods if pod.key in refused and why_tied_to_node(pod, homes[pod.key].node.name)}
     for key in sorted(refused, key=tied.__contains__):
         found = _stuck_by_pod(homes[key], key, refused[key])
         stuck.setdefault(homes[key].claim.name, msgspec.structs.replace(found, is_final=key in tied))
@@ -145,7 +145,7 @@ def _refusal_for_pod(pod: Pod, refusal: Refusal | None, home: Candidate) -> Refu
 
     That is ``refusal``, unless the pod is tied to its node. None means undecided: launches are suspended for now.
     """
-    tied = tied_by(pod, home.node.name)
+    tied = why_tied_to_node(pod, home.node.name)
     return Refusal(pod.key, (("", Reason("FailedScheduling", tied)),)) if tied else refusal
 
 

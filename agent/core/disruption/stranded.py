@@ -25,7 +25,7 @@ class Stranded(msgspec.Struct, frozen=True):
     """What the user can do about it."""
 
 
-def stranded(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stranded | None:
+def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stranded | None:
     """Return a pod that would not survive the node's removal, with the reason and advice, or None.
 
     Such a pod has no controller to create it again, or can run on no other node.
@@ -36,9 +36,9 @@ def stranded(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stranded 
         fine = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.SAFE_TO_EVICT}=true"
         return Stranded(pod.key, why, f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {fine}")
     if any(pod.claims for pod in pods):
-        pods = Storage.of(cluster.snapshot).situated(pods)[0]
+        pods = Storage.of(cluster.snapshot).with_volume_needs(pods)[0]
     for pod in pods:
-        if tied := tied_by(pod, node):
+        if tied := why_tied_to_node(pod, node):
             return Stranded(pod.key, f"has no place afterwards: {tied}", _advice(pod, node))
     return None
 
@@ -52,7 +52,7 @@ def first_lost_pod(pods: Iterable[Pod]) -> Pod | None:
     return next((pod for pod in bare if is_active(pod) and not may_be_lost(pod.meta)), None)
 
 
-def tied_by(pod: Pod, node: str) -> str:
+def why_tied_to_node(pod: Pod, node: str) -> str:
     """Return why the pod can run only on this node, or the empty string if it can move.
 
     The pod's ``volume_terms`` must already be filled in.

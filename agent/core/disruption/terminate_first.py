@@ -15,9 +15,9 @@ from agent.core.disruption.candidates import Candidate
 from agent.core.disruption.gangs import held_by_gang
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
-from agent.core.disruption.repair import Unhealthy, brakes, due_for_repair
+from agent.core.disruption.repair import Unhealthy, due_for_repair, pools_too_unhealthy
 from agent.core.disruption.simulation import simulate
-from agent.core.disruption.stranded import stranded
+from agent.core.disruption.stranded import stranded_pod
 from agent.core.provisioning.provisioner import may_launch, scheduling_input
 from agent.model import names
 from agent.model.actions import DisruptNode
@@ -76,7 +76,7 @@ def _blocked_nodes(planning: Planning, method: Method) -> list[Candidate]:
     every = [c for c in planning.candidates if c.node.name in held]
     if not isinstance(method, Unhealthy):
         return every
-    braked = brakes(planning.cluster)
+    braked = pools_too_unhealthy(planning.cluster)
     return [c for c in due_for_repair(planning.cluster, every) if c.pool.name not in braked]
 
 
@@ -107,7 +107,7 @@ def _reservation(candidate: Candidate) -> str | None:
 def _may_go(planning: Planning, candidate: Candidate, method: Method) -> bool:
     """Return whether the lack of a replacement is the only obstacle to disrupting the node."""
     cluster = planning.cluster
-    if stranded(cluster, candidate.pods, candidate.node.name) is not None:
+    if stranded_pod(cluster, candidate.pods, candidate.node.name) is not None:
         return False
     # Going one node at a time would restart a gang once for each node. A gang with an unhealthy node is broken anyway.
     if not isinstance(method, Unhealthy) and held_by_gang(cluster, candidate) is not None:

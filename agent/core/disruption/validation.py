@@ -29,7 +29,7 @@ ATTEMPTS: Final = 5
 """How often the check runs at most, each time without the nodes whose pods have lost their place."""
 
 
-def consolidated(snapshot: Snapshot, plan: Plan) -> Consolidated:
+def extract_consolidation(snapshot: Snapshot, plan: Plan) -> Consolidated:
     """Extract the consolidation from a plan, so that it can be validated and carried out in a later cycle."""
     disrupted = [a for a in plan.actions if isinstance(a, DisruptNode) and a.reason.code == "Underutilized"]
     nodes = {action.node.name for action in disrupted if action.node is not None}

@@ -7,8 +7,8 @@ from typing import Final
 from agent.core.cluster import ClusterState
 from agent.core.disruption.candidates import Candidate
 from agent.core.disruption.expiration import expires_at
-from agent.core.disruption.stranded import stranded
-from agent.core.scheduling.marks import KEEPS_NODE, KEEPS_POD, without_effect
+from agent.core.disruption.stranded import stranded_pod
+from agent.core.scheduling.marks import KEEPS_NODE, KEEPS_POD, ineffective_mark_warnings
 from agent.core.scheduling.pods import is_active
 from agent.model.kubernetes import Pod
 from agent.model.plan import Notice
@@ -34,14 +34,14 @@ def _ignored_mark_warnings(cluster: ClusterState) -> Iterator[Notice]:
     pairs = [(claim, cluster.node_of(claim)) for claim in cluster.snapshot.claims]
     for claim, node in pairs:
         for one in (node.meta,) if node is not None else (claim.meta,):
-            for sentence in without_effect(one, KEEPS_NODE):
+            for sentence in ineffective_mark_warnings(one, KEEPS_NODE):
                 yield Notice("Node", one.name, Reason("MarkIgnored", sentence), uid=one.uid)
     ours = {node.name for _, node in pairs if node is not None}
     alike = dict[tuple[str, str], list[Pod]]()
     for pod in cluster.snapshot.pods:
         if pod.node_name is not None and pod.node_name not in ours:
             continue
-        for sentence in without_effect(pod.meta, KEEPS_POD) if is_active(pod) else ():
+        for sentence in ineffective_mark_warnings(pod.meta, KEEPS_POD) if is_active(pod) else ():
             alike.setdefault((pod.owner_uid or pod.key, sentence), []).append(pod)
     for (_, sentence), pods in alike.items():
         first = min(pods, key=lambda pod: pod.key)
@@ -57,7 +57,7 @@ def _expiry_warnings(cluster: ClusterState, candidates: Iterable[Candidate]) -> 
         end = expires_at(c)
         if end is None or not now < end <= now + AHEAD:
             continue
-        if (one := stranded(cluster, c.pods, c.node.name)) is not None:
+        if (one := stranded_pod(cluster, c.pods, c.node.name)) is not None:
             when = f"node {c.node.name} expires at {end:%Y-%m-%d %H:%M} UTC"
             sentence = f"{when}, and its pod {one.pod} {one.why}; {one.advice}"
             yield Notice("Node", c.node.name, Reason("ExpiresSoon", sentence), uid=c.node.meta.uid)

@@ -31,7 +31,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     """Return the cluster as expected at ``now``, with the plan and everything already in progress completed."""
     cluster = ClusterState.of(snapshot)
     coming = {claim.name: pair for claim in snapshot.claims if (pair := _once_joined(cluster, claim, now)) is not None}
-    made = {launch.id: joined(cluster, launch, now) for launch in plan.launches}
+    made = {launch.id: expected_node(cluster, launch, now) for launch in plan.launches}
     gone = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
     gone |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
     left = {node.name for claim in snapshot.claims if claim.name in gone and (node := cluster.node_of(claim))}
@@ -69,7 +69,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     )
 
 
-def joined(cluster: ClusterState, launch: Launch, now: datetime) -> tuple[NodeClaim, Node]:
+def expected_node(cluster: ClusterState, launch: Launch, now: datetime) -> tuple[NodeClaim, Node]:
     """Return the claim and the ready node that a launch will become, with its expected instance type."""
     draft = launch.draft
     kind = cluster.kind(draft.node_class, launch.instance_type)

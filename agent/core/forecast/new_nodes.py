@@ -36,7 +36,7 @@ class NewNodes:
         self._known: dict[tuple[int, ...], SchedulingResult] = {}
         """Cached results, by the group numbers of the pods."""
 
-    def holding(self, pods: Collection[PodKey]) -> SchedulingResult:
+    def plan_for(self, pods: Collection[PodKey]) -> SchedulingResult:
         """Return the launches that these pods need in an empty cluster, and the placement of each pod."""
         order = sorted(pods, key=lambda key: (self.group_of[key], key))
         asked = tuple([self.group_of[key] for key in order])

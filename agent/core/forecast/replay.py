@@ -21,7 +21,7 @@ from agent.core.disruption.consolidation import POLICIES
 from agent.core.disruption.disrupt import plan_disruption
 from agent.core.disruption.emptiness import EMPTY_POLICIES
 from agent.core.disruption.savings import Replacement
-from agent.core.forecast.carried_out import joined
+from agent.core.forecast.carried_out import expected_node
 from agent.core.forecast.new_nodes import NewNodes
 from agent.core.forecast.node_info import NodeInfo
 from agent.core.forecast.plain_consolidation import PlainConsolidation, is_plain
@@ -278,7 +278,7 @@ class _Replaying:
 
     def _buy(self) -> None:
         """Launch nodes for the pending pods, and place the pods on them."""
-        found = None if any(map(depends_on_others, self._waiting.values())) else self._new_nodes.holding(self._waiting)
+        found = None if any(map(depends_on_others, self._waiting.values())) else self._new_nodes.plan_for(self._waiting)
         if found is None or not self._cluster.may_launch(found.launches, self._now):
             found = provision(ClusterState.of(self._cluster.snapshot(self._now))).result
             if found.next_at is not None:
@@ -294,7 +294,7 @@ class _Replaying:
         self._cluster.launched.append(self._now)
         known, joins_at = self._new_nodes.cluster, self._now + JOINS_AFTER
         named = msgspec.structs.replace(launch.draft, name=ClaimName(f"{launch.draft.pool}-{self._bought}"))
-        claim, node = joined(known, msgspec.structs.replace(launch, draft=named), joins_at)
+        claim, node = expected_node(known, msgspec.structs.replace(launch, draft=named), joins_at)
         pool, price = self._pools[launch.draft.pool], price_of(known, claim)
         info = self._cluster.join(node, joins_at, claim, pool, price)
         if claim.expire_after_seconds is not None:
@@ -360,7 +360,7 @@ class _Replaying:
 
     def _replacement(self, pods: Collection[PodKey], ceiling: int) -> Replacement | None:
         """Return new nodes for these pods that cost less than ``ceiling`` and may be launched now, or None."""
-        found = self._new_nodes.holding(pods)
+        found = self._new_nodes.plan_for(pods)
         if len(found.placements) < len(pods) or found.price_nano_usd >= ceiling:
             return None
         if not self._cluster.may_launch(found.launches, self._now):

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from datetime import MAXYEAR, UTC, datetime, timedelta
 
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.draining import deadline_of, deleted_from, finishing, is_for_saving, next_to_leave
+from agent.core.lifecycle.draining import deadline_of, finishing, forced_deletion_time, is_for_saving, next_to_leave
 from agent.core.scheduling.marks import mark_of
 from agent.core.scheduling.pods import protected_until
 from agent.core.scheduling.requirements import Requirements
@@ -53,7 +53,7 @@ def held_by_pods(cluster: ClusterState, claim: NodeClaim, node: Node, waiting: S
         causes += _describe_last_ending_pod(waiting)
     if not causes:
         return ()
-    due = min((d for pod in waiting if (d := deleted_from(claim, pod)) is not None), default=None)
+    due = min((d for pod in waiting if (d := forced_deletion_time(claim, pod)) is not None), default=None)
     end = (
         f"the pods that remain are deleted from {_clock(due)} on, regardless of budgets"
         if due is not None

@@ -109,7 +109,7 @@ def deadline_of(claim: NodeClaim, repair_limit: timedelta = health.USUAL.drain_l
     return claim.meta.deleted_at + timedelta(seconds=grace) if claim.meta.deleted_at and grace is not None else None
 
 
-def deleted_from(claim: NodeClaim, pod: Pod) -> datetime | None:
+def forced_deletion_time(claim: NodeClaim, pod: Pod) -> datetime | None:
     """Return when the pod will be deleted regardless of budgets, or None if the drain has no deadline.
 
     The pod is deleted one grace period before the deadline, so that it can shut down. During a spot interruption, the
@@ -146,7 +146,7 @@ def departures(
     """
     actions: list[Action] = []
     for pod in sorted(waiting, key=lambda p: p.key):
-        deadline, due = deadline_of(claim), deleted_from(claim, pod)
+        deadline, due = deadline_of(claim), forced_deletion_time(claim, pod)
         if deadline is None or due is None or now < due or (pod in work and is_for_saving(claim)):
             continue
         # For a pod that is already terminating, Kubernetes counts a new grace period from the first deletion.
@@ -157,7 +157,7 @@ def departures(
             actions.append(DeletePod(why, target(pod.meta), node.name, claim.name, seconds))
     why = Reason("ClaimDeleted", f"node {node.name} is being drained")
     for pod in (pod for pod in next_to_leave(waiting) if pod not in work):
-        due = deleted_from(claim, pod)
+        due = forced_deletion_time(claim, pod)
         if pod.meta.deleted_at is None and (due is None or now < due) and protected_until(pod, now) is None:
             actions.append(EvictPod(why, target(pod.meta), node.name, claim.name))
     return tuple(actions)
@@ -171,14 +171,14 @@ def _deletion_requested_at(pod: Pod, now: datetime) -> datetime:
     return pod.meta.deleted_at - timedelta(seconds=grace if grace is not None else pod.termination_grace_seconds or 0)
 
 
-def changes(claim: NodeClaim, waiting: Sequence[Pod], now: datetime) -> Iterator[datetime | None]:
+def drain_check_times(claim: NodeClaim, waiting: Sequence[Pod], now: datetime) -> Iterator[datetime | None]:
     """Yield the times at which the drain must be looked at again, such as its deadline.
 
     Some of the values may be None.
     """
     yield deadline_of(claim)
     for pod in waiting:
-        yield deleted_from(claim, pod)
+        yield forced_deletion_time(claim, pod)
         if pod.meta.deleted_at is not None:
             yield pod.meta.deleted_at + STUCK_AFTER
         elif (until := protected_until(pod, now)) is not None and until.year < MAXYEAR:

@@ -38,7 +38,7 @@ def seen_allocatable(cluster: ClusterState) -> dict[str, Resources]:
     return seen
 
 
-def corrected(cluster: ClusterState) -> dict[ClassName, tuple[InstanceType, ...]]:
+def corrected_types(cluster: ClusterState) -> dict[ClassName, tuple[InstanceType, ...]]:
     """Return the instance types of each class, with allocatable lowered to what their nodes have reported."""
     seen, memory = seen_allocatable(cluster), cluster.snapshot.memory.seen_memory_bytes
     types = cluster.snapshot.instance_types

@@ -126,7 +126,9 @@ def _drain_step(cluster: ClusterState, claim: NodeClaim, node: Node, machine: Ma
         return Step(
             actions,
             delays.held_by_pods(cluster, claim, node, waiting),
-            next_at=_earliest_after(now, *draining.changes(claim, waiting, now), delays.told_at(claim.meta.deleted_at)),
+            next_at=_earliest_after(
+                now, *draining.drain_check_times(claim, waiting, now), delays.told_at(claim.meta.deleted_at)
+            ),
         )
     late = deadline is not None and now >= deadline
     attached = pending_detachments(cluster, node, [pod for pod in pods if not pod.is_finished])

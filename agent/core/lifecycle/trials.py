@@ -14,7 +14,7 @@ from agent.model.reasons import Reason
 from agent.model.times import parse_time
 
 
-def next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
+def next_trial_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     """Return the next step of a claim that `joinery try` created.
 
     The claim takes the same steps as any other until its deadline, and is then deleted. An unreadable deadline counts

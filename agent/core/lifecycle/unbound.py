@@ -56,7 +56,7 @@ class Retry(msgspec.Struct, frozen=True):
     """A requirement that excludes the nodes on which kube-scheduler has refused the pod."""
 
 
-def unbound(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
+def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
     """Track the pods for which the plan finds room, but which kube-scheduler has not bound yet.
 
     Returns the pods that are still waiting, and a backoff for each pod that the scheduler refuses. A pod counts as
@@ -97,7 +97,7 @@ def unbound(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
     return Unbound(waiting, _with_bought_nodes(refused, claims) if refused else {}, min(times, default=None))
 
 
-def retries(cluster: ClusterState) -> dict[PodKey, Retry]:
+def pods_to_retry(cluster: ClusterState) -> dict[PodKey, Retry]:
     """Choose pods that kube-scheduler refuses on the existing nodes, and that should be tried on one new node.
 
     At most one pod is chosen per workload, and none if such a try has already failed. Pods of a gang are never chosen,

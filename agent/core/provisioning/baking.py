@@ -142,7 +142,7 @@ class _Planner:
             return
         wanted = bakes.recipes(self._cluster, node_class, known.script) if known.refusal is None else {}
         records = {
-            architecture: self._advanced(recipe, record, node_class.name)
+            architecture: self._updated_record(recipe, record, node_class.name)
             for architecture, recipe in wanted.items()
             if (record := stored.get(architecture) or self._record_from_image(node_class, recipe))
         }
@@ -170,7 +170,7 @@ class _Planner:
             return None
         return BakeRecord(image.bake, image.created_at, generation=node_class.meta.generation, image=image.id)
 
-    def _advanced(self, recipe: Recipe, record: BakeRecord, node_class: ClassName) -> BakeRecord:
+    def _updated_record(self, recipe: Recipe, record: BakeRecord, node_class: ClassName) -> BakeRecord:
         """Return the bake's record, updated if the bake has ended or if nodes fail to start from its image.
 
         If the bake is still running and its builder has powered off, this also plans the creation of the image.
@@ -207,7 +207,7 @@ class _Planner:
         if record is not None and bakes.is_open(record):
             return Reason("Baking", self._progress(record))
         if node_class.meta.annotations.get(REQUEST, "") not in {"", record.request if record is not None else ""}:
-            return self._launch(node_class, recipe, records, "`joinery bake` asked for it")
+            return self._launch_builder(node_class, recipe, records, "`joinery bake` asked for it")
         is_same = image is not None and recipe_of(image.bake) == recipe.id
         if image is not None and is_same and self._waits_until(image.created_at + FRESH_FOR):
             return Reason(_CURRENT, "it is up to date")
@@ -223,7 +223,7 @@ class _Planner:
             why = f"{last.image} is gone" if last else f"it has none for {recipe.plain.id} and this Kubernetes release"
         if last is not None and self._waits_until(last.at + REBAKE_AFTER):
             return Reason("Outdated", f"{why}; it is baked again at {last.at + REBAKE_AFTER:%H:%M} UTC")
-        return self._launch(node_class, recipe, records, why)
+        return self._launch_builder(node_class, recipe, records, why)
 
     def _waits_until(self, time: datetime) -> bool:
         """Return whether the time is in the future. If so, ask for a decision at that time."""
@@ -244,7 +244,9 @@ class _Planner:
         phase = self._baking.consoles.get(builder.id, BuilderConsole()).phase
         return f"builder {builder.id} ({builder.instance_type}) is {f'in phase {phase}' if phase else 'booting'}"
 
-    def _launch(self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], why: str) -> Reason:
+    def _launch_builder(
+        self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], why: str
+    ) -> Reason:
         """Plan the launch of a builder if that is allowed now. Return the reason and message for the Baked condition."""
         snapshot, architecture = self._cluster.snapshot, recipe.plain.architecture
         if snapshot.approvals.paused:
@@ -263,7 +265,7 @@ class _Planner:
             return Reason("Braked", "maxNodes or maxPricePerHour leaves no room for a builder")
         if usage.brake() is not None:
             self.plan.times.extend(filter(None, [usage.next_at()]))
-        elif may_launch(snapshot) and self._is_free(node_class):
+        elif may_launch(snapshot) and self._may_launch_builder(node_class):
             old, (price, dearest) = records.get(architecture), offerings[-1]
             record = BakeRecord(
                 bake=f"{recipe.id}-{self._now:%Y%m%d%H%M%S}",
@@ -287,7 +289,7 @@ class _Planner:
             self.plan.actions.append(launch)
         return Reason("Baking", "a builder is being launched")
 
-    def _is_free(self, node_class: NodeClass) -> bool:
+    def _may_launch_builder(self, node_class: NodeClass) -> bool:
         """Return whether a builder may be launched for the class in this cycle.
 
         Only one builder is launched at a time. The class must also wait until its bake records are saved and its old

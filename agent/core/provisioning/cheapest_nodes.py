@@ -39,7 +39,7 @@ def cheapest_nodes(packing: Packing) -> list[NewNode]:
     if few or packing.min_values:
         ways.append(first_fit(packing))
     if few:
-        alone = {packing.offerings.price(mask) for demand in packing.demands if (mask := packing.holding(demand))}
+        alone = {packing.offerings.price(mask) for demand in packing.demands if (mask := packing.with_room_for(demand))}
         ways += [first_fit(packing, ceiling) for ceiling in sorted(alone)[:CEILINGS]]
     price_of_each = min(map(packing.price, ways)) // max(most, 1)
     for times in (1, 2, 4):
@@ -64,7 +64,7 @@ def first_fit(packing: Packing, ceiling: int | None = None) -> list[NewNode]:
         for node in nodes:
             left -= node.add(number, left) if left else 0
         while left:
-            held = cheap & packing.holding(packing.demands[number])
+            held = cheap & packing.with_room_for(packing.demands[number])
             nodes.append(OpenNode.of_any_type(packing, cheap if held else -1))
             count = nodes[-1].add(number, left)
             if not count:
@@ -80,7 +80,7 @@ def _resource_price_bound(packing: Packing) -> float:
     Returns infinity if some pod limits its neighbours, as with anti-affinity or host ports. Requests say too little
     about the price then.
     """
-    held = [demand for demand in packing.demands if packing.holding(demand)]
+    held = [demand for demand in packing.demands if packing.with_room_for(demand)]
     if any(demand.host is not FREE for demand in held):
         return inf
     total = tuple(sum(d.amounts[n] * d.count for d in held) for n in range(len(packing.offerings.resources)))
@@ -95,7 +95,7 @@ def _merge_pairs(packing: Packing, nodes: Iterable[NewNode]) -> list[NewNode]:
     for node in sorted(nodes, key=lambda node: (-packing.price((node,)), node.content)):
         for at, other in enumerate(kept):
             used, price = tuple(map(add, node.used, other.used)), packing.price((node, other))
-            mask = node.offerings & other.offerings & offerings.holding(used)
+            mask = node.offerings & other.offerings & offerings.with_room_for(used)
             if mask and offerings.price(mask) <= price:
                 both = OpenNode.of_any_type(packing)
                 units = Counter(dict(node.content)) + Counter(dict(other.content))

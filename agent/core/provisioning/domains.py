@@ -69,7 +69,7 @@ class Domains(msgspec.Struct):
 
         Each domain maps to its suitable offerings. They meet the first node affinity term that leaves room for the pod.
         """
-        holding = [offerings.holding(offerings.vector(group.requests)) for offerings in self.offerings]
+        holding = [offerings.with_room_for(offerings.vector(group.requests)) for offerings in self.offerings]
         return [
             self._domains_with_room(weight, group.rules, level, keys, holding[weight] & mask)
             for weight, mask in enumerate(self.open)
@@ -90,7 +90,7 @@ class Domains(msgspec.Struct):
             for alternative in self._domains_by_alternative(weight, rules, level, keys) if holding else ():
                 for values, where in alternative.items():
                     mask = where.offerings & holding
-                    if values not in domains and mask and packing.diverse(mask, mask):
+                    if values not in domains and mask and packing.meeting_min_values(mask, mask):
                         domains[values] = where
             self._with_room[key] = domains
         return self._with_room[key]
@@ -132,12 +132,12 @@ class Domains(msgspec.Struct):
             self._parts[key] = [part._replace(price=round(part.price / least, 2)) for part in parts]
         return self._parts[key]
 
-    def most(self, where: DomainOfferings, group: PodGroup, limit: int) -> int:
+    def pods_per_node(self, where: DomainOfferings, group: PodGroup, limit: int) -> int:
         """Return how many pods of the group fit on one new node in the domain ``where``, at most ``limit``."""
         offerings = self.offerings[where.weight]
         amounts = offerings.vector(group.requests)
         count = 0
-        while count < limit and where.offerings & offerings.holding(tuple([a * (count + 1) for a in amounts])):
+        while count < limit and where.offerings & offerings.with_room_for(tuple([a * (count + 1) for a in amounts])):
             count += 1
         return count
 
@@ -158,7 +158,7 @@ class Domains(msgspec.Struct):
                 domains |= {value for value in values if alternative.get(key).allows(value)}
         return frozenset(domains)
 
-    def deciding(self, node_filter: NodeFilter) -> frozenset[str]:
+    def deciding_keys(self, node_filter: NodeFilter) -> frozenset[str]:
         """Return the label keys that the filter's node affinity tests, apart from the host name.
 
         Returns an empty set if every new node would pass the filter anyway.

@@ -29,7 +29,7 @@ def exact_nodes(packing: Packing) -> list[NewNode] | None:
     Returns None if this method does not apply: no pod fits, there are too many combinations, a pool has minValues, or a
     pod must share a node with other pods.
     """
-    counts = tuple(demand.count if packing.holding(demand) else 0 for demand in packing.demands)
+    counts = tuple(demand.count if packing.with_room_for(demand) else 0 for demand in packing.demands)
     followers = any(demand.host.needs for demand in packing.demands)
     if packing.min_values or followers or not 1 < prod(count + 1 for count in counts) <= MOST_CASES:
         return None

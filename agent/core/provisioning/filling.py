@@ -52,7 +52,7 @@ def fill_nodes(packing: Packing, *, every: bool = False, least: int = 0, firsts:
     """
     demands, by_offerings = packing.demands, defaultdict[int, list[int]](list)
     for number, demand in enumerate(demands):
-        if packing.holding(demand):
+        if packing.with_room_for(demand):
             by_offerings[demand.offerings].append(number)
     turns = [[number] for numbers in by_offerings.values() for number in numbers if demands[number].host.needs]
     turns += [by_offerings[mask] for mask in sorted(by_offerings, key=lambda mask: (mask.bit_count(), mask))]
@@ -222,7 +222,7 @@ class _Filling(msgspec.Struct):
 
     def _price_per_value(self, node: OpenNode) -> float:
         """Return the node's price divided by the value of its pods; lower is better."""
-        price = self.packing.offerings.price(node.mask & self.packing.offerings.holding(node.used))
+        price = self.packing.offerings.price(node.mask & self.packing.offerings.with_room_for(node.used))
         if self.every:
             return price / (sum(self.packing.cost(n) * units for n, units in node.content.items()) or 1.0)
         return price / (worth_of(node.used, self.prices) or 1.0)

@@ -144,7 +144,7 @@ class Usage(msgspec.Struct):
             pool = offerings.templates[offerings.listed[lowest(usable)].template].pool.name
             if pool in closed:
                 continue
-            if (reason := self.forbidding(offerings, pool, usable)) is not None:
+            if (reason := self.why_forbidden(offerings, pool, usable)) is not None:
                 self.held[pool] = reason
                 closed.add(pool)
                 continue
@@ -160,7 +160,7 @@ class Usage(msgspec.Struct):
             self._add_fallbacks(offerings, purchase)
         return self._enforce_min_values(offerings, purchases)
 
-    def forbidding(self, offerings: OfferingIndex, pool: PoolName, mask: int) -> Reason | None:
+    def why_forbidden(self, offerings: OfferingIndex, pool: PoolName, mask: int) -> Reason | None:
         """Return why the pool may not buy another node, or None if it may.
 
         Only the offerings in the bit mask ``mask`` are considered. The reason can be protected mode, a brake, a full
@@ -241,7 +241,7 @@ class Usage(msgspec.Struct):
         mask = purchase.node.offerings & offerings.mask_of_template(template)
         mask &= offerings.select(self.pinned(purchase)) if purchase.zone else -1
         mask = self.reservations.fallbacks(offerings, lowest(purchase.offerings), mask)
-        kinds, named = offerings.named(offerings.launchable(mask) if mask else purchase.offerings)
+        kinds, named = offerings.cheapest_types(offerings.launchable(mask) if mask else purchase.offerings)
         limits = self.pools[purchase.pool].limits
         largest = {name: max(_counted_amount(kind, name) for kind in kinds) for name in limits}
         if self._try_to_grow(purchase, largest, offerings.listed[named.bit_length() - 1].price):

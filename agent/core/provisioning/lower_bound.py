@@ -26,7 +26,7 @@ def lower_bound(offerings: OfferingIndex, demands: Sequence[Demand]) -> int:
     packing = Packing(offerings, demands)
     if (exact := exact_nodes(packing)) is not None:
         return packing.price(exact)
-    served = [(d, mask) for d in demands if (mask := packing.holding(d))]
+    served = [(d, mask) for d in demands if (mask := packing.with_room_for(d))]
     if not served:
         return 0
     masks = sorted({mask for _, mask in served}, key=lambda m: (m.bit_count(), m))

@@ -54,7 +54,7 @@ class ClaimWriter(msgspec.Struct):
             requests: The sum of their requests.
             required: Their requirements for the node.
         """
-        first, (kinds, _) = offerings.listed[lowest(mask)], offerings.named(mask)
+        first, (kinds, _) = offerings.listed[lowest(mask)], offerings.cheapest_types(mask)
         key = (id(offerings), mask, required or Requirements())
         if key not in self._drafts:
             self._drafts[key] = self._draft(*key[1:], offerings)
@@ -95,7 +95,10 @@ class ClaimWriter(msgspec.Struct):
 
         The draft is shared between launches, so it has no unique name, requests or pods yet.
         """
-        template, (kinds, _) = offerings.templates[offerings.listed[lowest(mask)].template], offerings.named(mask)
+        template, (kinds, _) = (
+            offerings.templates[offerings.listed[lowest(mask)].template],
+            offerings.cheapest_types(mask),
+        )
         pool, listed = template.pool, tuple([kind.name for kind in kinds])
         requirements, relaxed = _claim_requirements(template.requirements & required, offerings, mask)
         annotations = self._annotations(pool, relaxed=relaxed)
@@ -250,7 +253,7 @@ def _claim_requirements(required: Requirements, offerings: OfferingIndex, mask: 
     """
     by_key = dict(required.without(SIMULATED).by_key)
     chosen: dict[str, frozenset[str]] = {
-        names.INSTANCE_TYPE: frozenset(kind.name for kind in offerings.named(mask)[0]),
+        names.INSTANCE_TYPE: frozenset(kind.name for kind in offerings.cheapest_types(mask)[0]),
         names.CAPACITY_TYPE: offerings.values(mask, names.CAPACITY_TYPE),
     }
     if offerings.by_place or names.ZONE in by_key:

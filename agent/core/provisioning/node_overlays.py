@@ -37,7 +37,7 @@ class Overlaid(msgspec.Struct, frozen=True):
     overlays: tuple[NodeOverlay, ...]
 
 
-def overlaid(types: Types, pools: Sequence[NodePool], overlays: Iterable[NodeOverlay]) -> Overlaid:
+def apply_overlays(types: Types, pools: Sequence[NodePool], overlays: Iterable[NodeOverlay]) -> Overlaid:
     """Apply the NodeOverlays to the instance types, after adding offerings with dedicated tenancy.
 
     For each price and resource, the overlay with the highest weight wins. The result also holds the overlays, each

@@ -170,7 +170,7 @@ class OfferingIndex(msgspec.Struct, eq=False):
         more = tuple([amounts.amount(name) for name in self.resources[len(BASE_RESOURCES) :]])
         return (amounts.cpu_milli, amounts.memory_bytes, amounts.pods, amounts.ephemeral_storage_bytes, *more)
 
-    def holding(self, amounts: Vector) -> int:
+    def with_room_for(self, amounts: Vector) -> int:
         """Return the mask of the offerings that have room for these amounts."""
         mask = self._holding.get(amounts)
         if mask is None:
@@ -294,7 +294,7 @@ class OfferingIndex(msgspec.Struct, eq=False):
             self._selected[key] = self.mask(lambda one: one.template == number)
         return self._selected[key]
 
-    def named(self, mask: int) -> tuple[tuple[InstanceType, ...], int]:
+    def cheapest_types(self, mask: int) -> tuple[tuple[InstanceType, ...], int]:
         """Choose the cheapest instance types in ``mask``, at most ``MAX_TYPES``, to be listed in a launch.
 
         Returns these types, and ``mask`` narrowed to their offerings.

@@ -96,7 +96,7 @@ class Packing(msgspec.Struct):
         """Return the number of pods on the nodes."""
         return sum(units * self.demands[number].size for node in nodes for number, units in node.content)
 
-    def joined(self, one: Requirements, other: Requirements) -> tuple[Requirements, int]:
+    def combine_requirements(self, one: Requirements, other: Requirements) -> tuple[Requirements, int]:
         """Intersect two sets of requirements. Return the intersection, and the mask of the offerings that meet it.
 
         The mask is 0 if the requirements conflict. It is -1, meaning no restriction, if ``other`` adds nothing to
@@ -110,9 +110,9 @@ class Packing(msgspec.Struct):
             self._joined[key] = (both, 0 if both.conflict else self.offerings.select(both))
         return self._joined[key]
 
-    def holding(self, demand: Demand) -> int:
+    def with_room_for(self, demand: Demand) -> int:
         """Return the mask of the offerings that the demand may use and that have room for one unit of it."""
-        return demand.offerings & self.offerings.holding(demand.amounts)
+        return demand.offerings & self.offerings.with_room_for(demand.amounts)
 
     def cost(self, number: int) -> float:
         """Return the estimated cost of one unit of ``demands[number]``, or 0 if it fits no offering.
@@ -122,7 +122,7 @@ class Packing(msgspec.Struct):
         """
         if number not in self._costs:
             demand, offerings = self.demands[number], self.offerings
-            efficient = offerings.efficient(self.holding(demand), demand.amounts)
+            efficient = offerings.efficient(self.with_room_for(demand), demand.amounts)
             priced = ((offerings.listed[n].price, self.usable(n)) for n in efficient)
             amounts = [(d, amount) for d, amount in enumerate(demand.amounts) if amount]
             self._costs[number] = min(
@@ -130,7 +130,7 @@ class Packing(msgspec.Struct):
             )
         return self._costs[number]
 
-    def diverse(self, mask: int, opened: int) -> int:
+    def meeting_min_values(self, mask: int, opened: int) -> int:
         """Return ``mask`` without the offerings of pools whose minValues it cannot meet.
 
         ``opened`` is the mask of the offerings that fit the node's first pod. Under the policy BestEffort, minValues
@@ -189,7 +189,9 @@ class OpenNode(msgspec.Struct):
     def add(self, number: int, limit: int) -> int:
         """Add as many units of the demand ``number`` as fit, up to ``limit``, and return how many were added."""
         packing, demand = self.packing, self.packing.demands[number]
-        required, allowed = packing.joined(self.required, demand.required) if self.content else (demand.required, -1)
+        required, allowed = (
+            packing.combine_requirements(self.required, demand.required) if self.content else (demand.required, -1)
+        )
         mask = self.mask & demand.offerings & allowed
         if not mask & (1 << self.offering if self.offering >= 0 else self._mask_after_adding(demand, 1)):
             return 0
@@ -200,12 +202,12 @@ class OpenNode(msgspec.Struct):
             count = min(count, self.host.room(demand.host, count * demand.size) // demand.size)
             if not count:
                 self.closed.add(id(demand.host))
-        opened = self.opened if self.content else mask & packing.offerings.holding(demand.amounts)
+        opened = self.opened if self.content else mask & packing.offerings.with_room_for(demand.amounts)
         if self.offering < 0 or packing.min_values:
             # More pods fit fewer offerings: find the largest count that leaves any by binary search.
             least, most = 0, count
             while least < most:
-                if packing.diverse(mask & self._mask_after_adding(demand, count), opened):
+                if packing.meeting_min_values(mask & self._mask_after_adding(demand, count), opened):
                     least = count
                 else:
                     most = count - 1
@@ -222,14 +224,14 @@ class OpenNode(msgspec.Struct):
     def done(self) -> NewNode:
         """Return the finished node, which may become any offering that fits its pods."""
         offerings, demands = self.packing.offerings, self.packing.demands
-        mask = reduce(and_, (demands[number].offerings for number in self.content), offerings.holding(self.used))
-        mask = self.packing.diverse(mask & offerings.select(self.required), self.opened)
+        mask = reduce(and_, (demands[number].offerings for number in self.content), offerings.with_room_for(self.used))
+        mask = self.packing.meeting_min_values(mask & offerings.select(self.required), self.opened)
         return NewNode(mask, self.opened, self.used, tuple(self.content.items()), self.required, self.host)
 
     def _mask_after_adding(self, demand: Demand, count: int) -> int:
         """Return the mask of the offerings that have room for the node's pods plus ``count`` units of the demand."""
         used = tuple([before + amount * count for before, amount in zip(self.used, demand.amounts, strict=True)])
-        return self.packing.offerings.holding(used)
+        return self.packing.offerings.with_room_for(used)
 
 
 def filled_with(packing: Packing, units: Sequence[int]) -> NewNode | None:

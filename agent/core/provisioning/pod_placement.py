@@ -376,7 +376,7 @@ class PodPlacement(msgspec.Struct):
             if rules.allows(domain.values, leasts, waived):
                 existing += [_Choice(node.times(group, rule, waiting), domain, node) for node in reversed(domain.nodes)]
                 if domain.new is not None:
-                    bought.append(_Choice(domains.most(domain.new, group, EMPTY.room(rule, waiting)), domain))
+                    bought.append(_Choice(domains.pods_per_node(domain.new, group, EMPTY.room(rule, waiting)), domain))
         choices = [choice for choice in (*existing, *bought) if choice.pods]
         if not choices:
             return

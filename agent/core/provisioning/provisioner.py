@@ -7,9 +7,9 @@ import msgspec
 from agent.core.cluster import ClusterState, StateNode
 from agent.core.lifecycle.bakes import builders
 from agent.core.lifecycle.node_pools import protection
-from agent.core.lifecycle.observed import corrected
+from agent.core.lifecycle.observed import corrected_types
 from agent.core.lifecycle.orphans import homeless
-from agent.core.lifecycle.unbound import Retry, retries
+from agent.core.lifecycle.unbound import Retry, pods_to_retry
 from agent.core.provisioning.gangs import schedule_gangs
 from agent.core.provisioning.headroom import headroom, next_change
 from agent.core.provisioning.requests import active_requests, place_on_ready_nodes, with_bookings
@@ -116,8 +116,8 @@ def scheduling_input(
     displaced_pods = {pod.key for pod in pods if pod.node_name is not None}
     staying = tuple(pod for pod in cluster.bound if pod.key not in displaced_pods)
     # Volumes of pods that move have to be attached anew, wherever they are now.
-    wanted, obstacles = storage.situated(pods, staying)
-    if retried := retries(cluster):
+    wanted, obstacles = storage.with_volume_needs(pods, staying)
+    if retried := pods_to_retry(cluster):
         wanted = tuple(_avoiding_refused_nodes(pod, retried[pod.key]) if pod.key in retried else pod for pod in wanted)
     limits = VolumeLimits.of(snapshot, storage, wanted)
     starting = frozenset(node.name for node in snapshot.nodes if awaits_agent(node, snapshot.now))
@@ -130,7 +130,7 @@ def scheduling_input(
         nodes=tuple(_with_volume_limits(cluster, node, limits) for node in nodes),
         pools=snapshot.pools,
         classes=snapshot.classes,
-        instance_types={name: limits.types(name, listed) for name, listed in corrected(cluster).items()},
+        instance_types={name: limits.types(name, listed) for name, listed in corrected_types(cluster).items()},
         daemonsets=snapshot.daemonsets,
         capacity_errors=snapshot.memory.capacity_errors,
         limits=snapshot.limits,

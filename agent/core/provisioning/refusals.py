@@ -107,7 +107,7 @@ class Refusals(msgspec.Struct):
             return usage.reservations.refusal(pool.name, offerings, serving) or self._refused_by_ec2(pool)
         serving &= ~refused
         # The limit that blocked earlier launches may still allow a smaller node, but explains why none was bought.
-        held, earlier = usage.forbidding(offerings, pool.name, serving), usage.held.get(pool.name)
+        held, earlier = usage.why_forbidden(offerings, pool.name, serving), usage.held.get(pool.name)
         if others is not None:
             return Reason("FailedScheduling", f"{others}; {held or earlier}" if held or earlier else others)
         within = serving & usage.within(offerings)
@@ -204,7 +204,7 @@ def _suitable_offerings(offerings: OfferingIndex, pool: PoolName, group: PodGrou
     taints = next(t.pool.taints for t in offerings.templates if t.pool.name == pool)
     if group.rules.repelled_by(taints) is not None:
         return 0
-    fitting = offerings.holding(offerings.vector(group.requests)) & offerings.of_pool(pool)
+    fitting = offerings.with_room_for(offerings.vector(group.requests)) & offerings.of_pool(pool)
     return union(offerings.select(wanted) for wanted in group.alternatives) & fitting
 
 
@@ -319,7 +319,7 @@ def _amount_text(name: str, amount: int) -> str:
 
 def _with_amount(offerings: OfferingIndex, place: int, amount: int) -> int:
     """Return the mask of the offerings that have room for ``amount`` of the resource with index ``place``."""
-    return offerings.holding(tuple([amount * (n == place) for n in range(len(offerings.resources))]))
+    return offerings.with_room_for(tuple([amount * (n == place) for n in range(len(offerings.resources))]))
 
 
 def _conflicting_step(step: _Step, passed: Iterable[_Step]) -> _Step | None:

@@ -223,8 +223,8 @@ def _count_running(scheduling: Scheduling, nodes: Iterable[ExistingNode], runnin
             spread.max_skew = min(spread.max_skew, constraint.written.max_skew)
     for spread in topology.spreads.values():
         spread.domains.update(dict.fromkeys(sorted(everything.universe(spread.key, spread.filter)), 0))
-        spread.deciding = everything.deciding(spread.filter)
-    topology.see(nodes, running)
+        spread.deciding = everything.deciding_keys(spread.filter)
+    topology.count_running(nodes, running)
 
 
 def _run_round(scheduling: Scheduling) -> bool:

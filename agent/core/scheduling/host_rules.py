@@ -55,7 +55,7 @@ class HostState(msgspec.Struct, frozen=True, gc=False):
                 return 0
         return max(limit, 0)
 
-    def bears(self, other: "HostState") -> bool:
+    def can_merge_with(self, other: "HostState") -> bool:
         """Return whether the pods of this node and of ``other`` could run on one node without breaking a cap."""
         if not (self.caps or other.caps):
             return True

@@ -39,7 +39,7 @@ def may_be_lost(meta: Meta) -> bool:
     return meta.annotations.get(names.SAFE_TO_EVICT, "").lower() == "true"
 
 
-def without_effect(meta: Meta, marks: Mapping[str, str]) -> Iterator[str]:
+def ineffective_mark_warnings(meta: Meta, marks: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each protection mark, such as do-not-disrupt, that has no effect on this object.
 
     That happens if it is set as a label instead of an annotation, or is meant for another kind of object. The keys of

@@ -113,7 +113,9 @@ def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
     Pods that will never be evicted are left out, since their room would stay empty: protected pods, pods whose budget
     never allows an eviction, and pods with several budgets, which the Eviction API refuses.
     """
-    leaving = (claim for claim in cluster.snapshot.claims if claim.is_leaving and not cluster.is_kept(claim))
+    leaving = (
+        claim for claim in cluster.snapshot.claims if claim.is_leaving and not cluster.is_disruption_cancelled(claim)
+    )
     nodes = (*map(cluster.node_of, leaving), *cluster.replaced())
     on = (pod for node in nodes if node is not None for pod in cluster.pods_on.get(node.name, ()))
     return tuple(pod for pod in on if is_reschedulable(pod) and needs_place(cluster, pod))

@@ -135,7 +135,7 @@ class Topology(msgspec.Struct):
             self.spreads[key] = SpreadCounts(constraint.key, constraint.selector, node_filter)
         return self.spreads[key]
 
-    def see(self, nodes: Iterable[ExistingNode], running: Iterable[Running]) -> None:
+    def count_running(self, nodes: Iterable[ExistingNode], running: Iterable[Running]) -> None:
         """Count the cluster's running pods in the tables.
 
         The domain of every node that stays is also added to the spread tables, even if it has no matching pod.

@@ -80,7 +80,7 @@ class Storage(msgspec.Struct, frozen=True):
             ),
         )
 
-    def situated(
+    def with_volume_needs(
         self, pods: Iterable[Pod], running: Iterable[Pod] = ()
     ) -> tuple[tuple[Pod, ...], dict[PodKey, Reason]]:
         """Return copies of the pods that include the needs of their volumes, and reasons for the pods that cannot run.

@@ -219,17 +219,17 @@ class Actor:
         try:
             CARRIERS[type(action)](self.context, action)
         except Fenced as error:
-            log.info("effect.fenced", object=named(action), action=type(action).__name__, reason=str(error))
+            log.info("effect.fenced", object=display_name(action), action=type(action).__name__, reason=str(error))
         except OVERTAKEN as error:
             self._back_off(rests, timedelta(milliseconds=200))
-            log.debug("effect.overtaken", object=named(action), action=type(action).__name__, error=str(error))
+            log.debug("effect.overtaken", object=display_name(action), action=type(action).__name__, error=str(error))
         except RETRYABLE as error:
             self._record_failure(action, error, getattr(error, "retry_after_seconds", None))
         except HOPELESS as error:
             self._record_failure(action, error, DENIED_REST.total_seconds())
         except Exception as error:
             # A bug in Joinery affects only this object; all others go on.
-            log.exception("effect.broken", object=named(action), action=type(action).__name__)
+            log.exception("effect.broken", object=display_name(action), action=type(action).__name__)
             self._record_failure(action, error, DENIED_REST.total_seconds())
         else:
             if isinstance(action, a.EvictPod | a.DeletePod):
@@ -254,7 +254,11 @@ class Actor:
         grown = min(FIRST_REST * 2 ** (failures - 1), LONGEST_REST) * self.context.random.uniform(0.5, 1.0)
         self._back_off(rests, max(grown, timedelta(seconds=least_seconds or 0)), failures)
         log.warning(
-            "effect.failed", object=named(action), action=type(action).__name__, failures=failures, error=str(error)
+            "effect.failed",
+            object=display_name(action),
+            action=type(action).__name__,
+            failures=failures,
+            error=str(error),
         )
         kind, name = event_object(action)
         if kind and not isinstance(action, a.EvictPod):
@@ -323,7 +327,7 @@ def backoff_key(action: Action) -> str:
     return f"launches/{action.draft.pool}" if isinstance(action, a.Launch) else object_of(action)
 
 
-def named(action: Action) -> str:
+def display_name(action: Action) -> str:
     """Return the name of an action's object for the log, such as ``namespace/name`` instead of a pod's UID."""
     if isinstance(action, a.EvictPod | a.DeletePod):
         return f"{action.pod.namespace}/{action.pod.name}"

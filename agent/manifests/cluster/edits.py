@@ -43,7 +43,7 @@ _RESOLVED: Final = {
 """Selector fields that only EC2 can resolve after a change, each with what it selects."""
 
 
-def edited(
+def simulate_edits(
     documents: Iterable[Document], edits: Iterable[Document], removed: Iterable[tuple[str, str]] = ()
 ) -> tuple[list[Document], list[Note]]:
     """Simulate applying and deleting objects. Return the resulting objects, and notes on the assumptions made.

@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from agent import wire
-from agent.core.disruption.pod_disruption_budgets import counted as count
+from agent.core.disruption.pod_disruption_budgets import with_budget_status as count
 from agent.manifests.cluster.workloads import DEFAULT_NAMESPACE
 from agent.model.kubernetes import Node, Pod, PodDisruptionBudget, PriorityClass, Taint
 from agent.model.volumes import Volume, VolumeClaim
@@ -89,7 +89,7 @@ def bound(claims: Iterable[VolumeClaim], volumes: Iterable[Volume]) -> Iterator[
         yield msgspec.structs.replace(claim, volume=name) if name else claim
 
 
-def prioritized(pods: Iterable[Pod], classes: Iterable[PriorityClass]) -> Iterator[Pod]:
+def with_priorities(pods: Iterable[Pod], classes: Iterable[PriorityClass]) -> Iterator[Pod]:
     """Yield all pods, with missing priorities filled in.
 
     A pod gets the value of its PriorityClass, or of the default class if it names none. In a cluster, admission does

@@ -17,7 +17,7 @@ from agent.model.resources import ZERO
 _PRICE_LABELS = (names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE)
 
 
-def linked(nodes: Iterable[Node], claims: Iterable[NodeClaim]) -> tuple[tuple[Node, ...], tuple[NodeClaim, ...]]:
+def link_claims(nodes: Iterable[Node], claims: Iterable[NodeClaim]) -> tuple[tuple[Node, ...], tuple[NodeClaim, ...]]:
     """Return all nodes and NodeClaims, with each claim linked to its node where one matches.
 
     A linked pair shares a provider ID, and the claim has the node's name. The claim also takes missing values from the

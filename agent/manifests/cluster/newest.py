@@ -31,7 +31,7 @@ _IN_JSON: Final = re.compile(rb'"([0-9]{4}-[0-9]{2}-[0-9]{2}[Tt][^"]*)"(?!\s*:)'
 """Matches a string value (not a key) that may be a timestamp, in JSON without escapes."""
 
 
-def newest(objects: Iterable[Mapping[str, Any] | msgspec.Raw]) -> datetime | None:
+def latest_timestamp(objects: Iterable[Mapping[str, Any] | msgspec.Raw]) -> datetime | None:
     """Return the latest timestamp in the objects, or None if they have none.
 
     Considers creation times, deletion times, interruption notices and all times in a status. Specs and other

@@ -25,26 +25,26 @@ from agent.manifests.cluster.filled import (
     encoded,
     ephemeral_volume_claims,
     inside_namespace,
-    prioritized,
+    with_priorities,
 )
-from agent.manifests.cluster.linked import linked
-from agent.manifests.cluster.newest import newest
+from agent.manifests.cluster.linked import link_claims
+from agent.manifests.cluster.newest import latest_timestamp
 from agent.manifests.cluster.readers import READERS, Value, value_of
 from agent.manifests.cluster.requests import PROVISIONING_REQUEST, provisioning_requests
 from agent.manifests.cluster.selections import selections
-from agent.manifests.cluster.slips import misplaced, refused
-from agent.manifests.cluster.storage import Assumed, assumed
+from agent.manifests.cluster.slips import misplaced, rejected_fields
+from agent.manifests.cluster.storage import Assumed, assumed_storage
 from agent.manifests.cluster.workloads import (
     HOOK,
     WORKLOADS,
     Workload,
     as_job,
     claims_of,
-    expanded,
     has_pods,
     is_unusual_hook,
     labels_by_namespace,
     read_workload,
+    workload_pods,
 )
 from agent.manifests.faults import Fault, Note
 from agent.manifests.meant import alike
@@ -138,10 +138,12 @@ def objects(documents: Iterable[Document]) -> Objects:
     for document in listed:
         reading.take(document)
     reading.expand()
-    nodes, claims = linked(reading.all_of(Node), reading.all_of(NodeClaim))
+    nodes, claims = link_claims(reading.all_of(Node), reading.all_of(NodeClaim))
     volume_claims = tuple(bound(reading.volume_claims(), reading.all_of(Volume)))
     is_cluster = any(document.source == CLUSTER for document in listed)
-    storage = Assumed() if is_cluster else assumed(reading.all_of(Pod), volume_claims, reading.all_of(StorageClass))
+    storage = (
+        Assumed() if is_cluster else assumed_storage(reading.all_of(Pod), volume_claims, reading.all_of(StorageClass))
+    )
     devices = DeviceObjects(
         reading.all_of(DeviceClass),
         reading.all_of(ResourceSlice),
@@ -151,7 +153,7 @@ def objects(documents: Iterable[Document]) -> Objects:
     pods = (*reading.all_of(Pod), *(daemonset.template for daemonset in reading.all_of(DaemonSet)))
     devices, device_notes = (devices, ()) if is_cluster else with_usual_classes(devices, pods)
     return Objects(
-        pods=tuple(prioritized(reading.all_of(Pod), reading.all_of(PriorityClass))),
+        pods=tuple(with_priorities(reading.all_of(Pod), reading.all_of(PriorityClass))),
         nodes=nodes,
         claims=claims,
         pools=reading.all_of(NodePool),
@@ -171,7 +173,7 @@ def objects(documents: Iterable[Document]) -> Objects:
         namespaces={n.meta.name: n.meta.labels for n in reading.all_of(Namespace)},
         selections=tuple(selections(listed)),
         devices=None if is_cluster and devices == DeviceObjects() else devices,
-        newest=newest(d.content for d in listed),
+        newest=latest_timestamp(d.content for d in listed),
         faults=(*checked.faults, *reading.faults),
         notes=(
             *checked.notes,
@@ -222,7 +224,7 @@ class _Reading(msgspec.Struct):
         if isinstance(document.content, dict) and (kind in READERS or kind in WORKLOADS):
             for path, why in misplaced(document.kind, document.content):
                 self._misplaced_fields[document.source, document.kind, path, why].append(document.name)
-            for path, why in refused(document.kind, document.content):
+            for path, why in rejected_fields(document.kind, document.content):
                 self._add_fault(document, path, why)
         try:
             if kind in READERS:
@@ -261,7 +263,7 @@ class _Reading(msgspec.Struct):
                     continue  # the cluster has the Jobs that run
                 self._add_note(document, "counts as if it ran now")
                 inside = f"spec.jobTemplate.{inside}"
-            for obj in expanded(document, workload):
+            for obj in workload_pods(document, workload):
                 try:
                     self._keep(document, as_pod(encoded(obj)), obj)
                 except (WireFault, TextError) as error:

@@ -46,7 +46,7 @@ def _types() -> Mapping[str, Type]:
 def slips(kind: str, obj: object) -> Iterator[tuple[str, str]]:
     """Yield the path and a message for each field of the object that Kubernetes would drop or reject."""
     yield from misplaced(kind, obj)
-    yield from refused(kind, obj)
+    yield from rejected_fields(kind, obj)
 
 
 def misplaced(kind: str, obj: object) -> Iterator[tuple[str, str]]:
@@ -57,7 +57,7 @@ def misplaced(kind: str, obj: object) -> Iterator[tuple[str, str]]:
             yield _join_path(path, name), f"unknown field (did you mean {meant}?)"
 
 
-def refused(kind: str, obj: object) -> Iterator[tuple[str, str]]:
+def rejected_fields(kind: str, obj: object) -> Iterator[tuple[str, str]]:
     """Yield the path and a message for each fault that would make the API server reject the object's pods.
 
     Two faults are checked: a request above its limit, and a missing required field in an affinity or spread rule.

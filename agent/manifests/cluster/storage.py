@@ -21,7 +21,7 @@ class Assumed(msgspec.Struct, frozen=True):
     notes: tuple[Note, ...] = ()
 
 
-def assumed(pods: Iterable[Pod], claims: Iterable[VolumeClaim], classes: Iterable[StorageClass]) -> Assumed:
+def assumed_storage(pods: Iterable[Pod], claims: Iterable[VolumeClaim], classes: Iterable[StorageClass]) -> Assumed:
     """Return stand-ins for the volume claims and StorageClasses that are needed by pods but missing from the files.
 
     The stand-ins describe new EBS volumes. Pods that already have a node are skipped, because the location of their

@@ -164,7 +164,9 @@ def as_job(obj: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**obj, "spec": {**job, "suspend": spec.get("suspend") or job.get("suspend")}}
 
 
-def scaled(documents: Iterable[Document], replicas: Mapping[str, int]) -> tuple[list[Document], frozenset[str]]:
+def scale_workloads(
+    documents: Iterable[Document], replicas: Mapping[str, int]
+) -> tuple[list[Document], frozenset[str]]:
     """Set the replicas of the named workloads. Returns all documents, and the names that matched no workload.
 
     The keys of ``replicas`` are ``name`` or ``kind/name``, with the kind in lower case. If both match a workload,
@@ -194,7 +196,7 @@ def _with_replicas(obj: Mapping[str, Any], count: int) -> dict[str, Any]:
     return {**obj, "spec": {**spec, **dict.fromkeys(wanted, count)}}
 
 
-def expanded(document: Document, workload: Workload) -> Iterator[dict[str, Any]]:
+def workload_pods(document: Document, workload: Workload) -> Iterator[dict[str, Any]]:
     """Yield the pod manifests that the workload's controller would create, named ``<workload>-<n>``."""
     spec = mapping(as_job(document.obj), "spec")
     template = mapping(spec, "template")

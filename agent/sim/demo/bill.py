@@ -41,7 +41,7 @@ class Bill:
     def __init__(self) -> None:
         self.entries: dict[str, Entry] = {}
 
-    def look(self, bought: list[ListedInstance], now: float) -> list[Entry]:
+    def update(self, bought: list[ListedInstance], now: float) -> list[Entry]:
         """Update the bill from a list of instances, and return the entries that have ended since the last call.
 
         ``now`` is a monotonic time in seconds.

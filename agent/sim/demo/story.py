@@ -243,7 +243,7 @@ class Story:
             if ended := self._sandbox.daemon_ended():
                 raise SandboxFailed(ended)
             self._journal.tell()
-            for entry in self._bill.look(self._launched_instances(), time.monotonic()):
+            for entry in self._bill.update(self._launched_instances(), time.monotonic()):
                 self._terminal.say(f"{entry.instance.id} ({entry.instance.type}) shuts down; EC2 bills it no more")
             if until():
                 self._journal.tell()
