@@ -19,8 +19,7 @@ from agent.model import names
 from agent.sim.daemon import DaemonProcess
 from agent.sim.embedded import REGION
 from agent.sim.machines.world import NODES, Pace
-from agent.sim.sandbox import QUEUE, Sandbox
-from agent.sim.team import CLUSTER
+from agent.sim.sandbox import CLUSTER, QUEUE, Sandbox
 from benchmarks.notices import Notices
 from benchmarks.process import cpu_seconds
 from benchmarks.report import Row

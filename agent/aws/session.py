@@ -1,12 +1,21 @@
-"""Creates and caches one AWS client per service, with Joinery's timeouts and retry policy."""
+"""Creates and caches one AWS client per service, with Joinery's timeouts and retry policy.
 
+botocore keeps every service model that it has read. EC2's alone takes 20 MB, half of it documentation, so the models
+are loaded without that.
+"""
+
+import gzip
+import json
 import threading
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
+import boto3
+import botocore.session
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError
+from botocore.loaders import JSONFileLoader
 
-from agent.aws import models
 from agent.aws.errors import Invalid, mapped
 
 if TYPE_CHECKING:  # the daemon does not depend on the stubs
@@ -58,7 +67,7 @@ class AwsSession:
         self._lock = threading.Lock()  # making a client is not thread-safe in boto3, using one is
         self._clients: dict[tuple[str, int], object] = {}
         with mapped("session"):
-            self._session = models.create_session(region)
+            self._session = create_session(region)
 
     @overload
     def client(self, service: Literal["ec2"]) -> "EC2Client": ...
@@ -139,3 +148,27 @@ def pricing_region(region: str) -> str:
         message = "pricing:GetProducts: AWS GovCloud has no Pricing API; correct the prices with NodeOverlays"
         raise Invalid(message, code="NoPricingApi", operation="pricing:GetProducts")
     return next((endpoint for prefix, endpoint in _PRICING_REGIONS if region.startswith(prefix)), "us-east-1")
+
+
+class _LoaderWithoutDocumentation(JSONFileLoader):
+    def load_file(self, file_path: str) -> Any:  # noqa: ANN401 - a model is any JSON
+        """Return the JSON model at this path without its documentation, or None if there is no such file."""
+        for path, opened in ((f"{file_path}.json", open), (f"{file_path}.json.gz", gzip.open)):
+            if Path(path).is_file():
+                with opened(path, "rb") as file:
+                    return json.loads(file.read(), object_hook=_drop_documentation)
+        return None
+
+
+def create_session(region: str) -> boto3.Session:
+    """Create a boto3 session whose models have no documentation. Raises ``BotoCoreError`` for an invalid region."""
+    core = botocore.session.get_session()
+    core.get_component("data_loader").file_loader = _LoaderWithoutDocumentation()
+    return boto3.Session(botocore_session=core, region_name=region)
+
+
+def _drop_documentation(model: dict[str, Any]) -> dict[str, Any]:
+    # An API member may also be named "documentation"; its value is a shape, not text.
+    if isinstance(model.get("documentation"), str):
+        del model["documentation"]
+    return model

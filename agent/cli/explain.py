@@ -12,7 +12,7 @@ from agent.core.explain_node import explain_node
 from agent.core.provisioning.request_progress import request_progress
 from agent.model.names import PodKey
 from agent.report import explain as rendered
-from agent.report.explain_node import node_json, node_text
+from agent.report.explain import node_json, node_text
 
 EXAMPLES = """\b
 Examples:

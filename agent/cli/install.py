@@ -1,11 +1,13 @@
 """`joinery install` and `uninstall`, run by an administrator, and `credentials`, run by systemd before each start."""
 
+import math
 import pwd
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
+from typing import Final
 
 import click
 import yaml
@@ -14,6 +16,7 @@ from agent import wire
 from agent.aws.baked_images import BakedImages
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
+from agent.aws.shipped import price_table
 from agent.cli.administrator import ADMIN_CONF, admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.groups import Group
@@ -29,13 +32,22 @@ from agent.kube.private_file import Owner
 from agent.kube.uninstall import uninstall as remove_objects
 from agent.model import names
 from agent.model.baking import RECORDS, TAG_BAKE
+from agent.model.kubernetes import Node
+from agent.model.names import InstanceTypeName
+from agent.model.reasons import count
 from agent.report.amounts import usd
-from agent.report.cap import first_cap
 from agent.settings import SettingsError, load
 
 _NAMESPACE = click.option(
     "--namespace", default=names.NAMESPACE, show_default=True, help="Namespace of the ServiceAccount and the Lease."
 )
+
+FACTOR: Final = 3
+"""Joinery may take over all nodes of today, and the cluster may then triple."""
+LEAST_USD: Final = 5
+"""For a cluster that is still small. install.sh and Terraform's module manifests use it where they see no cluster."""
+_CORE_USD, _GIB_USD = 0.035, 0.004
+"""By the hour, for nodes of unknown type; at these an m5 instance costs about its list price."""
 
 
 def crd_manifests() -> list[Manifest]:
@@ -216,3 +228,22 @@ def _admin_api(kubeconfig: str | None) -> Iterator[KubeApi]:
 def _print_lines(lines: list[str]) -> None:
     for line in lines:
         click.echo(line)
+
+
+def first_cap(nodes: Sequence[Node], region: str) -> tuple[int, str]:
+    """Return the initial maxPricePerHour in dollars, and a phrase that explains the figure.
+
+    The cap is ``FACTOR`` times the estimated on-demand cost of the nodes, but at least ``LEAST_USD``.
+    """
+    listed = price_table(region).on_demand
+    prices = (listed.get(InstanceTypeName(node.meta.labels.get(names.INSTANCE_TYPE, ""))) for node in nodes)
+    cost = sum(price / 1e9 if price else _price_by_size(node) for node, price in zip(nodes, prices, strict=True))
+    why = (
+        f"{FACTOR} times what the cluster costs today (about {usd(cost)}/h for {count(len(nodes), 'node')}), "
+        f"and at least ${LEAST_USD}"
+    )
+    return max(LEAST_USD, math.ceil(FACTOR * cost)), why
+
+
+def _price_by_size(node: Node) -> float:
+    return node.capacity.cpu_milli / 1000 * _CORE_USD + node.capacity.memory_bytes / 2**30 * _GIB_USD

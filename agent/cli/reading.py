@@ -11,24 +11,28 @@ import msgspec
 
 from agent.aws.offline import ShippedTypes, shipped_types, zones
 from agent.cli.administrator import admin_kubeconfig
-from agent.cli.default_spread import spread_by_default
 from agent.cli.files import expand_folders, read_documents, unusable_class_faults
 from agent.cli.options import SETTINGS_VARIABLE
 from agent.cli.question import Answer, Edits, Question, say
 from agent.core.decide import decide
 from agent.core.devices.counting import with_devices
 from agent.core.provisioning.node_overlays import apply_overlays
+from agent.core.scheduling.default_spread import with_default_spread
+from agent.kube import paths
 from agent.kube.errors import KubeError
+from agent.kube.kinds import raw_items
 from agent.kube.live import live_documents
 from agent.kube.times import utc_now
 from agent.manifests import CLUSTER, Document
 from agent.manifests.catalog import parse_catalog
 from agent.manifests.cluster.edits import simulate_edits
 from agent.manifests.cluster.objects import Objects, objects
+from agent.manifests.cluster.selections import SELECTING, selection_reader
 from agent.manifests.cluster.workloads import scale_workloads
 from agent.manifests.device_selectors import matches
+from agent.manifests.scheduler_config import default_spread
 from agent.model.ec2 import InstanceType, NodeClass
-from agent.model.kubernetes import Meta
+from agent.model.kubernetes import LabelSelection, Meta
 from agent.model.names import ClassName, Zone
 from agent.model.plan import Cluster, DecisionSettings, Snapshot
 from agent.settings import DEFAULT_PATH, Settings, SettingsError, defaults, load, override
@@ -260,3 +264,30 @@ def _limits(settings: Settings) -> DecisionSettings:
     """
     free = {name: NO_BRAKE for name in ("max_nodes", "launches_per_minute") if name not in settings.model_fields_set}
     return msgspec.structs.replace(settings.limits, node_name="private-dns", **free)
+
+
+def spread_by_default(read: Objects, question: Question, settings: Settings) -> Objects:
+    """Return a copy of the objects whose pods carry the default topology spread constraints from the settings.
+
+    For a live cluster, this also lists its Services and workloads, because the constraints use their selectors.
+    """
+    defaults = default_spread(settings.default_spread_constraints)
+    if not defaults:
+        return read
+    selections = (*read.selections, *(() if question.files else _list_live_selections(question)))
+    return msgspec.structs.replace(read, pods=with_default_spread(read.pods, defaults, selections))
+
+
+def _list_live_selections(question: Question) -> list[LabelSelection]:
+    """List the pod selectors of the live cluster's Services and workloads. Raises ``ClickException`` on failure."""
+    from agent.kube.api import KubeApi  # noqa: PLC0415 - a plan of files need not wait for a client's import
+
+    try:
+        with KubeApi.from_kubeconfig(admin_kubeconfig(question.kubeconfig)) as api:
+            return [
+                selection_reader(version, kind)(item)
+                for version, kind, plural in SELECTING
+                for item in raw_items(api, paths.path_of(version, plural))
+            ]
+    except KubeError as error:
+        raise click.ClickException(str(error)) from error

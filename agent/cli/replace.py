@@ -11,9 +11,8 @@ from agent.cli import whatif
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.options import settings_option
-from agent.groups.giving_back import removal_commands
 from agent.groups.outlook import Outlook, outlook
-from agent.groups.replacing import Replacing
+from agent.groups.replacing import Replacing, removal_commands
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.times import utc_now

@@ -19,7 +19,7 @@ from agent.kube.private_file import FileError
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceTypeName
-from agent.report import observed_text, replay_text
+from agent.report import observed_text
 from agent.report import replayed as shown
 from agent.report.demand import demand_path, read_demand
 from agent.report.json_text import pretty
@@ -96,9 +96,9 @@ def report(
         path = record or demand_path(_load_settings(settings))
         both = _replay_before_and_after(since, path, Edits(edits, removed), files, replace_fixed=replace_fixed)
         if output == "json":
-            click.echo(pretty(replay_text.comparison_json(*both)).decode())
+            click.echo(pretty(shown.comparison_json(*both)).decode())
         else:
-            click.echo(replay_text.comparison_table(*both), nl=False)
+            click.echo(shown.comparison_table(*both), nl=False)
         if publish:
             _publish_to_status_page(path, _describe_edits(edits, removed, replace_fixed=replace_fixed), both)
         return

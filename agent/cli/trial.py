@@ -7,7 +7,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
 from datetime import timedelta
@@ -17,7 +17,7 @@ from typing import Final
 import click
 import msgspec
 
-from agent import wire
+from agent import __version__, wire
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
@@ -37,12 +37,13 @@ from agent.model.plan import Snapshot
 from agent.model.reasons import duration, system_reason
 from agent.report import joining, leading, saved
 from agent.report.client import Unanswered, ask
+from agent.report.joining import redacted
+from agent.report.json_text import API_VERSION, pretty
 from agent.settings import Settings, SettingsError, load
-from agent.trial.bug_report import bug_report
 from agent.trial.pod import IMAGE
 from agent.trial.purchase import TrialError, cheapest_launch, trial_claim
 from agent.trial.running import GivenBack, Outcome, Trial
-from agent.trial.steps import STEPS, Failure
+from agent.trial.steps import STEPS, Failure, Seen
 
 TIMEOUTS: Final = {"request": 120, "ready": 300, "pod": 180, "service": 60, "dns": 60}
 """In seconds. From boot to join, a trial has as long as any other machine: registrationTimeoutSeconds."""
@@ -307,3 +308,30 @@ def _catch_signals() -> Iterator[threading.Event]:
     finally:
         for number, handler in zip(numbers, before, strict=True):
             signal.signal(number, handler)
+
+
+def bug_report(snapshot: Snapshot, pool: NodePool, outcomes: Sequence[Outcome], seen: Seen) -> bytes:
+    """Return the report of a failed test launch as JSON.
+
+    It contains no tokens and no userData. The cluster's other pods and nodes are left out too.
+    """
+    concerned = Snapshot(
+        now=snapshot.now,
+        cluster=snapshot.cluster,
+        limits=snapshot.limits,
+        pools=(pool,),
+        classes=tuple(node_class for node_class in snapshot.classes if node_class.name == pool.node_class),
+        claims=(seen.claim,) if seen.claim is not None else (),
+    )
+    body = {
+        "apiVersion": API_VERSION,
+        "kind": "Trial",
+        "version": __version__,
+        "steps": outcomes,
+        "console": redacted(seen.console).splitlines(),
+        "events": [{key: event.get(key) for key in ("lastTimestamp", "reason", "message")} for event in seen.events],
+        "node": {key: seen.node.get(key) for key in ("spec", "status")},
+        "pod": seen.pod.get("status"),
+        "objects": msgspec.json.decode(saved.encode(concerned))["snapshot"],
+    }
+    return pretty(body) + b"\n"

@@ -13,7 +13,7 @@ from agent.core.cluster import ClusterState
 from agent.core.disruption import recommendations
 from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.recent_moves import recent_moves
-from agent.core.lifecycle import backoff, claims, holds, node_pools, orphans, termination, trials
+from agent.core.lifecycle import backoff, claims, holds, node_pools, orphans, termination
 from agent.core.lifecycle.certificate_requests import reviews
 from agent.core.lifecycle.memory import next_memory
 from agent.core.lifecycle.pod_events import pod_events
@@ -173,7 +173,7 @@ def _refusals_for_faults(parts: FaultBarrier) -> Iterable[Refusal]:
 def _next_claim_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     if claim.meta.deleted_at is not None:
         return termination.next_step(cluster, claim)
-    return trials.next_trial_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
+    return claims.next_trial_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
 
 
 def _pause_notices(snapshot: Snapshot) -> tuple[Notice, ...]:

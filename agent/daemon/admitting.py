@@ -28,9 +28,9 @@ from agent.core.lifecycle.admission import (
     node_name_of,
     review,
     screen,
+    signature_time_fault,
     wait,
 )
-from agent.core.lifecycle.attestation import signature_time_fault
 from agent.core.lifecycle.serving_certificates import is_from_kubelet, review_serving
 from agent.daemon.machines import InstanceListing
 from agent.join.caller import Callers, NotAccepted, read_signature

@@ -28,7 +28,7 @@ from agent.daemon.admitting import PROBE_SECONDS, ROLES_SECONDS, Admission, Admi
 from agent.daemon.bakery import BAKING_SECONDS, Bakery
 from agent.daemon.batch import BatchWindow
 from agent.daemon.buffers import CapacityBuffers, buffer_watch
-from agent.daemon.chores import Chores, token_rotation
+from agent.daemon.chores import Chores, Upkeep, token_rotation
 from agent.daemon.classes import Classes
 from agent.daemon.consolidating import Consolidating, SearchProcess
 from agent.daemon.default_spread import selecting_kinds
@@ -42,7 +42,6 @@ from agent.daemon.machines import Machines
 from agent.daemon.market import Market
 from agent.daemon.observe import Observer
 from agent.daemon.systemd import Notifier
-from agent.daemon.upkeep import Upkeep
 from agent.join.caller import Callers
 from agent.join.userdata import render_options
 from agent.kube import paths

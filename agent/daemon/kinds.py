@@ -1,25 +1,50 @@
-"""The kinds of objects that the daemon watches, each with its decoder, and the ProvisioningRequests among them."""
+"""The kinds of objects that the daemon watches, each with its decoder.
+
+Devices, PodGroups and PodTemplates are watched only once a pod or a ProvisioningRequest needs them.
+"""
+
+from typing import Final
 
 import msgspec
 
 from agent import wire
-from agent.daemon.devices import DEVICE_KINDS
-from agent.daemon.pod_groups import POD_GROUP_KINDS
+from agent.core.devices.counting import may_use_devices, with_devices
 from agent.kube import csr, paths
 from agent.kube.approvals import CONFIG_MAP, approvals
 from agent.kube.cache import Cache, Kind
 from agent.manifests import ParsedNodeClass, parse_node_class, parse_node_overlay, parse_node_pool
 from agent.manifests.cluster.requests import PodTemplate, as_accepted, pod_template, provisioning_request, with_pods
+from agent.manifests.device_selectors import matches
+from agent.model.devices import DeviceObjects
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.overlays import NodeOverlay
+from agent.model.plan import Snapshot
 from agent.model.requests import ProvisioningRequest
 from agent.wire import WireFault
+from agent.wire.devices import API_VERSION, KINDS
 from agent.wire.jobs import job
+from agent.wire.pod_groups import API_VERSIONS, gang_size, min_counts
 
 POOLS, CLASSES = "nodepools", "ec2nodeclasses"
 REQUESTS, POD_TEMPLATES = "provisioningrequests", "podtemplates"
 _REQUESTS_KEPT_SECONDS = 600.0
 """How long requests still count once they can no longer be read. After that, no nodes are kept for them."""
+
+DEVICE_KINDS: Final = tuple(
+    Kind(plural, paths.path_of(API_VERSION, plural), read, is_optional=True, is_on_demand=True)
+    for _, plural, read in KINDS
+)
+
+POD_GROUP_KINDS: Final = tuple(
+    Kind(
+        f"podgroups.{version.partition('/')[0]}",
+        paths.path_of(version, "podgroups"),
+        gang_size,
+        is_optional=True,
+        is_on_demand=True,
+    )
+    for version in API_VERSIONS
+)
 
 
 class LiveToken(msgspec.Struct, frozen=True):
@@ -123,3 +148,31 @@ def watched_requests(cache: Cache, *, observing: bool) -> tuple[ProvisioningRequ
     unread = PodTemplate(fault=trouble) if (trouble := cache.trouble(POD_TEMPLATES)) else None
     found = (with_pods(request, lambda key: cache.get(POD_TEMPLATES, key) or unread) for request in requests)
     return tuple(map(as_accepted, found) if observing else found)
+
+
+def counted_devices(snapshot: Snapshot, cache: Cache, max_age_seconds: float) -> Snapshot:
+    """Return the snapshot with the devices of Dynamic Resource Allocation counted in.
+
+    Starts to watch the device kinds once a pod may need them. Until their data is current, the snapshot is returned
+    unchanged, and pods with resource claims stay unsupported.
+    """
+    if not may_use_devices(snapshot):
+        return snapshot
+    for kind in DEVICE_KINDS:
+        cache.demand(kind.name)
+    if not all(cache.is_current(kind.name, max_age_seconds) for kind in DEVICE_KINDS):
+        return snapshot
+    return with_devices(snapshot, DeviceObjects(*(cache.items(kind.name) for kind in DEVICE_KINDS)), matches)
+
+
+def with_min_counts(snapshot: Snapshot, cache: Cache) -> Snapshot:
+    """Return the snapshot with the minimum sizes of its gangs, as last read.
+
+    Starts to watch the PodGroups once a pod names a group. An API that is missing or may not be read adds nothing.
+    """
+    if not any(pod.gang for pod in snapshot.pods):
+        return snapshot
+    for kind in POD_GROUP_KINDS:
+        cache.demand(kind.name)
+    groups = (group for kind in POD_GROUP_KINDS for group in cache.items(kind.name))
+    return msgspec.structs.replace(snapshot, min_counts=min_counts(groups))

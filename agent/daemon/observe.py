@@ -9,11 +9,9 @@ from agent.core.scheduling.default_spread import DefaultSpread
 from agent.daemon.buffers import CapacityBuffers
 from agent.daemon.classes import Classes
 from agent.daemon.default_spread import spread_pods
-from agent.daemon.devices import counted_devices
-from agent.daemon.kinds import watched_requests
+from agent.daemon.kinds import counted_devices, watched_requests, with_min_counts
 from agent.daemon.machines import Machines
 from agent.daemon.market import Market
-from agent.daemon.pod_groups import with_min_counts
 from agent.kube.cache import Cache
 from agent.model.actions import ClaimDraft
 from agent.model.baking import Baking

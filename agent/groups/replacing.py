@@ -1,4 +1,4 @@
-"""Empties nodes that Joinery did not launch, for `joinery replace`.
+"""Empties nodes that Joinery did not launch, and builds the commands that remove them, for `joinery replace`.
 
 The nodes get a label here. The daemon sees it, treats their pods as pending and launches nodes for them. Everything
 else is done here, with the user's own permissions. Progress is recorded on the nodes, so a run can be interrupted and
@@ -6,12 +6,14 @@ resumed at any point. No instance is ever terminated.
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any, Final, cast
 
 import msgspec
 
 from agent import wire
+from agent.aws.errors import AwsError, mapped
+from agent.aws.session import AwsSession
 from agent.core.cluster import target
 from agent.core.lifecycle.draining import is_waited_for, next_to_leave
 from agent.core.scheduling.must_finish import must_finish
@@ -150,3 +152,52 @@ class Replacing:
         if sentence not in self._reported:
             self._reported.add(sentence)
             self._report(sentence)
+
+
+def removal_commands(node: Node, session: AwsSession | None, before: Collection[str] = ()) -> list[str]:
+    """Return the shell commands that terminate an empty node's instance and delete the node.
+
+    The commands also shrink the instance's Auto Scaling group, so that it launches no replacement.
+
+    Args:
+        node: The empty node.
+        session: Used to look up the instance's group. Without an answer from AWS, the instance is assumed to have a
+            group.
+        before: IDs of instances for which commands were printed earlier. The group's size may still include them.
+    """
+    instance = (node.provider_id or "").rpartition("/")[2]
+    forget = f"kubectl delete node {node.name}"
+    if not instance.startswith("i-"):
+        return [forget]
+    region = f" --region {session.region}" if session is not None else ""
+    end = (
+        f"aws autoscaling terminate-instance-in-auto-scaling-group{region} --instance-id {instance} "
+        "--should-decrement-desired-capacity"
+    )
+    try:
+        group = _describe_group_of(session, instance) if session is not None else {}
+    except AwsError:
+        return [end, forget]  # the user may be allowed to empty nodes but not to read groups
+    if group is None:
+        return [f"aws ec2 terminate-instances{region} --instance-ids {instance}", forget]
+    going = {member.get("InstanceId") for member in group.get("Instances") or ()} & {instance, *before}
+    left = int(group.get("DesiredCapacity") or 0) - len(going)
+    if not group or left >= int(group.get("MinSize") or 0):
+        return [end, forget]
+    # AWS refuses to shrink a group below its minimum size.
+    name = group["AutoScalingGroupName"]
+    smaller = f"aws autoscaling update-auto-scaling-group{region} --auto-scaling-group-name {name}"
+    return [f"{smaller} --min-size {max(0, left)}", end, forget]
+
+
+def _describe_group_of(session: AwsSession, instance: str) -> dict[str, Any] | None:
+    """Return the description of the instance's Auto Scaling group, or None if it is in no group."""
+    scaling = cast(Any, session).client("autoscaling")
+    with mapped("DescribeAutoScalingInstances"):
+        members = scaling.describe_auto_scaling_instances(InstanceIds=[instance])["AutoScalingInstances"]
+    if not members:
+        return None
+    with mapped("DescribeAutoScalingGroups"):
+        names = [members[0]["AutoScalingGroupName"]]
+        groups = scaling.describe_auto_scaling_groups(AutoScalingGroupNames=names)["AutoScalingGroups"]
+    return dict(groups[0]) if groups else None

@@ -30,7 +30,7 @@ from urllib3.exceptions import HTTPError
 
 from agent.aws.errors import AwsError, Denied, Gone, NoCredentials, Retryable, from_code, mapped
 from agent.aws.session import AwsSession
-from agent.core.lifecycle.attestation import signer_fault
+from agent.core.lifecycle.admission import signer_fault
 from agent.kube.times import utc_now
 from agent.model.ec2 import Machine
 

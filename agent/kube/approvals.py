@@ -5,7 +5,7 @@ Both are stored in a ConfigMap, so that they outlive the command and the daemon.
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -15,7 +15,6 @@ from agent.kube.errors import NotFound
 from agent.model.ec2 import CapacityError
 from agent.model.names import NAMESPACE, InstanceId
 from agent.model.plan import Approvals, Backoff, Holds
-from agent.model.stored import read_stored
 from agent.model.times import parse_time
 from agent.wire import config_map_data
 
@@ -24,6 +23,8 @@ HELD: Final = "heldInstances"
 BACKOFFS: Final = "backoffs"
 AT_RISK: Final = "atRisk"
 MOVED: Final = "moved"
+
+T = TypeVar("T")
 
 
 def approvals(raw: bytes) -> Approvals:
@@ -77,3 +78,11 @@ def _parse_backoffs(text: str) -> dict[str, Backoff]:
         return msgspec.json.decode(text, type=dict[str, Backoff]) if text else {}
     except msgspec.MsgspecError:
         return {}
+
+
+def read_stored(text: str, kind: type[T]) -> T | None:
+    """Decode the JSON text as ``kind``. Return None if it is empty or invalid."""
+    try:
+        return msgspec.json.decode(text, type=kind) if text else None
+    except msgspec.MsgspecError:
+        return None

@@ -9,19 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from agent.aws.errors import AwsError, Denied
 from agent.join.errors import JoinError
 from agent.kube.errors import KubeError
-from agent.preflight import (
-    admission,
-    cluster,
-    credential,
-    isolation,
-    joining,
-    launching,
-    pools,
-    queue,
-    quotas,
-    scheduling,
-    simulated,
-)
+from agent.preflight import admission, cluster, isolation, joining, launching, queue, quotas, scheduling, simulated
 from agent.preflight.finding import Finding, Level
 from agent.preflight.site import Site
 from agent.preflight.statements import fix_for
@@ -32,7 +20,7 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     ("api-server", cluster.check_api_server),
     ("crds", cluster.check_crds),
     ("rights", cluster.check_rbac),
-    ("credential", credential.check_credential),
+    ("credential", cluster.check_credential),
     ("daemon", cluster.check_daemon),
     ("kubeadm", joining.check_kubeadm_config),
     ("discovery", joining.check_discovery),
@@ -48,7 +36,7 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     ("kubelets", isolation.check_node_restriction),
     ("launch", launching.check_launch_rights),
     ("baking", launching.check_baking_rights),
-    ("nodepool", pools.check_node_pools),
+    ("nodepool", launching.check_node_pools),
     ("quota", quotas.check_quotas),
     (queue.CHECK, queue.check_interruptions),
     ("network", cluster.check_pod_network),

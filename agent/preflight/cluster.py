@@ -1,4 +1,4 @@
-"""Checks the cluster: its API server, Joinery's CRDs and rights, the leader, the pod network, and other autoscalers."""
+"""Checks the cluster: its API server, Joinery's CRDs, rights and credential, the pod network, and other autoscalers."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -8,9 +8,12 @@ import msgspec
 
 from agent.kube import paths
 from agent.kube.errors import Denied, NotFound
+from agent.kube.identity import parse_token_claims
 from agent.kube.install import karpenter_running
+from agent.kube.kubeconfig import token_file
 from agent.kube.rbac import Rule, grants
 from agent.kube.versions import control_plane_versions
+from agent.model.reasons import system_reason
 from agent.preflight.finding import Finding
 from agent.preflight.site import Site
 from agent.report.leading import START, no_leader_since
@@ -37,6 +40,8 @@ PLUGINS: Final = {
 }
 """The known pod networks, by the name of the DaemonSet in their official manifests."""
 _CLOUD_PROVIDER: Final = "k8s-app in (aws-cloud-controller-manager)"
+
+_SOON_SECONDS = 3 * 3600
 
 
 class _Allowed(msgspec.Struct):
@@ -176,3 +181,37 @@ def check_cloud_provider(site: Site) -> Iterator[Finding]:
     there = bool(site.listed(paths.pods("kube-system"), _CLOUD_PROVIDER))
     runs = "the AWS cloud controller manager is running and finds nodes by their provider ID" if there else "none"
     yield Finding("cloud-provider", "ok", f"{runs}; nodes are named by their {site.settings.node_name}")
+
+
+def check_credential(site: Site) -> Iterator[Finding]:
+    """Check that the daemon's ServiceAccount token is readable and not about to expire.
+
+    The result is "unknown" if the kubeconfig names no token file, because only a token's expiry can be read here.
+    """
+    path = token_file(site.kubeconfig)
+    if path is None:
+        yield Finding("credential", "unknown", f"{site.kubeconfig} names no token file, so it is not the daemon's own")
+        return
+    try:
+        text = path.read_text()
+    except OSError as error:
+        yield Finding("credential", "fail", f"{path}: {system_reason(error)}", _renewal_advice())
+        return
+    found = parse_token_claims(text.strip())
+    if found is None:
+        yield Finding("credential", "fail", f"{path} does not contain a ServiceAccount token", _renewal_advice())
+        return
+    left = found.remaining_seconds(site.clock())
+    sentence = f"{found.sub}: valid for another {left // 3600} h {left % 3600 // 60} min"
+    if left <= 0:
+        yield Finding("credential", "fail", f"{found.sub}: expired", _renewal_advice())
+    elif left < _SOON_SECONDS:
+        yield Finding(
+            "credential", "warn", f"{sentence}; the daemon should have renewed it after half a day", "check its log"
+        )
+    else:
+        yield Finding("credential", "ok", sentence)
+
+
+def _renewal_advice() -> str:
+    return "systemctl restart joinery, which creates a new one"

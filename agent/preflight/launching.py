@@ -1,4 +1,4 @@
-"""Checks that the EC2NodeClasses resolve, and with dry runs that EC2 allows launching and terminating."""
+"""Checks that NodePools and EC2NodeClasses are usable, and with dry runs that EC2 allows launching and terminating."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
@@ -10,6 +10,7 @@ from agent.aws.errors import Denied, NoCredentials
 from agent.kube import paths
 from agent.model import names
 from agent.model.baking import BAKED, WARNINGS
+from agent.model.kubernetes import NodePool
 from agent.model.reasons import count
 from agent.preflight.finding import Finding
 from agent.preflight.purchase import dry_run_finding, dry_run_launches
@@ -110,3 +111,32 @@ def check_baking_rights(site: Site) -> Iterator[Finding]:
     if not failing:
         baked = sum(condition.status == "True" for _, condition in conditions)
         yield Finding("baking", "ok", f"baked images are in use for {baked} of {len(site.classes)} EC2NodeClasses")
+
+
+def check_node_pools(site: Site) -> Iterator[Finding]:
+    """Check each NodePool, and warn if there is none."""
+    if not site.pools:
+        yield Finding(
+            "nodepool", "warn", "there is no NodePool, so nothing is bought", "kubectl apply -f nodepool.yaml"
+        )
+    known = {manifest.meta.name for manifest in site.classes}
+    for pool in site.pools:
+        yield from _check_pool(pool, known)
+
+
+def _check_pool(pool: NodePool, classes: set[str]) -> Iterator[Finding]:
+    """Yield one finding for a pool: it has faults, lacks its class, is in protected mode, has no limits, or is fine."""
+    if pool.faults:
+        yield Finding("nodepool", "fail", f"{pool.name}: {'; '.join(pool.faults)}", "joinery check -f nodepool.yaml")
+        return
+    if pool.node_class not in classes:
+        yield Finding("nodepool", "fail", f"{pool.name}: there is no EC2NodeClass {pool.node_class}", "create it")
+        return
+    if names.PROTECTED in pool.meta.annotations:
+        message = f"{pool.name}: in protected mode after failed joins"
+        yield Finding("nodepool", "warn", message, f"joinery resume {pool.name}, once joins work again")
+    elif not pool.limits:
+        message = f"{pool.name}: has no limits; only maxNodes and launchesPerMinute restrict what it buys"
+        yield Finding("nodepool", "warn", message, "set spec.limits")
+    else:
+        yield Finding("nodepool", "ok", f"{pool.name}: may buy within its limits")

@@ -32,21 +32,21 @@ from agent.sim.fleet import Fleets
 from agent.sim.iam import Iam
 from agent.sim.images import Images
 from agent.sim.instances import Instances
-from agent.sim.launches import Launches, too_large
+from agent.sim.launches import Launches, Tokens, too_large
 from agent.sim.notices import ACCOUNT, Notices
-from agent.sim.paging import SETS, paged
 from agent.sim.query import (
+    SETS,
     Answer,
     Call,
     Form,
     Wsgi,
     forward,
+    paged,
     query_error,
     read_call,
     texts,
 )
 from agent.sim.sts import Sts
-from agent.sim.tokens import Tokens
 
 Handler = Callable[[Call], Answer]
 OK = 200

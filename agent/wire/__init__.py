@@ -15,7 +15,7 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
-from agent.wire import budgets, cluster, storage
+from agent.wire import cluster, storage
 from agent.wire.cluster import claim_manifest
 from agent.wire.objects import WireFault, conditions, quantities, taints, with_condition
 from agent.wire.pods import WirePod, pod_model
@@ -50,7 +50,7 @@ pod: Callable[[bytes | msgspec.Raw], Pod] = reader(WirePod, pod_model)
 node: Callable[[bytes | msgspec.Raw], Node] = reader(cluster.WireNode, cluster.node_model)
 node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = reader(cluster.WireClaim, cluster.claim_model)
 pod_disruption_budget: Callable[[bytes | msgspec.Raw], PodDisruptionBudget] = reader(
-    budgets.WireBudget, budgets.budget_model
+    cluster.WireBudget, cluster.budget_model
 )
 daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = reader(cluster.WireDaemonSet, cluster.daemonset_model)
 volume_attachment: Callable[[bytes | msgspec.Raw], VolumeAttachment] = reader(

@@ -6,7 +6,7 @@ from typing import Any
 import boto3
 import pytest
 
-from agent.aws import models
+from agent.aws import session
 from agent.sim.embedded import REGION
 
 SERVICES = ("ec2", "ssm", "pricing", "iam", "sts")
@@ -28,7 +28,7 @@ def _without(value: Any) -> Any:
 @pytest.mark.parametrize("service", SERVICES)
 def test_a_model_lacks_its_prose_and_nothing_else(service: str) -> None:
     full = boto3.Session(region_name=REGION).client(service).meta.service_model  # type: ignore[call-overload]
-    lean = models.create_session(REGION).client(service).meta.service_model  # type: ignore[call-overload]
+    lean = session.create_session(REGION).client(service).meta.service_model  # type: ignore[call-overload]
     was, now = full._service_description, lean._service_description
     assert _prose(was) > 10_000, "there was something to leave out"
     assert _prose(now) == 0

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from agent.sim.machines.hardware import vcpus_and_memory
-from agent.sim.team import fixed_machines
+from agent.sim.sandbox import fixed_machines
 from tests.cluster.controlplane import ControlPlane
 from tests.cluster.hollow import HollowNodes
 from tests.cluster.processes import PATIENCE

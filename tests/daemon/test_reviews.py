@@ -14,8 +14,7 @@ from msgspec.structs import replace
 
 from agent.aws import errors as aws
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.admission import SERVING_SIGNER, SIGNER
-from agent.core.lifecycle.attestation import signer_fault
+from agent.core.lifecycle.admission import SERVING_SIGNER, SIGNER, signer_fault
 from agent.core.lifecycle.certificate_requests import reviews
 from agent.daemon.act import Actor
 from agent.daemon.act.executor import REVIEWS_AT_ONCE

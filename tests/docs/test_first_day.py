@@ -2,11 +2,10 @@
 
 import re
 
-from agent.cli.install import installation
+from agent.cli.install import LEAST_USD, installation
 from agent.join.fixed import control_plane
 from agent.kube.approvals import CONFIG_MAP
 from agent.model import names
-from agent.report.cap import LEAST_USD
 from agent.settings import parse
 from tests.docs.pages import ROOT, Page
 

@@ -22,8 +22,7 @@ from agent.kube import paths
 from agent.kube.errors import AlreadyExists, Conflict, KubeError, NotFound
 from agent.sim.daemon import JOINERY
 from agent.sim.embedded import CREDENTIALS, REGION
-from agent.sim.sandbox import IMAGE, Sandbox
-from agent.sim.team import FIXED_TOKEN, FixedMachine
+from agent.sim.sandbox import FIXED_TOKEN, IMAGE, FixedMachine, Sandbox
 
 ZONES = {"workers-a": f"{REGION}a", "workers-c": f"{REGION}c"}
 SIZE = 3

@@ -1,8 +1,8 @@
 """Where the pods of nodes would go that are to be replaced, and what keeps them."""
 
 from agent.core.cluster import ClusterState
-from agent.groups.giving_back import removal_commands
 from agent.groups.outlook import outlook
+from agent.groups.replacing import removal_commands
 from agent.model import names
 from agent.model.kubernetes import Node, PodDisruptionBudget
 from agent.model.names import ProviderId

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.install import LEAST_USD
 from agent.join.fixed import control_plane
-from agent.report.cap import LEAST_USD
 from tests.join.machine import Boot, Machine
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -18,8 +18,7 @@ from agent.daemon.assembly import Daemon, Options
 from agent.kube.api import KubeApi
 from agent.settings import load
 from agent.sim.embedded import REGION
-from agent.sim.sandbox import Sandbox
-from agent.sim.team import CLUSTER
+from agent.sim.sandbox import CLUSTER, Sandbox
 from tests.cluster.processes import wait_until
 from tests.interruptions.fleet import Fleet
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.aws.errors import Throttled
-from agent.core.lifecycle.attestation import signer_fault
+from agent.core.lifecycle.admission import signer_fault
 from agent.daemon.admitting import Admission
 from agent.join.caller import NotAccepted, Signature
 from agent.model import names

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from agent.cli.bake import bake
+from agent.cli.ami import bake
 from agent.cli.token import token
 from agent.cli.userdata import userdata
 from agent.join.builder import render_bake

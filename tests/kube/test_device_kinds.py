@@ -8,7 +8,7 @@ import pytest
 
 from agent import wire
 from agent.core.decide import decide
-from agent.daemon.devices import DEVICE_KINDS, counted_devices
+from agent.daemon.kinds import DEVICE_KINDS, counted_devices
 from agent.kube.api import KubeApi
 from agent.kube.cache import Cache
 from tests.build import pod, snapshot

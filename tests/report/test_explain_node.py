@@ -12,7 +12,7 @@ from agent.core.explain_node import NodeExplained, explain_node
 from agent.model import names
 from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import Approvals, Snapshot
-from agent.report.explain_node import node_json, node_text
+from agent.report.explain import node_json, node_text
 from tests.build import NOW, conditions, machine, meta, node, pod, pool
 from tests.core.test_rules_disruption import ANY, OPEN, going, guard, own, running, small, world
 

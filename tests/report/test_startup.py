@@ -16,7 +16,7 @@ from agent.model.actions import WriteClaimStatus
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import Condition, Node, NodeClaim, Pod
 from agent.model.plan import Snapshot
-from agent.report.explain_node import node_json, node_text
+from agent.report.explain import node_json, node_text
 from agent.report.journal import Journal
 from agent.report.status_text import Screen, nodes, pools, status
 from tests.build import NOW, meta, pod, snapshot

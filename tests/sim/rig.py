@@ -20,8 +20,7 @@ from agent.sim.embedded import AdminClient, ListedInstance
 from agent.sim.machines.room import Machine, MachineRoom
 from agent.sim.machines.world import Pace, machine_kinds
 from agent.sim.machines.world import World as Surroundings
-from agent.sim.sandbox import Sandbox
-from agent.sim.team import FixedMachine, fixed_machines
+from agent.sim.sandbox import FixedMachine, Sandbox, fixed_machines
 from tests.cluster.processes import wait_until
 from tests.join.classes import node_class
 from tests.sim.server import REGION, UBUNTU, ZONE_A, Server, SharedEc2, World

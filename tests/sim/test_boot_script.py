@@ -7,7 +7,7 @@ from agent.model.kubernetes import Taint
 from agent.sim.embedded import ListedInstance
 from agent.sim.machines.hardware import capacity_of, node_manifest
 from agent.sim.machines.script import read_script
-from agent.sim.team import FIXED_TOKEN, fixed_machines, user_data
+from agent.sim.sandbox import FIXED_TOKEN, fixed_machines, user_data
 from tests.join.classes import FACTS, variants
 
 UNREGISTERED = Taint("karpenter.sh/unregistered", "NoExecute")

@@ -8,9 +8,8 @@ import pytest
 from agent.model.times import rfc3339
 from agent.sim.controllers import housekeeping
 from agent.sim.controllers.budgets import budgets
-from agent.sim.controllers.stateful_sets import stateful_sets
 from agent.sim.controllers.view import Write
-from agent.sim.controllers.workloads import daemon_sets, deployments, replica_sets
+from agent.sim.controllers.workloads import daemon_sets, deployments, replica_sets, stateful_sets
 from tests.sim.manifests import NOW, Manifest, metadata, node, owned_by, pod, view, workload
 
 

@@ -12,8 +12,7 @@ import yaml
 
 from agent.kube import paths
 from agent.kube.kinds import items
-from agent.sim.sandbox import Sandbox
-from agent.sim.team import CLUSTER
+from agent.sim.sandbox import CLUSTER, Sandbox
 from tests.systemd.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[2]

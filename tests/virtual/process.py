@@ -18,7 +18,7 @@ from agent.daemon.admitting import Admission
 from agent.daemon.bakery import Bakery
 from agent.daemon.batch import BatchWindow
 from agent.daemon.buffers import CapacityBuffers
-from agent.daemon.chores import Chores
+from agent.daemon.chores import Chores, Upkeep
 from agent.daemon.classes import Classes
 from agent.daemon.consolidating import Consolidating
 from agent.daemon.faults import Faults
@@ -29,7 +29,6 @@ from agent.daemon.loop import LONGEST_SLEEP, Loop, Wakeup
 from agent.daemon.machines import Machines
 from agent.daemon.observe import Observer
 from agent.daemon.search import search
-from agent.daemon.upkeep import Upkeep
 from agent.join.published import Surroundings, TokenPolicy
 from agent.join.rotation import LOCK_NAME, TokenRotation
 from agent.join.userdata import RenderOptions

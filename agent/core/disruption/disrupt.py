@@ -5,7 +5,7 @@ voluntary reasons only the first that finds a node acts; the others wait for ano
 are scheduled like pending pods, in the cluster without that node.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -16,7 +16,7 @@ from agent.core.disruption.candidates import Candidate, candidates
 from agent.core.disruption.closing import Closed
 from agent.core.disruption.drift import Drifted
 from agent.core.disruption.emptiness import Empty
-from agent.core.disruption.expiration import Expired
+from agent.core.disruption.expiration import Expired, expires_at
 from agent.core.disruption.finishing import finishing_actions
 from agent.core.disruption.half_sets import GangIncomplete
 from agent.core.disruption.interruption import Interrupted
@@ -25,16 +25,18 @@ from agent.core.disruption.planning import Planning
 from agent.core.disruption.queue import Continued, continue_disruptions
 from agent.core.disruption.repair import Unhealthy, blocked_repairs
 from agent.core.disruption.static import Static
+from agent.core.disruption.stranded import stranded_pod
 from agent.core.disruption.terminate_first import TerminateFirst
 from agent.core.disruption.underutilization import Underutilized
-from agent.core.disruption.warnings import warnings
 from agent.core.parts import FaultBarrier
 from agent.core.scheduling.input import SchedulingResult
+from agent.core.scheduling.marks import KEEPS_NODE, KEEPS_POD, ineffective_mark_warnings
+from agent.core.scheduling.pods import is_active
 from agent.model.actions import DisruptNode, RecordPodEvent, SetFinishing, UndisruptNode
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, ClaimUid
 from agent.model.plan import Backoff, Notice
-from agent.model.reasons import Blocked
+from agent.model.reasons import Blocked, Reason, count
 
 METHODS: Final[tuple[Method, ...]] = (
     GangIncomplete(),
@@ -49,6 +51,9 @@ METHODS: Final[tuple[Method, ...]] = (
     Underutilized(),
 )
 SOON: Final = timedelta(seconds=1)
+
+AHEAD: Final = timedelta(days=1)
+"""A node whose pods will have no other place is reported this long before it expires."""
 
 
 class Disruption(msgspec.Struct, frozen=True):
@@ -132,3 +137,48 @@ def _run_method(method: Method, planning: Planning, left: Sequence[Candidate], p
     if parts.run(part, part, method.disrupt, planning, left) is not None:
         parts.run(part, None, method.fall_back, planning, left)
     return len(planning.actions) > before
+
+
+def warnings(cluster: ClusterState, candidates: Iterable[Candidate]) -> tuple[Notice, ...]:
+    """Return warnings about protective annotations that have no effect.
+
+    Also warns about each candidate that expires soon and has a pod that would not survive the node.
+    """
+    return (*_ignored_mark_warnings(cluster), *_expiry_warnings(cluster, candidates))
+
+
+def _ignored_mark_warnings(cluster: ClusterState) -> Iterator[Notice]:
+    """Yield a warning for each protective annotation, such as do-not-disrupt, that has no effect on its node or pod.
+
+    Pods of the same controller share one warning.
+    """
+    pairs = [(claim, cluster.node_of(claim)) for claim in cluster.snapshot.claims]
+    for claim, node in pairs:
+        for one in (node.meta,) if node is not None else (claim.meta,):
+            for sentence in ineffective_mark_warnings(one, KEEPS_NODE):
+                yield Notice("Node", one.name, Reason("MarkIgnored", sentence), uid=one.uid)
+    ours = {node.name for _, node in pairs if node is not None}
+    alike = dict[tuple[str, str], list[Pod]]()
+    for pod in cluster.snapshot.pods:
+        if pod.node_name is not None and pod.node_name not in ours:
+            continue
+        for sentence in ineffective_mark_warnings(pod.meta, KEEPS_POD) if is_active(pod) else ():
+            alike.setdefault((pod.owner_uid or pod.key, sentence), []).append(pod)
+    for (_, sentence), pods in alike.items():
+        first = min(pods, key=lambda pod: pod.key)
+        more = f" (the same is so of {count(len(pods) - 1, 'other pod')} of its controller)" if len(pods) > 1 else ""
+        about = first.meta
+        yield Notice("Pod", about.name, Reason("MarkIgnored", sentence + more), about.namespace, about.uid)
+
+
+def _expiry_warnings(cluster: ClusterState, candidates: Iterable[Candidate]) -> Iterator[Notice]:
+    """Yield a warning for each node that expires within ``AHEAD`` and has a pod that would not survive it."""
+    now = cluster.snapshot.now
+    for c in candidates:
+        end = expires_at(c)
+        if end is None or not now < end <= now + AHEAD:
+            continue
+        if (one := stranded_pod(cluster, c.pods, c.node.name)) is not None:
+            when = f"node {c.node.name} expires at {end:%Y-%m-%d %H:%M} UTC"
+            sentence = f"{when}, and its pod {one.pod} {one.why}; {one.advice}"
+            yield Notice("Node", c.node.name, Reason("ExpiresSoon", sentence), uid=c.node.meta.uid)

@@ -1,8 +1,11 @@
 """Decides which machines may become nodes, by checking their requests for a kubelet's client certificate.
 
 The name in the certificate is the node that its holder becomes (kubernetes.io/docs/reference/access-authn-authz/node).
-So it must be the name of a running instance that was launched for this cluster and has no certificate yet. With
-``admission: attested``, the instance must also prove that it sent the request: see ``attestation``.
+So it must be the name of a running instance that was launched for this cluster and has no certificate yet.
+
+With ``admission: attested``, the instance must also prove that it sent the request. It signs the request with the
+credentials of its role, and AWS reports whose they are. EC2 names the role's session after the instance. Nobody can
+choose that name, as long as only EC2 may assume the role.
 
 Only requests made with Joinery's tokens are answered. All others (kubeadm's, manual joins, renewals) are left alone.
 A request does not expire: a machine that asked while the daemon was down is still waiting.
@@ -10,7 +13,7 @@ A request does not expire: a machine that asked while the daemon was down is sti
 
 import re
 from collections.abc import Callable, Iterable
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Final, Literal
 
 import msgspec
@@ -44,6 +47,10 @@ _ROLE_BASE: Final = "base"
 _ROLE_CONTROL_PLANE: Final = "control-plane"
 
 Decision = Literal["approve", "deny", "ignore"]
+
+CLOCK_MINUTES: Final = 5
+"""How far a machine's clock may be off; AWS accepts signatures that are up to a quarter of an hour old."""
+CURE: Final = "its clock must follow 169.254.169.123, for example by chrony"
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -345,3 +352,30 @@ def _rivals(request: CertificateRequest, evidence: Evidence) -> list[Certificate
         for other in evidence.requests
         if (other.signer, other.common_name) == (SIGNER, request.common_name) and other.public_key != request.public_key
     ]
+
+
+def signature_time_fault(request: CertificateRequest, stamp: str) -> str:
+    """Return why the time of the request's AWS signature is not acceptable, or the empty string if it is.
+
+    ``stamp`` must look like ``20260301T120000Z``, and lie within ``CLOCK_MINUTES`` of the request's creation.
+    """
+    try:
+        signed = datetime.strptime(stamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
+    except ValueError:
+        return f"its signature has no time: {stamp}"
+    created = request.meta.created_at
+    if created is None or abs(signed - created) <= timedelta(minutes=CLOCK_MINUTES):
+        return ""
+    minutes = round(abs(signed - created).total_seconds() / 60)
+    when = "before" if signed < created else "after"
+    return f"it was signed {minutes} minutes {when} it arrived; if this is the instance itself, {CURE}"
+
+
+def signer_fault(caller: str, expected: str) -> str:
+    """Return an error message unless the request was signed by the instance itself; then return the empty string.
+
+    ``caller`` is the AWS identity that signed. ``expected`` is the instance's identity, or empty if it has no role.
+    """
+    if not expected:
+        return "the instance has no role, with which it could prove who it is"
+    return "" if caller == expected else f"it was signed by {caller}, not by the instance itself, {expected}"

@@ -2,6 +2,8 @@
 
 Every step is decided from what can be observed, never from how far an effect got. So if the process dies between two
 steps, the next process continues.
+
+A claim of `joinery try` also has a deadline, which cleans up after a command that was killed.
 """
 
 from datetime import datetime, timedelta
@@ -29,6 +31,7 @@ from agent.model.kubernetes import Node, NodeClaim
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, ReasonCode, duration
 from agent.model.resources import ALLOCATIONS, DEVICES, ZERO, Resources
+from agent.model.times import parse_time
 
 LOOKS_UNTIL_GONE = 3
 """How many listings of EC2 must all miss a recorded instance before it counts as gone: DescribeInstances lags."""
@@ -410,3 +413,17 @@ def _give_up(claim: NodeClaim, code: ReasonCode, sentence: str) -> Step:
 
 def _deadline(since: datetime | None, seconds: int) -> datetime | None:
     return since + timedelta(seconds=seconds) if since is not None else None
+
+
+def next_trial_step(cluster: ClusterState, claim: NodeClaim) -> Step:
+    """Return the next step of a claim that `joinery try` created.
+
+    The claim takes the same steps as any other until its deadline, and is then deleted. An unreadable deadline counts
+    as passed. Even if its node joins, the pool stays in protected mode.
+    """
+    deadline = parse_time(claim.meta.annotations[names.TRIAL])
+    if deadline is None or cluster.snapshot.now >= deadline:
+        reason = Reason("TrialEnded", f"`joinery try` has not given NodeClaim {claim.name} back in time")
+        return Step((DeleteClaim(reason=reason, claim=target(claim.meta)),))
+    step = next_step(cluster, claim)
+    return msgspec.structs.replace(step, joined=False, next_at=min(deadline, step.next_at or deadline))

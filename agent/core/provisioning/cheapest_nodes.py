@@ -1,15 +1,21 @@
-"""Packs pending pods onto new nodes with several heuristics and picks the cheapest result."""
+"""Packs pending pods onto the cheapest new nodes: exactly for a few pods, and with several heuristics for many.
+
+The exact method is dynamic programming over all ways to distribute the pods. Some node must hold the first remaining
+pod. So the lowest cost is the minimum, over all possible contents of that node, of its price plus the lowest cost of
+the rest. Identical pods count as one kind, so even a hundred of them make few cases.
+"""
 
 from collections import Counter
 from collections.abc import Iterable
 from functools import reduce
-from math import inf
-from operator import add, or_
+from itertools import product
+from math import inf, prod
+from operator import add, le, or_, sub
 from typing import Final
 
 from agent.core.provisioning.filling import fill_nodes
 from agent.core.provisioning.linear_programme import dual_prices, worth_of
-from agent.core.provisioning.packing import NewNode, OpenNode, Packing
+from agent.core.provisioning.packing import NewNode, OpenNode, Packing, filled_with
 from agent.core.scheduling.host_rules import FREE
 
 FEW: Final = 100
@@ -21,6 +27,14 @@ FEW_NODES: Final = 32
 MANY: Final = 300
 """Above this many pods, only one heuristic is used, unless its result costs over ``FAR`` times the lower bound."""
 FAR: Final = 1.03
+
+MOST_CASES: Final = 128
+"""The most combinations of pod counts to solve exactly: seven different pods, or two kinds of ten each.
+
+All pairs of them are compared, which takes a few milliseconds.
+"""
+
+_Counts = tuple[int, ...]
 
 
 def cheapest_nodes(packing: Packing) -> list[NewNode]:
@@ -113,3 +127,30 @@ def _merge_pairs(packing: Packing, nodes: Iterable[NewNode]) -> list[NewNode]:
 def _dependents_last(packing: Packing, numbers: Iterable[int]) -> list[int]:
     """Sort these indexes into ``packing.demands``, so that pods which need other pods on their node come last."""
     return sorted(numbers, key=lambda number: (bool(packing.demands[number].host.needs), number))
+
+
+def exact_nodes(packing: Packing) -> list[NewNode] | None:
+    """Return the cheapest possible set of new nodes for the pods, found by trying every combination.
+
+    Pods that fit no offering are ignored. At equal price, fewer nodes win.
+
+    Returns None if this method does not apply: no pod fits, there are too many combinations, a pool has minValues, or a
+    pod must share a node with other pods.
+    """
+    counts = tuple(demand.count if packing.with_room_for(demand) else 0 for demand in packing.demands)
+    followers = any(demand.host.needs for demand in packing.demands)
+    if packing.min_values or followers or not 1 < prod(count + 1 for count in counts) <= MOST_CASES:
+        return None
+    cases = [case for case in product(*(range(count + 1) for count in counts)) if any(case)]
+    contents = [(case, node, packing.price((node,))) for case in cases if (node := filled_with(packing, case))]
+    least: dict[_Counts, tuple[int, int, list[NewNode]]] = {(0,) * len(counts): (0, 0, [])}
+    # In this order, every subset of a case is solved before the case itself.
+    for left in cases:
+        first = next(number for number, count in enumerate(left) if count)
+        ways = []
+        for content, node, price in contents:
+            if content[first] and all(map(le, content, left)):
+                cost, nodes, rest = least[tuple(map(sub, left, content))]
+                ways.append((cost + price, nodes + 1, [*rest, node]))
+        least[left] = min(ways, key=lambda way: way[:2])
+    return sorted(least[counts][2], key=lambda node: -packing.price((node,)))

@@ -3,6 +3,9 @@
 Allocatable follows kubelet's own arithmetic (kubernetes.io/docs/tasks/administer-cluster/reserve-compute-resources):
 capacity less kubeReserved, systemReserved and the hard eviction thresholds. EKS's formulas are not used: a kubeadm node
 reserves what its kubelet configuration specifies, and runs 110 pods by default.
+
+Dedicated instances cost more, and AWS charges a fee for each region in which any runs. So only NodePools that ask for
+them get such offerings.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,6 +21,7 @@ from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.ec2 import (
+    DEDICATED,
     DEFAULT_MAX_PODS,
     FILE_SYSTEM_PERCENT,
     InstanceType,
@@ -28,7 +32,8 @@ from agent.model.ec2 import (
     Offering,
     Subnet,
 )
-from agent.model.names import InstanceTypeName, Zone
+from agent.model.kubernetes import NodePool
+from agent.model.names import ClassName, InstanceTypeName, Zone
 from agent.model.quantity import QuantityError, parse_amount
 from agent.model.resources import Resources
 
@@ -50,6 +55,10 @@ _MIB: Final = 1 << 20
 _GB: Final = 10**9
 _WHOLE: Final = 100_000
 """100 % in thousandths of a percent."""
+
+_SHARED: Final = Requirement(names.TENANCY, "In", ("default",))
+_DEDICATED: Final = Requirement(names.TENANCY, "In", (DEDICATED,))
+_EITHER: Final = Requirement(names.TENANCY, "In", (DEDICATED, "default"))
 
 
 class Market(msgspec.Struct, frozen=True):
@@ -273,3 +282,38 @@ def _eviction_threshold_bytes(text: str, capacity: int) -> int:
     except QuantityError:
         return 0
     return -(-capacity * millis // _WHOLE) if millis < _WHOLE else 0
+
+
+def with_dedicated(
+    types: Mapping[ClassName, tuple[InstanceType, ...]], pools: Sequence[NodePool]
+) -> dict[ClassName, tuple[InstanceType, ...]]:
+    """Return the types of each class, with dedicated on-demand offerings for the pools that ask for them."""
+    extended = dict(types)
+    for name, listed in types.items():
+        if asking := tuple(sorted(pool.name for pool in pools if pool.node_class == name and _wants_dedicated(pool))):
+            only = Requirement(names.NODEPOOL, "In", asking)
+            extended[name] = tuple(_with_dedicated_offerings(kind, only) for kind in listed)
+    return extended
+
+
+def _wants_dedicated(pool: NodePool) -> bool:
+    """Return whether the pool asks for dedicated tenancy, either by name or by excluding the default tenancy."""
+    values = (Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)).get(names.TENANCY)
+    return values.allows(DEDICATED) and not (values.complement and values.allows("default"))
+
+
+def _with_dedicated_offerings(kind: InstanceType, pools: Requirement) -> InstanceType:
+    """Return the type with a dedicated copy of each on-demand offering, restricted to ``pools``.
+
+    Every offering gets a tenancy label. A type without a dedicated price is returned unchanged.
+    """
+    if (price := kind.dedicated_price_nano_usd) is None:
+        return kind
+    shared = [msgspec.structs.replace(o, requirements=(*o.requirements, _SHARED)) for o in kind.offerings]
+    dedicated = [
+        msgspec.structs.replace(o, price_nano_usd=price, requirements=(*o.requirements, _DEDICATED, pools))
+        for o in kind.offerings
+        if o.capacity_type == "on-demand"
+    ]
+    requirements = tuple(_EITHER if r.key == names.TENANCY else r for r in kind.requirements)
+    return msgspec.structs.replace(kind, requirements=requirements, offerings=(*shared, *dedicated))

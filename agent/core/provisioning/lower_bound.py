@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from operator import add
 from typing import Final
 
-from agent.core.provisioning.exact import exact_nodes
+from agent.core.provisioning.cheapest_nodes import exact_nodes
 from agent.core.provisioning.linear_programme import dual_prices, worth_of
 from agent.core.provisioning.offerings import OfferingIndex, Vector, union
 from agent.core.provisioning.packing import Demand, Packing

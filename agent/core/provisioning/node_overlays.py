@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from agent.core.cluster import ClusterState, target
+from agent.core.provisioning.instance_types import with_dedicated
 from agent.core.provisioning.node_templates import pool_labels
-from agent.core.provisioning.tenancy import with_dedicated
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
 from agent.model.actions import WriteOverlayStatus

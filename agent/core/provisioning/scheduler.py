@@ -16,9 +16,8 @@ from typing import Final
 
 import msgspec
 
-from agent.core.provisioning.cheapest_nodes import cheapest_nodes
+from agent.core.provisioning.cheapest_nodes import cheapest_nodes, exact_nodes
 from agent.core.provisioning.domains import Domains
-from agent.core.provisioning.exact import exact_nodes
 from agent.core.provisioning.limits import Purchase, Usage
 from agent.core.provisioning.lower_bound import lower_bound
 from agent.core.provisioning.node_claims import ClaimWriter, with_pods

@@ -12,7 +12,7 @@ import structlog
 
 from agent import wire
 from agent.aws import errors as aws
-from agent.aws import refusals
+from agent.aws import fleet
 from agent.aws.fleet import FleetAnswer, FleetError, LaunchedInstance, client_token, offerings_to_leave_out
 from agent.aws.templates import TemplateContent, interfaces_with_efa
 from agent.core.lifecycle.conditions import with_ready
@@ -190,7 +190,7 @@ def _buy(
     try:
         template_id, version = ensure_template(context, content)
     except aws.AwsError as error:
-        if refusals.should_try_other_offerings(error, _waited(context, attempt.claim)):
+        if fleet.should_try_other_offerings(error, _waited(context, attempt.claim)):
             refused = CapacityError(
                 "",
                 _left_out_until(context),
@@ -269,11 +269,9 @@ def _send_request(context: EffectContext, claim: Target, request: LaunchRequest,
         _record_refusal(context, claim, request, error)
         return
     except aws.AwsError as error:
-        lasting = refusals.should_try_other_offerings(error, waited)
+        lasting = fleet.should_try_other_offerings(error, waited)
         if lasting:
-            _leave_out(
-                context, refusals.after_failed_request(request, error, context.clock(), _left_out_until(context))
-            )
+            _leave_out(context, fleet.after_failed_request(request, error, context.clock(), _left_out_until(context)))
         if isinstance(error, aws.Gone | aws.Invalid | aws.Denied):
             _record_refusal(context, claim, request, error, left=lasting)
         elif lasting:
@@ -291,9 +289,9 @@ def _send_request(context: EffectContext, claim: Target, request: LaunchRequest,
         context.machines.add(pending_machine(answer.instance, request, now))
     elif answer.failure is not None:
         failing = [
-            e for e in answer.errors if e.kind not in short and refusals.should_try_other_offerings(e.error, waited)
+            e for e in answer.errors if e.kind not in short and fleet.should_try_other_offerings(e.error, waited)
         ]
-        _leave_out(context, refusals.after_failed_offerings(request, failing, context.clock(), until))
+        _leave_out(context, fleet.after_failed_offerings(request, failing, context.clock(), until))
         _record_refusal(context, claim, request, answer.failure, left=bool(failing))
 
 

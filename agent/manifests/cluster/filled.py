@@ -1,4 +1,8 @@
-"""Fills in what a cluster would add to hand-written objects: namespaces, volume claims, priorities, status."""
+"""Fills in what a cluster would add to hand-written objects: namespaces, storage, priorities, status, node names.
+
+A Node and a NodeClaim from files are matched by provider ID, or else by name. Such a match does not prove a machine's
+identity, so the daemon never uses it.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
@@ -7,9 +11,14 @@ import msgspec
 
 from agent import wire
 from agent.core.disruption.pod_disruption_budgets import with_budget_status as count
+from agent.core.scheduling.requirements import normalized_labels
 from agent.manifests.cluster.workloads import DEFAULT_NAMESPACE
-from agent.model.kubernetes import Node, Pod, PodDisruptionBudget, PriorityClass, Taint
-from agent.model.volumes import Volume, VolumeClaim
+from agent.manifests.faults import Note
+from agent.model import names
+from agent.model.kubernetes import Meta, Node, NodeClaim, Pod, PodDisruptionBudget, PriorityClass, Taint
+from agent.model.names import NodeName, ProviderId
+from agent.model.resources import ZERO
+from agent.model.volumes import StorageClass, Volume, VolumeClaim
 from agent.wire import WireFault
 
 _UNSET: Final = (None, "")
@@ -18,6 +27,11 @@ _NOT_READY: Final[dict[str, str]] = {
     "Unknown": "node.kubernetes.io/unreachable",
 }
 """The taint's key, by the status of the condition Ready."""
+
+_PRICE_LABELS = (names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE)
+
+_EBS: Final = "ebs.csi.aws.com"
+_PLACE: Final = "new EBS volumes in the zones of their pods are assumed"
 
 
 class _Condition(msgspec.Struct, gc=False):
@@ -137,3 +151,86 @@ def encoded(obj: Mapping[str, Any]) -> bytes:
         return msgspec.json.encode(obj)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise WireFault(f"cannot be said in JSON: {error}") from error
+
+
+def link_claims(nodes: Iterable[Node], claims: Iterable[NodeClaim]) -> tuple[tuple[Node, ...], tuple[NodeClaim, ...]]:
+    """Return all nodes and NodeClaims, with each claim linked to its node where one matches.
+
+    A linked pair shares a provider ID, and the claim has the node's name. The claim also takes missing values from the
+    node: capacity, allocatable, and the labels that determine the price.
+    """
+    by_name = {node.name: node for node in nodes}
+    by_provider: dict[ProviderId, NodeName] = {}
+    for node in by_name.values():
+        if node.provider_id is not None:
+            by_provider.setdefault(node.provider_id, node.name)
+    known = []
+    for claim in claims:
+        found = by_provider.get(claim.provider_id) if claim.provider_id is not None else None
+        if found is None:
+            found = next((NodeName(n) for n in (claim.node_name, claim.name) if n and _is_pool_node(by_name, n)), None)
+        if found is None:
+            known.append(claim)
+            continue
+        node = by_name[found]
+        provider = claim.provider_id or node.provider_id or ProviderId(f"file:///{node.name}")
+        by_name[found] = msgspec.structs.replace(node, provider_id=provider)
+        known.append(_link_claim(claim, node, provider))
+    return tuple(by_name.values()), tuple(known)
+
+
+def _is_pool_node(by_name: dict[NodeName, Node], name: str) -> bool:
+    """Return whether a node of this name exists and has a NodePool label."""
+    node = by_name.get(NodeName(name))
+    return node is not None and names.NODEPOOL in node.meta.labels
+
+
+def _link_claim(claim: NodeClaim, node: Node, provider: ProviderId) -> NodeClaim:
+    """Return the claim linked to the node, with missing resources and price labels taken from the node."""
+    of_node = normalized_labels(node.meta.labels)
+    labels = {k: of_node[k] for k in _PRICE_LABELS if k in of_node} | claim.meta.labels
+    return msgspec.structs.replace(
+        claim,
+        meta=msgspec.structs.replace(claim.meta, labels=labels),
+        provider_id=provider,
+        node_name=node.name,
+        capacity=node.capacity if claim.capacity == ZERO else claim.capacity,
+        allocatable=node.allocatable if claim.allocatable == ZERO else claim.allocatable,
+    )
+
+
+class Assumed(msgspec.Struct, frozen=True):
+    """The claims and StorageClasses that a plan assumes in addition to those in the files, with notes on them."""
+
+    claims: tuple[VolumeClaim, ...] = ()
+    classes: tuple[StorageClass, ...] = ()
+    notes: tuple[Note, ...] = ()
+
+
+def assumed_storage(pods: Iterable[Pod], claims: Iterable[VolumeClaim], classes: Iterable[StorageClass]) -> Assumed:
+    """Return stand-ins for the volume claims and StorageClasses that are needed by pods but missing from the files.
+
+    The stand-ins describe new EBS volumes. Pods that already have a node are skipped, because the location of their
+    volumes cannot be guessed.
+    """
+    given, used = tuple(classes), {(p.meta.namespace, name) for p in pods if p.node_name is None for name in p.claims}
+    known = {(c.meta.namespace, c.meta.name): c for c in claims}
+    made = tuple(VolumeClaim(Meta(name, namespace)) for namespace, name in sorted(used - known.keys()))
+    there = {"", *(c.meta.name for c in given), *(None for c in given if c.is_default)}
+    asked = {claim.storage_class for key, claim in known.items() if key in used and not claim.volume} - there
+    unmade = asked | ({None} - there if made else set())
+    return Assumed(
+        made,
+        # The default class becomes "None", which is not a valid name in a cluster.
+        tuple(
+            StorageClass(Meta(str(name)), _EBS, late=True, is_default=name is None) for name in sorted(unmade, key=str)
+        ),
+        (
+            *(Note("", "PersistentVolumeClaim", c.meta.name, "", f"not in the files; {_PLACE}") for c in made),
+            *(
+                Note("", "StorageClass", name, "", f"not in the files; {_PLACE}")
+                for name in sorted(filter(None, asked))
+            ),
+            *(Note("", "StorageClass", "", "", f"none in the files is the default; {_PLACE}") for _ in asked & {None}),
+        ),
+    )

@@ -5,6 +5,7 @@ new pods, the status of PodDisruptionBudgets, and the links between Nodes and No
 """
 
 import functools
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
@@ -19,21 +20,21 @@ from agent.manifests.cluster.buffers import KINDS as BUFFERED
 from agent.manifests.cluster.buffers import capacity_buffers
 from agent.manifests.cluster.diagnosis import decoding_faults
 from agent.manifests.cluster.filled import (
+    Assumed,
     as_pod,
+    assumed_storage,
     bound,
     counted,
     encoded,
     ephemeral_volume_claims,
     inside_namespace,
+    link_claims,
     with_priorities,
 )
-from agent.manifests.cluster.linked import link_claims
-from agent.manifests.cluster.newest import latest_timestamp
 from agent.manifests.cluster.readers import READERS, Value, value_of
 from agent.manifests.cluster.requests import PROVISIONING_REQUEST, provisioning_requests
 from agent.manifests.cluster.selections import selections
 from agent.manifests.cluster.slips import misplaced, rejected_fields
-from agent.manifests.cluster.storage import Assumed, assumed_storage
 from agent.manifests.cluster.workloads import (
     HOOK,
     WORKLOADS,
@@ -49,6 +50,7 @@ from agent.manifests.cluster.workloads import (
 from agent.manifests.faults import Fault, Note
 from agent.manifests.meant import alike
 from agent.manifests.text import TextError
+from agent.model import names
 from agent.model.buffers import CapacityBuffer
 from agent.model.devices import (
     CLASS_RESOURCE,
@@ -76,7 +78,7 @@ from agent.model.kubernetes import (
 from agent.model.overlays import NodeOverlay
 from agent.model.reasons import count
 from agent.model.requests import ProvisioningRequest
-from agent.model.times import COUNTABLE_YEAR
+from agent.model.times import COUNTABLE_YEAR, parse_time
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
 from agent.wire import WireFault
 from agent.wire.jobs import job
@@ -98,6 +100,8 @@ _TYPO_SIMILARITY: Final = 0.85
 """The least similarity of a kind and its misspelling; ``Job`` and ``CronJob`` are less similar."""
 
 M = TypeVar("M")
+
+_KEYS: Final = ("creationTimestamp", "deletionTimestamp", "annotations")
 
 
 class Objects(msgspec.Struct, frozen=True):
@@ -390,3 +394,73 @@ def with_usual_classes(objects: DeviceObjects, pods: Iterable[Pod]) -> tuple[Dev
     sentence = "not in the files; assumed to be as its driver installs it"
     notes = tuple(Note("", "DeviceClass", one.meta.name, "", sentence) for one in added)
     return msgspec.structs.replace(objects, classes=(*objects.classes, *added)), notes
+
+
+class _Metadata(msgspec.Struct, rename="camel"):
+    creation_timestamp: Any = None
+    deletion_timestamp: Any = None
+    annotations: Any = None
+
+
+class _Dated(msgspec.Struct):
+    """The parts of an object that contain timestamps."""
+
+    metadata: _Metadata | None = None
+    status: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
+
+
+_decoder: Final = msgspec.json.Decoder(_Dated)
+_IN_JSON: Final = re.compile(rb'"([0-9]{4}-[0-9]{2}-[0-9]{2}[Tt][^"]*)"(?!\s*:)')
+"""Matches a string value (not a key) that may be a timestamp, in JSON without escapes."""
+
+
+def latest_timestamp(objects: Iterable[Mapping[str, Any] | msgspec.Raw]) -> datetime | None:
+    """Return the latest timestamp in the objects, or None if they have none.
+
+    Considers creation times, deletion times, interruption notices and all times in a status. Specs and other
+    annotations are ignored: their dates, such as a certificate's expiry, do not show the current time.
+    """
+    texts: set[str] = set()
+    for obj in objects:
+        if isinstance(obj, msgspec.Raw):
+            _collect_raw(obj, texts)
+        else:
+            metadata = obj.get("metadata")
+            stamps = (metadata.get(key) for key in _KEYS) if isinstance(metadata, Mapping) else ()
+            _collect_metadata(_Metadata(*stamps), texts)
+            _collect_strings(obj.get("status"), texts)
+    return max((found for text in texts if (found := parse_time(text)) is not None), default=None)
+
+
+def _collect_raw(raw: msgspec.Raw, texts: set[str]) -> None:
+    """Add the possible timestamps in an undecoded object's metadata and status to ``texts``."""
+    try:
+        dated = _decoder.decode(raw)
+        status = bytes(dated.status)
+        if b"\\" in status:
+            _collect_strings(msgspec.json.decode(status), texts)
+        else:
+            texts.update(map(bytes.decode, _IN_JSON.findall(status)))
+    except msgspec.MsgspecError:  # the object's reader reports this fault
+        return
+    if dated.metadata is not None:
+        _collect_metadata(dated.metadata, texts)
+
+
+def _collect_metadata(metadata: _Metadata, texts: set[str]) -> None:
+    noticed = metadata.annotations.get(names.INTERRUPTION) if isinstance(metadata.annotations, dict) else None
+    stamps = (metadata.creation_timestamp, metadata.deletion_timestamp, noticed)
+    texts.update(text for text in stamps if isinstance(text, str))
+
+
+def _collect_strings(status: object, texts: set[str]) -> None:
+    """Add every string in a status, at any depth, to ``texts``."""
+    waiting = [status]
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, str):
+            texts.add(value)
+        elif isinstance(value, dict):
+            waiting.extend(value.values())
+        elif isinstance(value, list):
+            waiting.extend(value)

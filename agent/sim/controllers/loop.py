@@ -9,7 +9,7 @@ from agent.kube.api import KubeApi
 from agent.kube.cache import Cache, Fault
 from agent.kube.errors import AlreadyExists, Conflict, KubeError, NotFound
 from agent.kube.times import utc_now
-from agent.sim.controllers import budgets, housekeeping, scheduler, stateful_sets, workloads
+from agent.sim.controllers import budgets, housekeeping, scheduler, workloads
 from agent.sim.controllers.view import View, Write, kinds
 from agent.sim.machines.world import PODS
 
@@ -18,7 +18,7 @@ CONTROLLERS: Final[tuple[Controller, ...]] = (
     workloads.deployments,
     workloads.replica_sets,
     workloads.daemon_sets,
-    stateful_sets.stateful_sets,
+    workloads.stateful_sets,
     scheduler.schedule,
     budgets.budgets,
     housekeeping.ownerless,
