@@ -314,11 +314,6 @@ def _assign(whole: dict[str, Any], key: Sequence[str], value: object) -> None:
     target[last] = value
 
 
-def limits(settings: Settings) -> DecisionSettings:
-    """Return the settings that decisions depend on."""
-    return settings.limits
-
-
 def reference() -> str:
     """Return the reference page of the settings, in Markdown."""
     lines = [

@@ -27,10 +27,10 @@ __all__ = [
     "Edits",
     "Question",
     "ask_daemon",
-    "print_notes",
     "only_disruption",
     "options",
     "plan_options",
+    "print_notes",
     "say",
     "seen_by_daemon",
 ]

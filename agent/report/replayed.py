@@ -155,7 +155,7 @@ def comparison_table(before: Replay, after: Replay, fixed_per_hour: Sequence[int
 def comparison_json(before: Replay, after: Replay, fixed_per_hour: Sequence[int]) -> Json:
     """Return JSON that compares two replays of the same period.
 
-    ``before`` used the current manifests, and ``after`` the edited ones. ``fixed_per_hour`` is as for ``comparison_table``.
+    The arguments are those of ``comparison_table``.
     """
     fixed = _period_costs(after, fixed_per_hour)
     return {

@@ -29,12 +29,12 @@ def test_the_least_is_a_name_and_a_region() -> None:
 
 
 def test_defaults_of_decisions_are_those_of_the_model() -> None:
-    assert settings.limits(settings.parse(LEAST, "agent.yaml")) == DecisionSettings()
-    assert settings.limits(settings.defaults()) == DecisionSettings()
+    assert settings.parse(LEAST, "agent.yaml").limits == DecisionSettings()
+    assert settings.defaults().limits == DecisionSettings()
 
 
 def test_limits_are_in_the_engines_units() -> None:
-    found = settings.limits(settings.parse({**LEAST, "maxPricePerHour": 0.107, "repair": False}, "f"))
+    found = settings.parse({**LEAST, "maxPricePerHour": 0.107, "repair": False}, "f").limits
     assert (found.max_price_nano_usd, found.repair) == (107_000_000, False)
 
 

@@ -178,7 +178,7 @@ class Amounts:
         return counts
 
     def _capacity_left(self, inventory: Inventory, name: str) -> int:
-        """Return how much of the capacity ``name`` the node's devices are sure to provide, in whichever order pods arrive.
+        """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
 
         This can be less than the free total, because one request cannot be split across devices. A device that cannot
         be shared counts as serving one request of the largest size.

@@ -247,7 +247,7 @@ class _Planner:
     def _launch_builder(
         self, node_class: NodeClass, recipe: Recipe, records: dict[str, BakeRecord], why: str
     ) -> Reason:
-        """Plan the launch of a builder if that is allowed now. Return the reason and message for the Baked condition."""
+        """Plan a builder's launch if that is allowed now. Return the reason and message for the Baked condition."""
         snapshot, architecture = self._cluster.snapshot, recipe.plain.architecture
         if snapshot.approvals.paused:
             return Reason("Paused", "nothing is baked until `joinery resume`")
