@@ -367,7 +367,6 @@ __all__ = [
     "SettingsError",
     "TokenSettings",
     "defaults",
-    "limits",
     "load",
     "override",
     "parse",

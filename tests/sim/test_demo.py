@@ -183,9 +183,11 @@ def test_colours_are_asked_for_or_forbidden_by_the_environment(
 
 
 def test_the_picture_holds_every_word_in_its_colour_and_wraps_what_is_too_long() -> None:
-    drawn = svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + "\n", "demo")
+    drawn = svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo")
     root = ET.fromstring(drawn)
     texts = [t for t in root.iter() if t.tag.endswith("}text")]
-    assert ["".join(t.itertext()) for t in texts] == ["ok  a <b> & c", "x" * 118, "x" * 12]
+    assert ["".join(t.itertext()) for t in texts] == ["ok  a <b> & c", "x" * 130 + " ", " " * 11 + "y" * 20]
     assert texts[0][0].get("fill") == "#56d364"
-    assert drawn == svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + "\n", "demo"), "the same text, the same picture"
+    assert drawn == svg("\x1b[32mok\x1b[0m  a <b> & c\n" + "x" * 130 + " " + "y" * 20 + "\n", "demo"), (
+        "the same text, the same picture"
+    )

@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from typing import Final
 from xml.sax.saxutils import escape
 
-from agent.sim.demo.terminal import RESET, STYLES
+from agent.sim.demo.terminal import INDENT, RESET, STYLES
 
 FONT_PIXELS: Final = 13
 LINE_PIXELS: Final = 18
 COLUMN_PIXELS: Final = 7.85
 MARGIN_PIXELS: Final = 20
 BAR_PIXELS: Final = 30
-WIDEST: Final = 118
-"""The width in columns. Longer lines wrap, as in a terminal."""
+WIDEST: Final = 141
+"""The width in columns. It fits every line of the demo except one long command."""
 
 _COLOURS: Final = {
     "bold": 'fill="#ffffff" font-weight="bold"',
@@ -48,14 +48,15 @@ def spans(line: str) -> Iterator[Span]:
 
 
 def wrapped(line: str) -> Iterator[list[Span]]:
-    """Wrap a line at ``WIDEST`` columns, and yield each row as a list of spans."""
+    """Break a line that exceeds ``WIDEST`` columns at spaces, and yield each row as a list of spans."""
     row: list[Span] = []
     room = WIDEST
     for style, text in spans(line):
         rest = text
         while len(rest) > room:
-            yield [*row, (style, rest[:room])]
-            rest, row, room = rest[room:], [], WIDEST
+            end = rest.rfind(" ", 0, room) + 1 or room
+            yield [*row, (style, rest[:end])]
+            rest, row, room = rest[end:], [("", INDENT)], WIDEST - len(INDENT)
         row.append((style, rest))
         room -= len(rest)
     yield row
