@@ -306,11 +306,13 @@ class _PartResolver:
     ) -> tuple[T | None, Condition]:
         """Call ``ask`` to read one part from AWS. Return the part, or None on failure, and a status condition.
 
+        The condition is False if nothing is found, and Unknown after an AWS error.
+
         Args:
             kind: The type of the condition, such as SubnetsReady.
             ask: Reads the part from AWS.
             missing: The reason and message to report if nothing is found. None means that the part is optional.
-            old: The part's last good value. It is returned while AWS is throttling or unreachable.
+            old: The part's last value. If its condition was True, it is kept while AWS is throttling or unreachable.
         """
         try:
             part = ask()

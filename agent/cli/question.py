@@ -74,7 +74,8 @@ def seen_by_daemon(question: Question) -> Snapshot | None:
 def ask_daemon(question: Question, path: str) -> bytes | None:
     """Request a URL path from the local daemon and return the response body.
 
-    Returns None if no daemon answers, or if an option such as -f or --kubeconfig asks for other input.
+    Returns None if no daemon answers or there is no settings file. Also returns None if an option such as -f or
+    --kubeconfig asks for other input.
     """
     settings = os.environ.get(SETTINGS_VARIABLE) or SETTINGS
     other = (question.files, question.catalog, question.now, question.settings, question.kubeconfig, question.replicas)

@@ -124,8 +124,8 @@ class Consolidation(ABC):
     def _overpriced_nodes(self) -> list[Candidate]:
         """Return the nodes whose pods would be clearly cheaper on other instance types.
 
-        Only the used share of a node's price is compared. The nodes that waste most money per pod come first. Nodes
-        with Job pods come last.
+        A node's unused room is left out of the comparison: a half-full node counts with half its price. The nodes that
+        waste most money per pod come first. Nodes with Job pods come last.
         """
         wasted = list[tuple[float, Candidate]]()
         for c in self.candidates:

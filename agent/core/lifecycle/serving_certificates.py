@@ -62,8 +62,8 @@ def approvable(snapshot: Snapshot) -> list[CertificateRequest]:
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a notice for each worker whose request for a serving certificate Joinery will not approve.
 
-    Requests younger than a minute are skipped, because another approver may still answer. So are old requests that
-    kubelet has given up on.
+    Requests younger than a minute are skipped, because another approver may still answer. Old requests that kubelet has
+    given up on are skipped too.
     """
     snapshot = cluster.snapshot
     return tuple(

@@ -126,8 +126,9 @@ def _true_since(claim: NodeClaim, condition: str) -> datetime | None:
 def first_pod_condition(cluster: ClusterState, claim: NodeClaim) -> Condition | None:
     """Return the claim's PodStarted condition if its node's first pod has just started, else None.
 
-    The condition is written only once. Only pods that were already waiting when the node became ready count. DaemonSet
-    pods never count.
+    The condition is written only once, within ``FIRST_POD_WITHIN`` of the node's initialization. Adopted and leaving
+    claims never get it. Only pods that were already waiting when the node became ready count, except DaemonSet and
+    mirror pods.
     """
     ready = _true_since(claim, "Initialized")
     if ready is None or cluster.snapshot.now - ready > FIRST_POD_WITHIN or claim.condition(POD_STARTED) is not None:
