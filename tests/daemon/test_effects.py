@@ -60,8 +60,8 @@ def test_the_registry_knows_all_effects() -> None:
 
 
 def test_every_kind_of_action_has_somebody_to_carry_it_out() -> None:
-    kinds = {t for t in vars(a).values() if isinstance(t, type) and issubclass(t, a.Act) and t is not a.Act}
-    assert kinds == set(executing.CARRIERS)
+    kinds = {t for t in vars(a).values() if isinstance(t, type) and issubclass(t, a.Act)}
+    assert kinds - {a.Act, a.BakeAct} == set(executing.CARRIERS)
 
 
 @dataclass

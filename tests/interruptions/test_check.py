@@ -7,7 +7,7 @@ import pytest
 
 from agent.kube import paths
 from agent.kube.times import utc_now
-from agent.preflight import QUESTIONS
+from agent.preflight import CHECKS
 from agent.preflight.finding import Finding
 from agent.preflight.site import Site as Looked
 from agent.settings import parse
@@ -32,7 +32,7 @@ POOL: Manifest = {
 def looked(site: Site, name: str | None) -> list[Finding]:
     written = {"clusterName": "team", "region": site.session.region} | ({"interruptionQueue": name} if name else {})
     settings = parse(written, "agent.yaml")
-    ask = dict(QUESTIONS)["interruptions"]
+    ask = dict(CHECKS)["interruptions"]
     return list(ask(Looked(settings, site.sandbox.api, "", site.session, utc_now)))
 
 

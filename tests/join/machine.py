@@ -118,11 +118,11 @@ class Machine:
     def moved(self, user_data: str) -> str:
         """Return Joinery's script in this userData with its folders under this machine's root.
 
-        A compressed script is moved inside as well. A script without any path to move is refused: it is probably
-        encoded in another way, and would write to the real folders.
+        A compressed script is moved inside as well. A script that still has an encoded part is refused, because that
+        part would write to the real folders.
         """
-        script, count = FOLDER.subn(rf"{self.root}/\1/", script_in(user_data))
-        assert count, "this script has no path that can be moved, so it is not run"
+        script = FOLDER.sub(rf"{self.root}/\1/", script_in(user_data))
+        assert "H4sI" not in script, "this script has a part in gzip and base64, so it is not run"
         is_compressed = user_data.startswith(unpacking("").partition("<<")[0])
         return FOLDER.sub(rf"{self.root}/\1/", unpacking(script)) if is_compressed else script
 

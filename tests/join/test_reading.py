@@ -68,7 +68,10 @@ def test_cloud_config_is_handed_to_cloud_init_beside_our_script(family: str) -> 
     payload = parts[0].get_payload(decode=True)
     assert isinstance(payload, bytes)
     assert payload.decode() == CONFIG
-    assert script_in(rendered).rstrip() == render(node_class(amiFamily=family), FACTS).rstrip()
+    # Only a baked image treats the two differently: without userData of the user's, it runs the script early.
+    alone, script = render(node_class(amiFamily=family), FACTS).splitlines(), script_in(rendered).splitlines()
+    assert [line for line in script if line not in alone] == ["systemctl restart containerd"]
+    assert len(script) == len(alone) - 1
 
 
 def test_an_archive_keeps_its_cloud_config_and_its_script_is_run_as_a_users() -> None:
@@ -126,7 +129,7 @@ def test_what_cannot_be_meant_is_told_with_its_cure(family: str, text: str, sent
 )
 def test_only_a_script_that_calls_kubeadm_join_joins_by_itself(line: str, joins: bool) -> None:
     assert read_user_data("Ubuntu", f"#!/bin/bash\n{line}\n").joins is joins
-    assert ("phase join\n" in render(node_class(userData=f"#!/bin/bash\n{line}\n"), FACTS)) is not joins
+    assert ("phase join\n" in script_in(render(node_class(userData=f"#!/bin/bash\n{line}\n"), FACTS))) is not joins
 
 
 def test_what_cloud_config_says_of_kubeadm_without_joining_is_let_be() -> None:
