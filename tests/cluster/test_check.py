@@ -57,7 +57,7 @@ def _levels(found: dict[str, list[dict[str, Any]]], name: str) -> set[str]:
 
 def test_a_sound_installation_has_an_answer_to_every_question(stack: Stack) -> None:
     found = _looked(stack)
-    assert set(found) == {name for name, _ in CHECKS}
+    assert set(found) == {name for name, _ in CHECKS} - {"baking"}, "baking is off, so it has no finding"
     # The story's API server is on loopback, which a node of another machine could not reach.
     assert "which is their own address" in found.pop("endpoint")[0]["message"]
     assert not [f for findings in found.values() for f in findings if f["level"] == "fail"]
