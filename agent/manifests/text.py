@@ -1,4 +1,4 @@
-"""Parses YAML and JSON as Kubernetes does: dates and times stay strings, and duplicate keys in YAML are errors.
+"""Parses YAML and JSON as Kubernetes does: dates and times stay strings, and a key with two values in YAML is an error.
 
 Files are accepted as editors and shells save them: PowerShell writes UTF-16, Notepad adds a byte-order mark, and
 concatenated files have such a mark in the middle.
@@ -285,16 +285,19 @@ class _Loader(SafeLoader):
         return super().construct_mapping(node, deep=deep)
 
     def _reject_duplicate_keys(self, node: yaml.MappingNode) -> None:
-        """Raise ``ConstructorError`` if a key occurs twice in the mapping."""
-        seen: set[object] = set()
-        for key_node, _ in node.value:
+        """Raise ``ConstructorError`` if a key occurs twice in the mapping, unless both have the same plain value.
+
+        Some Helm charts repeat a label, and Helm installs them all the same.
+        """
+        seen: dict[object, object] = {}
+        for key_node, value_node in node.value:
             if key_node.tag == _MERGE or not isinstance(key_node, yaml.ScalarNode):
                 continue
-            if key_node.value in seen:
+            value = (value_node.tag, value_node.value) if isinstance(value_node, yaml.ScalarNode) else object()
+            if seen.setdefault(key_node.value, value) != value:
                 raise yaml.constructor.ConstructorError(
                     None, None, f'the key "{key_node.value}" occurs twice', key_node.start_mark
                 )
-            seen.add(key_node.value)
 
 
 def _resolvers() -> dict[str, list[tuple[str, re.Pattern[str]]]]:

@@ -55,6 +55,8 @@ def test_documents_before_the_fault_are_read_all_the_same() -> None:
 
 
 def test_a_key_that_stands_twice_is_a_fault() -> None:
+    assert faults("a: 1\nb:\n  c: x\n  c: 'x'\n") == []
+    assert faults("a: 1\na: '1'\n") == ['f: YAML: line 2, column 1: the key "a" occurs twice']
     assert faults("a: 1\nb:\n  c: 1\n  c: 2\n") == ['f: YAML: line 4, column 3: the key "c" occurs twice']
 
 
