@@ -1,5 +1,6 @@
 """Objects of dynamic resource allocation, as users and NVIDIA's driver write them."""
 
+import json
 from typing import Any
 
 Json = dict[str, Any]
@@ -107,3 +108,74 @@ def shared_by(published: Json, mode: str) -> Json:
             policy = {"default": "1", "validRange": {"min": "1", "max": mode, "step": "1"}}
             device["capacity"]["shares"] = {"value": mode, "requestPolicy": policy}
     return published
+
+
+def taint_rule(name: str, effect: str = "NoSchedule", **selector: str) -> Json:
+    taint = {"key": "example.com/unhealthy", "value": "true", "effect": effect}
+    rule = resource("DeviceTaintRule", name, {"deviceSelector": selector, "taint": taint})
+    return rule | {"apiVersion": "resource.k8s.io/v1beta2"}
+
+
+def tolerating(**fields: Any) -> list[Json]:
+    """Return tolerations for the taint of ``taint_rule``."""
+    return [{"key": "example.com/unhealthy", "operator": "Equal", "value": "true", **fields}]
+
+
+def device_overlay(instance_type: str, driver: str, count: int, described: Json, **capacity: str) -> Json:
+    return {
+        "apiVersion": "karpenter.sh/v1alpha1",
+        "kind": "NodeOverlay",
+        "metadata": {"name": "devices", "annotations": {"joinery.sh/device": json.dumps(described)}},
+        "spec": {
+            "requirements": [{"key": "node.kubernetes.io/instance-type", "operator": "In", "values": [instance_type]}],
+            "capacity": {f"devices.joinery.sh/{driver}": str(count), **capacity},
+        },
+    }
+
+
+def partitioned(gpu: str, parent: Json) -> Json:
+    """Return ``sharedCounters`` and ``devices`` of an A100 whose MIG instances are created on demand.
+
+    It has eight memory slices, and each profile can start only at some of them. ``parent`` is its ``parentUUID``.
+    """
+    profiles = {"3g.20gb": (4, (0, 4)), "2g.10gb": (2, (0, 2, 4)), "1g.5gb": (1, range(7))}
+
+    def counters(slices: range) -> Json:
+        return {"memory": {"value": f"{5 * len(slices)}Gi"}} | {f"slice-{n}": {"value": "1"} for n in slices}
+
+    def device(name: str, slices: range, **attributes: str) -> Json:
+        return {
+            "name": name,
+            "attributes": {key: {"string": value} for key, value in attributes.items()} | {"parentUUID": parent},
+            "capacity": {"memory": {"value": f"{5 * len(slices)}Gi"}},
+            "consumesCounters": [{"counterSet": gpu, "counters": counters(slices)}],
+        }
+
+    instances = [
+        device(f"{gpu}-{size}-{start}", range(start, start + size), type="mig", profile=profile)
+        for profile, (size, starts) in profiles.items()
+        for start in starts
+    ]
+    shared = [{"name": gpu, "counters": counters(range(8))}]
+    return {"sharedCounters": shared, "devices": [device(gpu, range(8), type="gpu", profile="whole"), *instances]}
+
+
+def pool_slices(node: str, devices: list[Json], counters: list[Json]) -> list[Json]:
+    """Return the slices of a node's device pool. Counters must be in a slice of their own."""
+    parts = [{"devices": devices}, *([{"sharedCounters": counters}] if counters else [])]
+    pool = {"name": node, "generation": 1, "resourceSliceCount": len(parts)}
+    about = {"driver": NVIDIA, "nodeName": node, "pool": pool}
+    return [resource("ResourceSlice", f"{node}-{number}", about | part) for number, part in enumerate(parts)]
+
+
+def pod_group(name: str, size: int, template: str) -> Json:
+    """Return a gang whose pods share one claim from this template."""
+    claims = [{"name": "gpu", "resourceClaimTemplateName": template}]
+    spec = {"schedulingPolicy": {"gang": {"minCount": size}}, "resourceClaims": claims}
+    return {"apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup", "metadata": {"name": name}, "spec": spec}
+
+
+def member(name: str, group: str, template: str) -> Json:
+    pod = claiming(name, template=template)
+    pod["spec"]["schedulingGroup"] = {"podGroupName": group}
+    return pod

@@ -3,6 +3,7 @@
 Devices, PodGroups and PodTemplates are watched only once a pod or a ProvisioningRequest needs them.
 """
 
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -21,9 +22,9 @@ from agent.model.overlays import NodeOverlay
 from agent.model.plan import Snapshot
 from agent.model.requests import ProvisioningRequest
 from agent.wire import WireFault
-from agent.wire.devices import API_VERSION, KINDS
+from agent.wire.devices import API_VERSION, KINDS, TAINT_RULE_VERSIONS, device_taint_rule
 from agent.wire.jobs import job
-from agent.wire.pod_groups import API_VERSIONS, gang_size, min_counts
+from agent.wire.pod_groups import APIS, gang_spec, min_counts
 
 POOLS, CLASSES = "nodepools", "ec2nodeclasses"
 REQUESTS, POD_TEMPLATES = "provisioningrequests", "podtemplates"
@@ -35,16 +36,16 @@ DEVICE_KINDS: Final = tuple(
     for _, plural, read in KINDS
 )
 
-POD_GROUP_KINDS: Final = tuple(
-    Kind(
-        f"podgroups.{version.partition('/')[0]}",
-        paths.path_of(version, "podgroups"),
-        gang_size,
-        is_optional=True,
-        is_on_demand=True,
-    )
-    for version in API_VERSIONS
-)
+
+def _add_on(plural: str, versions: Sequence[str], decode: Callable[[bytes | msgspec.Raw], object]) -> Kind:
+    """Return a kind that a cluster may serve in any of these API versions, or not at all. It is watched on demand."""
+    newest, *older = (paths.path_of(version, plural) for version in versions)
+    name = f"{plural}.{versions[0].partition('/')[0]}"
+    return Kind(name, newest, decode, is_optional=True, is_on_demand=True, older_paths=tuple(older), may_be_absent=True)
+
+
+TAINT_RULES: Final = _add_on("devicetaintrules", TAINT_RULE_VERSIONS, device_taint_rule)
+POD_GROUP_KINDS: Final = tuple(_add_on("podgroups", versions, gang_spec) for versions in APIS)
 
 
 class LiveToken(msgspec.Struct, frozen=True):
@@ -126,6 +127,7 @@ def kinds(namespace: str) -> tuple[Kind, ...]:
         Kind(REQUESTS, paths.provisioning_requests(), _request, is_optional=True),
         Kind(POD_TEMPLATES, paths.pod_templates(), _pod_template, is_optional=True, is_on_demand=True),
         *DEVICE_KINDS,
+        TAINT_RULES,
         *POD_GROUP_KINDS,
     )
 
@@ -154,15 +156,17 @@ def counted_devices(snapshot: Snapshot, cache: Cache, max_age_seconds: float) ->
     """Return the snapshot with the devices of Dynamic Resource Allocation counted in.
 
     Starts to watch the device kinds once a pod may need them. Until their data is current, the snapshot is returned
-    unchanged, and pods with resource claims stay unsupported.
+    unchanged, and pods with resource claims stay unsupported. A server that refuses to list DeviceTaintRules has none.
     """
     if not may_use_devices(snapshot):
         return snapshot
-    for kind in DEVICE_KINDS:
+    watched = (*DEVICE_KINDS, TAINT_RULES)
+    for kind in watched:
         cache.demand(kind.name)
-    if not all(cache.is_current(kind.name, max_age_seconds) for kind in DEVICE_KINDS):
+    needed = DEVICE_KINDS if cache.is_refused(TAINT_RULES.name) else watched
+    if not all(cache.is_current(kind.name, max_age_seconds) for kind in needed):
         return snapshot
-    return with_devices(snapshot, DeviceObjects(*(cache.items(kind.name) for kind in DEVICE_KINDS)), matches)
+    return with_devices(snapshot, DeviceObjects(*(cache.items(kind.name) for kind in needed)), matches)
 
 
 def with_min_counts(snapshot: Snapshot, cache: Cache) -> Snapshot:

@@ -98,6 +98,10 @@ class Cache:
         """Return whether the first list of an optional kind is still to come. False once it seems that it will not."""
         return self._watchers[kind].is_awaited
 
+    def is_refused(self, kind: str) -> bool:
+        """Return whether the last attempt to read a kind failed because the server does not serve it, or denies it."""
+        return self._watchers[kind].is_refused
+
     def trouble(self, kind: str) -> str:
         """Return why a kind cannot be read now, or "" if it can."""
         return self._watchers[kind].trouble

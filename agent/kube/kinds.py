@@ -1,6 +1,7 @@
 """The kinds of objects that an installation consists of, their API paths, and functions that read such objects."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -101,12 +102,15 @@ class _Page(msgspec.Struct):
     items: list[msgspec.Raw] | None = None
 
 
-def raw_items(api: "KubeApi", path: str) -> list[msgspec.Raw]:
-    """Return all objects of a collection as undecoded JSON; an empty list if the server does not know the kind."""
-    try:
-        return [item for page in api.pages(path) for item in msgspec.json.decode(page, type=_Page).items or ()]
-    except NotFound:
-        return []
+def raw_items(api: "KubeApi", *versions: str) -> list[msgspec.Raw]:
+    """Return all objects of a collection as undecoded JSON; an empty list if the server does not know the kind.
+
+    ``versions`` are the collection's paths in one or more API versions. The first that the server knows is used.
+    """
+    for path in versions:
+        with suppress(NotFound):
+            return [item for page in api.pages(path) for item in msgspec.json.decode(page, type=_Page).items or ()]
+    return []
 
 
 def items(api: "KubeApi", path: str, params: Mapping[str, str] | None = None) -> list[Manifest]:

@@ -12,7 +12,8 @@ from agent.kube.kinds import raw_items
 from agent.manifests import CLUSTER, Document
 from agent.wire.devices import API_VERSION as DEVICE_API
 from agent.wire.devices import KINDS as DEVICE_KINDS
-from agent.wire.pod_groups import API_VERSIONS as POD_GROUP_APIS
+from agent.wire.devices import TAINT_RULE_VERSIONS
+from agent.wire.pod_groups import APIS as POD_GROUP_APIS
 
 if TYPE_CHECKING:  # commands that only read files should not wait for the client's import
     from agent.kube.api import KubeApi
@@ -67,10 +68,10 @@ def live_documents(api: "KubeApi") -> tuple[Document, ...]:
     with suppress(Denied):
         paged = [(kind, raw_items(api, paths.path_of(DEVICE_API, plural))) for kind, plural, _ in DEVICE_KINDS]
         documents += [_document(item, kind, DEVICE_API) for kind, items in paged for item in items]
-    for version in POD_GROUP_APIS:
+    for kind, versions in (("DeviceTaintRule", TAINT_RULE_VERSIONS), *(("PodGroup", one) for one in POD_GROUP_APIS)):
         with suppress(Denied):
-            groups = raw_items(api, paths.path_of(version, "podgroups"))
-            documents += [_document(item, "PodGroup", version) for item in groups]
+            found = raw_items(api, *(paths.path_of(version, f"{kind.lower()}s") for version in versions))
+            documents += [_document(item, kind, versions[0]) for item in found]
     with suppress(Denied):
         requests = [
             _document(r, "ProvisioningRequest", _REQUESTS) for r in raw_items(api, paths.provisioning_requests())

@@ -72,6 +72,7 @@ def cluster_rules() -> tuple[Rule, ...]:
             _READ,
             "to see which devices pods claim, and which are free",
         ),
+        Rule("resource.k8s.io", ("devicetaintrules",), _READ, "to buy no node whose devices would be tainted"),
         Rule("", ("services", "replicationcontrollers"), ("list", "watch"), "selectors for default spread constraints"),
         Rule("apps", ("replicasets", "statefulsets"), ("list", "watch"), "selectors for default spread constraints"),
         Rule(

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -51,6 +52,10 @@ class Kind(msgspec.Struct, frozen=True):
     """Decisions are safe without it, so they go on if it cannot be read."""
     is_on_demand: bool = False
     """It is not watched until ``Cache.demand`` asks for it."""
+    older_paths: tuple[str, ...] = ()
+    """Its paths in older API versions, newest first. The first one that the server knows is used."""
+    may_be_absent: bool = False
+    """Many clusters do not serve it, so that is not a fault."""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -140,6 +145,7 @@ class Watcher:
         self._unsure = False
         """Whether the last watch was cut off or silent. If so, the version of the server is checked again."""
         self._page_size = PAGE_SIZE
+        self._path = kind.path
         self._thread = threading.Thread(target=self._run, name=f"watch-{kind.name}", daemon=True)
 
     @property
@@ -193,7 +199,7 @@ class Watcher:
             while not self._owner.stopped.is_set():
                 try:
                     if not self.store.synced:
-                        self._list()
+                        self._list_newest_version()
                     self._watch_once()
                 except KubeError as error:
                     self._back_off(error)
@@ -211,15 +217,18 @@ class Watcher:
 
         Raises ``OlderHistory`` if the server's data has been older than the store's for too long.
         """
-        if isinstance(error, Expired | OlderHistory):
+        # An upgrade of Kubernetes may have removed the API version.
+        if isinstance(error, Expired | OlderHistory) or (isinstance(error, NotFound) and self.kind.older_paths):
             self.store.doubt()
         self._raise_if_long_behind(error)
-        self.is_refused = isinstance(error, Denied | NotFound)
+        was_refused, self.is_refused = self.is_refused, isinstance(error, Denied | NotFound)
+        if self.is_refused and not was_refused and self.kind.may_be_absent:
+            self._owner.wake()  # a decision may be waiting to learn whether the kind exists
         # Expired history is normal after a long disconnection. It is a fault only if it follows another failure.
         ordinary = isinstance(error, Expired) and self._failures == 0
         if not ordinary:
             self.trouble = str(error)
-            if self.trouble != self._last_fault:
+            if self.trouble != self._last_fault and not (self.kind.may_be_absent and isinstance(error, NotFound)):
                 self._last_fault = self.trouble
                 self._owner.on_fault(Fault(self.kind.name, "", self.trouble))
         longest = min(FIRST_PAUSE_SECONDS * 2 ** min(self._failures, 10), LONGEST_PAUSE_SECONDS)
@@ -237,13 +246,24 @@ class Watcher:
         if now - self._older_since > HISTORY_SECONDS:
             raise error
 
+    def _list_newest_version(self) -> None:
+        """List the kind in the newest API version that the server knows. Raises ``NotFound`` if it knows none."""
+        *newer, oldest = self.kind.path, *self.kind.older_paths
+        for path in newer:
+            self._path = path
+            with suppress(NotFound):
+                self._list()
+                return
+        self._path = oldest
+        self._list()
+
     def _list(self) -> None:
         """List all objects and replace the store's content; wake the owner if anything has changed."""
         listing = self.store.begin()
         entries: dict[str, Entry[Any] | None] = {}
         version: int | None = None
         try:
-            for page in self._api.pages(self.kind.path, self.kind.params, self._page_size):
+            for page in self._api.pages(self._path, self.kind.params, self._page_size):
                 listed = _decode_or_retry(_lists, page, "list")
                 # All pages are of one version; the first names it.
                 version = listed.ident.version if version is None else version
@@ -258,7 +278,7 @@ class Watcher:
         held = {key: entry for key, entry in entries.items() if entry is not None}
         changed = self.store.replace(listing, held, version or 0)
         self._older_since = None
-        self._unsure = False
+        self._unsure = self.is_refused = False
         if changed:
             self._owner.wake()
 
@@ -267,7 +287,7 @@ class Watcher:
 
         That happens after a restore of etcd. A watch would then stay silent until the server's version has caught up.
         """
-        first = _decode_or_retry(_lists, self._api.get(self.kind.path, {**self.kind.params, "limit": "1"}), "list")
+        first = _decode_or_retry(_lists, self._api.get(self._path, {**self.kind.params, "limit": "1"}), "list")
         self.store.compare(first.ident.version)
         self._unsure = False
 
@@ -286,7 +306,7 @@ class Watcher:
             "allowWatchBookmarks": "true",
         }
         silence = seconds + self._owner.pace.silence_seconds
-        watch = self._watch = self._api.watch(self.kind.path, params, seconds, silence)
+        watch = self._watch = self._api.watch(self._path, params, seconds, silence)
         begun = self._clock.monotonic()
         self._unsure, has_spoken = True, False
         try:
@@ -310,7 +330,7 @@ class Watcher:
         lasted = self._clock.monotonic() - begun
         self._unsure = not has_spoken or lasted < seconds - EARLY_SECONDS
         if lasted < LIVELY_SECONDS:
-            raise Retryable(f"the watch of {self.kind.path} ended as soon as it started")
+            raise Retryable(f"the watch of {self._path} ended as soon as it started")
         self._failures, self._last_fault = 0, ""
 
     def _should_stop_watching(self) -> bool:

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Annotated, Any, ClassVar, Final, Literal
 
-import msgspec
 from pydantic import Field
 
 from agent.manifests.examine import examine, read
@@ -17,10 +16,10 @@ from agent.model import constraints, resources
 from agent.model.devices import Device
 from agent.model.overlays import NodeOverlay
 from agent.model.quantity import parse_amount
-from agent.wire.devices import WireDevice
+from agent.wire.devices import described_devices
 
 DEVICE: Final = "joinery.sh/device"
-"""Annotation: one of the devices that the overlay counts, in JSON, as in a ResourceSlice."""
+"""Annotation: one of the devices that the overlay counts, or its partitions, in JSON, as in a ResourceSlice."""
 PRICE: Final = "[0-9]+(\\.[0-9]+)?"
 ADJUSTMENT: Final = (
     "[+-]([0-9]+(\\.[0-9]+)?|\\.[0-9]+)|\\+([0-9]+(\\.[0-9]+)?|\\.[0-9]+)%|-([0-9]{1,2}(\\.[0-9]+)?|100)%"
@@ -114,7 +113,7 @@ def parse_node_overlay(obj: Mapping[str, Any]) -> NodeOverlay:
         return NodeOverlay(meta, faults=faults or ("it cannot be read",), conditions=conditions)
     spec = examined.value.spec
     try:
-        device = _device(meta.annotations.get(DEVICE), spec)
+        devices = _devices(meta.annotations.get(DEVICE), spec)
     except ValueError as error:
         return NodeOverlay(meta, faults=(f"annotation {DEVICE}: {error}",), conditions=conditions)
     change = spec.price_adjustment
@@ -130,25 +129,22 @@ def parse_node_overlay(obj: Mapping[str, Any]) -> NodeOverlay:
         price_change_nano_usd=_scaled(change, 9) if change is not None and not percent else None,
         price_change_ppm=_scaled(change.removesuffix("%"), 4) if change is not None and percent else None,
         capacity=resources.Resources.of({name: parse_amount(amount) for name, amount in spec.capacity.items()}),
-        device=device,
+        devices=devices,
     )
 
 
-def _device(text: str | None, spec: NodeOverlaySpec) -> Device | None:
-    """Parse ``text``, the JSON of the annotation joinery.sh/device, into a device. Returns None if ``text`` is None.
+def _devices(text: str | None, spec: NodeOverlaySpec) -> tuple[Device, ...]:
+    """Parse ``text``, the JSON of the annotation joinery.sh/device, into devices. There are none if ``text`` is None.
 
-    The device's driver is taken from ``spec.capacity``. Raises ``ValueError`` if the JSON is invalid, or if the
+    Their driver is taken from ``spec.capacity``. Raises ``ValueError`` if the JSON is invalid, or if the
     capacity does not name exactly one driver.
     """
     if text is None:
-        return None
+        return ()
     drivers = [name.removeprefix(resources.DEVICES) for name in spec.capacity if name.startswith(resources.DEVICES)]
     if len(drivers) != 1:
         raise ValueError(f"spec.capacity must count the devices of exactly one driver, as {resources.DEVICES}DRIVER")
-    try:
-        return msgspec.json.decode(text, type=WireDevice).model(drivers[0])
-    except msgspec.MsgspecError as error:
-        raise ValueError(str(error)) from error
+    return described_devices(text, drivers[0])
 
 
 def _scaled(number: str, digits: int) -> int:

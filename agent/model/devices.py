@@ -5,7 +5,7 @@ from typing import Final, Literal
 import msgspec
 
 from agent.model.constraints import Requirement
-from agent.model.kubernetes import Meta
+from agent.model.kubernetes import Meta, Taint, Toleration
 from agent.model.names import NodeName
 
 CLASS_RESOURCE: Final = "deviceclass.resource.kubernetes.io/"
@@ -39,22 +39,41 @@ class Capacity(msgspec.Struct, frozen=True, gc=False):
     valid_values: tuple[int, ...] = ()
 
 
+class CounterUse(msgspec.Struct, frozen=True, gc=False):
+    """What a partition consumes of one counter of its physical device. Amounts are in thousandths."""
+
+    counter_set: str
+    name: str
+    """With the driver's domain."""
+    amount: int
+    total: int = 0
+    """What the counter set has. It is 0 until the device has been matched with the counter sets of its pool."""
+
+
+CounterSets = dict[tuple[str, str], int]
+"""``sharedCounters``: the total of each counter in thousandths, by the names of its set and itself."""
+
+
 class Device(msgspec.Struct, frozen=True, cache_hash=True):
     """A device, reduced to the properties that selectors and constraints can test."""
 
     driver: str
     attributes: tuple[Attribute, ...] = ()
-    counter_sets: frozenset[str] = frozenset()
-    """The physical devices of which it is a partition."""
+    counters: tuple[CounterUse, ...] = ()
+    """``consumesCounters``. Empty: it is not a partition."""
     is_shareable: bool = False
     """``allowMultipleAllocations``."""
-    is_tainted: bool = False
+    taints: tuple[Taint, ...] = ()
+    """Only those that prevent allocation."""
     capacities: tuple[Capacity, ...] = ()
 
-    @property
-    def is_divisible(self) -> bool:
-        """Whether Joinery plans several allocations of the device. It never does for a partition."""
-        return self.is_shareable and not self.counter_sets
+    def with_totals(self, sets: CounterSets, owner: str) -> "Device":
+        """Return the device with the totals of its counters. ``owner`` tells equally named counter sets apart."""
+        counters = tuple(
+            CounterUse(f"{owner}/{c.counter_set}", c.name, c.amount, sets.get((c.counter_set, c.name), 0))
+            for c in self.counters
+        )
+        return msgspec.structs.replace(self, counters=counters) if counters else self
 
 
 class ResourceSlice(msgspec.Struct, frozen=True):
@@ -68,6 +87,21 @@ class ResourceSlice(msgspec.Struct, frozen=True):
     node_name: NodeName | None = None
     """None: the devices are not tied to one node."""
     devices: dict[str, Device] = {}
+    counter_sets: CounterSets = {}
+
+
+class DeviceTaintRule(msgspec.Struct, frozen=True):
+    """A taint that an administrator has put on devices."""
+
+    meta: Meta
+    taint: Taint | None = None
+    """None: the rule keeps no device from being allocated."""
+    selector: DeviceId = ("", "", "")
+    """An empty part matches every device."""
+
+    def selects(self, device: DeviceId) -> bool:
+        """Return whether the rule applies to the device."""
+        return all(wanted in {"", part} for wanted, part in zip(self.selector, device, strict=True))
 
 
 class DeviceClass(msgspec.Struct, frozen=True):
@@ -89,6 +123,8 @@ class DeviceRequest(msgspec.Struct, frozen=True):
     """None: all that match."""
     capacity: CapacityAmounts = ()
     """``capacity.requests``."""
+    tolerations: tuple[Toleration, ...] = ()
+    """Without those that only delay an eviction."""
 
 
 class DeviceConstraint(msgspec.Struct, frozen=True):
@@ -106,7 +142,9 @@ class ClaimSpec(msgspec.Struct, frozen=True, cache_hash=True):
     requests: tuple[tuple[DeviceRequest, ...], ...] = ()
     """The alternatives of each request, in order of preference. Requests with ``adminAccess`` are left out."""
     constraints: tuple[DeviceConstraint, ...] = ()
-    has_admin_access: bool = False
+    admin_requests: tuple[DeviceRequest, ...] = ()
+    """The requests with ``adminAccess``, which need devices but do not take them."""
+    has_derived_attributes: bool = False
 
 
 class Allocation(msgspec.Struct, frozen=True):
@@ -144,6 +182,7 @@ class DeviceObjects(msgspec.Struct, frozen=True):
     slices: tuple[ResourceSlice, ...] = ()
     claims: tuple[ResourceClaim, ...] = ()
     templates: tuple[ResourceClaimTemplate, ...] = ()
+    taint_rules: tuple[DeviceTaintRule, ...] = ()
 
 
 class Undecided(msgspec.Struct, frozen=True):
@@ -155,5 +194,5 @@ class Undecided(msgspec.Struct, frozen=True):
 
 
 def qualified(name: str, driver: str) -> str:
-    """Return the name of an attribute, capacity or counter set with its domain, which by default is the driver."""
+    """Return the name of an attribute, capacity or counter with its domain, which by default is the driver."""
     return name if "/" in name else f"{driver}/{name}"

@@ -66,11 +66,13 @@ class Meta(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class PodResourceClaim(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """An entry of a pod's ``spec.resourceClaims``."""
+    """An entry of ``spec.resourceClaims`` of a pod or a PodGroup."""
 
     claim: str = ""
     """Name of the ResourceClaim. Empty: it has yet to be made from the template."""
     template: str = ""
+    name: str = ""
+    """The entry's own name."""
 
 
 class Pod(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -350,11 +352,14 @@ class PodDisruptionBudget(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
     """It never allows an eviction: maxUnavailable is 0 or 0 %, or minAvailable is 100 %."""
 
 
-class GangSize(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A PodGroup of Kubernetes, Volcano or scheduler-plugins, reduced to how many of its pods must start together."""
+class GangSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A PodGroup of Kubernetes, Volcano or scheduler-plugins, reduced to what its pods have in common."""
 
     meta: Meta
     min_count: int = 1
+    """How many of its pods must start together."""
+    device_claims: tuple[PodResourceClaim, ...] = ()
+    """Its pods share each of these claims, if they have an equal entry."""
 
 
 class Job(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -28,8 +28,8 @@ class NodeOverlay(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether the fault is a conflict with another overlay of the same weight."""
     conditions: tuple[Condition, ...] = ()
     """As they were last written."""
-    device: Device | None = None
-    """The attributes of the devices that ``capacity`` counts."""
+    devices: tuple[Device, ...] = ()
+    """What a driver publishes for each physical device that ``capacity`` counts: one device, or its partitions."""
 
     def price(self, listed: int) -> int:
         """Apply this overlay to the list price ``listed`` and return the result, which is never negative.

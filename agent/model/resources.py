@@ -19,6 +19,8 @@ DEVICES = "devices.joinery.sh/"
 """Prefix of the resource that counts a DRA driver's devices; the driver's name follows."""
 ALLOCATIONS = "claims.joinery.sh/"
 """Prefix of resources that stand for the selectors and constraints of ResourceClaims. They exist only in decisions."""
+TOO_MANY_DEVICES = f"{ALLOCATIONS}too-many-"
+"""Prefix of such a resource if some instance type lacks it only because a claim would get too many devices there."""
 
 
 class Resources(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""Decodes DeviceClasses, ResourceSlices, ResourceClaims and ResourceClaimTemplates (k8s.io/api/resource/v1)."""
+"""Decodes the objects of dynamic resource allocation (k8s.io/api/resource/v1)."""
 
 from collections.abc import Iterator
 from typing import Final, Literal
@@ -11,15 +11,19 @@ from agent.model.devices import (
     Capacity,
     CapacityAmounts,
     ClaimSpec,
+    CounterSets,
+    CounterUse,
     Device,
     DeviceClass,
     DeviceConstraint,
     DeviceRequest,
+    DeviceTaintRule,
     ResourceClaim,
     ResourceClaimTemplate,
     ResourceSlice,
     qualified,
 )
+from agent.model.kubernetes import Taint, Toleration
 from agent.model.names import NodeName
 from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
@@ -27,6 +31,10 @@ from agent.wire.objects import WireFault, WireMeta
 from agent.wire.reading import reader
 
 API_VERSION: Final = "resource.k8s.io/v1"
+TAINT_RULE_VERSIONS: Final = (API_VERSION, "resource.k8s.io/v1beta2", "resource.k8s.io/v1alpha3")
+"""The APIs that have DeviceTaintRules since Kubernetes 1.37, 1.36 and 1.33. The last two are off by default."""
+_MOST_PARTITIONS: Final = 128
+"""As many devices as a ResourceSlice can have."""
 _EXTENDED: Final = "resource.kubernetes.io/extended-resource-claim"
 
 
@@ -35,6 +43,8 @@ class _Value(msgspec.Struct):
     number: int | None = msgspec.field(default=None, name="int")
     flag: bool | None = msgspec.field(default=None, name="bool")
     version: str | None = None
+    unknown: bool = False
+    """Only in a NodeOverlay."""
 
     def model(self, name: str) -> Iterator[Attribute]:
         """Yield this value as one attribute called ``name``. Yields nothing if the value is a list."""
@@ -46,6 +56,8 @@ class _Value(msgspec.Struct):
             yield Attribute(name, "bool", self.flag)
         elif self.version is not None:
             yield Attribute(name, "version", self.version)
+        elif self.unknown:
+            yield Attribute(name, "unknown", 0)
 
 
 def _thousandths(quantity: str | int) -> int:
@@ -93,15 +105,39 @@ class _Capacity(msgspec.Struct, rename="camel"):
         )
 
 
+class _Counter(msgspec.Struct):
+    value: str | int = 0
+
+
 class _Consumption(msgspec.Struct, rename="camel"):
     counter_set: str
+    counters: dict[str, _Counter] | None = None
+
+
+class _CounterSet(msgspec.Struct):
+    name: str
+    counters: dict[str, _Counter] | None = None
+
+
+def _counter_sets(sets: tuple[_CounterSet, ...] | None, driver: str) -> CounterSets:
+    return {
+        (one.name, qualified(name, driver)): _thousandths(counter.value)
+        for one in sets or ()
+        for name, counter in (one.counters or {}).items()
+    }
 
 
 class _Taint(msgspec.Struct):
-    effect: str = ""
+    key: str
+    effect: str
+    value: str | None = None
+
+    def model(self) -> Taint | None:
+        """Convert the taint to its model, or return None if its effect does not prevent allocation."""
+        return Taint(self.key, self.effect, self.value or "") if self.effect in {"NoSchedule", "NoExecute"} else None
 
 
-class WireDevice(msgspec.Struct, rename="camel"):
+class _Device(msgspec.Struct, rename="camel"):
     """An entry of ``spec.devices`` in a ResourceSlice."""
 
     name: str = ""
@@ -117,11 +153,37 @@ class WireDevice(msgspec.Struct, rename="camel"):
         return Device(
             driver,
             tuple(one for name, value in attributes for one in value.model(qualified(name, driver))),
-            frozenset(qualified(used.counter_set, driver) for used in self.consumes_counters or ()),
+            tuple(
+                CounterUse(used.counter_set, qualified(name, driver), _thousandths(counter.value))
+                for used in self.consumes_counters or ()
+                for name, counter in (used.counters or {}).items()
+            ),
             bool(self.allow_multiple_allocations),
-            any(taint.effect in {"NoSchedule", "NoExecute"} for taint in self.taints or ()),
+            tuple(filter(None, (taint.model() for taint in self.taints or ()))),
             tuple(capacity.model(qualified(name, driver)) for name, capacity in (self.capacity or {}).items()),
         )
+
+
+class _Described(_Device):
+    """One physical device: an ordinary device, or its partitions with their counters."""
+
+    devices: tuple[_Device, ...] | None = None
+    shared_counters: tuple[_CounterSet, ...] | None = None
+
+
+def described_devices(text: str, driver: str) -> tuple[Device, ...]:
+    """Parse a NodeOverlay's JSON description of a physical device. Return the devices that a driver publishes for it.
+
+    Raises ``WireFault`` if the description is invalid.
+    """
+    described = reader(_Described, lambda wire: wire)(text.encode())
+    if len(described.devices or ()) > _MOST_PARTITIONS:
+        raise WireFault(f"it has more than {_MOST_PARTITIONS} devices")
+    sets = _counter_sets(described.shared_counters, driver)
+    devices = tuple(device.model(driver) for device in described.devices or (described,))
+    for use in (use for device in devices for use in device.counters if (use.counter_set, use.name) not in sets):
+        raise WireFault(f"sharedCounters has no set {use.counter_set} with a counter {use.name.partition('/')[2]}")
+    return tuple(device.with_totals(sets, driver) for device in devices)
 
 
 class _Pool(msgspec.Struct, rename="camel"):
@@ -134,7 +196,8 @@ class _SliceSpec(msgspec.Struct, rename="camel"):
     driver: str
     pool: _Pool
     node_name: str | None = None
-    devices: tuple[WireDevice, ...] | None = None
+    devices: tuple[_Device, ...] | None = None
+    shared_counters: tuple[_CounterSet, ...] | None = None
 
 
 class _Slice(msgspec.Struct):
@@ -151,7 +214,33 @@ class _Slice(msgspec.Struct):
             pool.resource_slice_count,
             NodeName(spec.node_name) if spec.node_name else None,
             {device.name: device.model(spec.driver) for device in spec.devices or ()},
+            _counter_sets(spec.shared_counters, spec.driver),
         )
+
+
+class _TaintSelector(msgspec.Struct, rename="camel"):
+    driver: str | None = None
+    pool: str | None = None
+    device: str | None = None
+    device_class_name: str | None = None
+    selectors: tuple[msgspec.Raw, ...] | None = None
+
+
+class _TaintRuleSpec(msgspec.Struct, rename="camel"):
+    taint: _Taint
+    device_selector: _TaintSelector | None = None
+
+
+class _TaintRule(msgspec.Struct):
+    metadata: WireMeta
+    spec: _TaintRuleSpec
+
+    def model(self) -> DeviceTaintRule:
+        """Convert the rule to its model. Selecting by class or CEL ended with Kubernetes 1.34, and is ignored."""
+        meta, of = self.metadata.model(frozenset()), self.spec.device_selector
+        if of is None or of.device_class_name or of.selectors:
+            return DeviceTaintRule(meta)
+        return DeviceTaintRule(meta, self.spec.taint.model(), (of.driver or "", of.pool or "", of.device or ""))
 
 
 class _Cel(msgspec.Struct):
@@ -181,6 +270,20 @@ class _CapacityRequests(msgspec.Struct):
     requests: dict[str, str | int] | None = None
 
 
+class _Toleration(msgspec.Struct, rename="camel"):
+    key: str | None = None
+    operator: Literal["Equal", "Exists", ""] | None = None
+    value: str | None = None
+    effect: str | None = None
+    toleration_seconds: int | None = None
+
+    def model(self) -> Toleration | None:
+        """Convert the toleration to its model, or return None if it only delays the pod's eviction."""
+        if self.effect == "NoExecute" and self.toleration_seconds is not None:
+            return None
+        return Toleration(self.key or "", self.operator or "Equal", self.value or "", self.effect or "")
+
+
 class _Exactly(msgspec.Struct, rename="camel"):
     device_class_name: str
     name: str = ""
@@ -189,6 +292,8 @@ class _Exactly(msgspec.Struct, rename="camel"):
     count: int | None = None
     admin_access: bool | None = None
     capacity: _CapacityRequests | None = None
+    tolerations: tuple[_Toleration, ...] | None = None
+    derived_attributes: tuple[msgspec.Raw, ...] | None = None
 
     def model(self, request: str) -> DeviceRequest:
         """Convert one alternative of the device request named ``request`` to its model.
@@ -203,6 +308,7 @@ class _Exactly(msgspec.Struct, rename="camel"):
             tuple(selector.cel.expression for selector in self.selectors or ()),
             None if self.allocation_mode == "All" else self.count or 1,
             _amounts(self.capacity.requests if self.capacity else None),
+            tuple(filter(None, (toleration.model() for toleration in self.tolerations or ()))),
         )
 
 
@@ -239,13 +345,14 @@ class _ClaimSpec(msgspec.Struct):
     devices: _Devices | None = None
 
     def model(self) -> ClaimSpec:
-        """Convert the claim's spec to its model. Requests for admin access are left out, and only noted in a flag."""
         devices = self.devices or _Devices()
-        ordinary = [request for request in devices.requests or () if not request.alternatives[0].admin_access]
+        requests = devices.requests or ()
+        ordinary = [request for request in requests if not request.alternatives[0].admin_access]
         return ClaimSpec(
             tuple(tuple(one.model(request.name) for one in request.alternatives) for request in ordinary),
             tuple(constraint.model() for constraint in devices.constraints or ()),
-            has_admin_access=len(ordinary) < len(devices.requests or ()),
+            tuple(r.exactly.model(r.name) for r in requests if r.exactly is not None and r.exactly.admin_access),
+            any(one.derived_attributes for request in requests for one in request.alternatives),
         )
 
 
@@ -314,6 +421,7 @@ device_class: Final = reader(_Class, _Class.model)
 resource_slice: Final = reader(_Slice, _Slice.model)
 resource_claim: Final = reader(_Claim, _Claim.model)
 resource_claim_template: Final = reader(_Template, _Template.model)
+device_taint_rule: Final = reader(_TaintRule, _TaintRule.model)
 
 KINDS: Final = (
     ("DeviceClass", "deviceclasses", device_class),
@@ -321,4 +429,4 @@ KINDS: Final = (
     ("ResourceClaim", "resourceclaims", resource_claim),
     ("ResourceClaimTemplate", "resourceclaimtemplates", resource_claim_template),
 )
-"""Kind, plural and reader, in the order of the fields of ``DeviceObjects``."""
+"""Kind, plural and reader, in the order of the first fields of ``DeviceObjects``."""

@@ -5,12 +5,17 @@ from typing import Final
 
 import msgspec
 
-from agent.model.kubernetes import GangSize
+from agent.model.kubernetes import GangSpec
 from agent.wire.objects import WireMeta
+from agent.wire.pods import WireResourceClaim, device_claims
 from agent.wire.reading import reader
 
-API_VERSIONS: Final = ("scheduling.k8s.io/v1alpha2", "scheduling.volcano.sh/v1beta1", "scheduling.x-k8s.io/v1alpha1")
-"""The three APIs that have a kind PodGroup."""
+APIS: Final = (
+    ("scheduling.k8s.io/v1beta1", "scheduling.k8s.io/v1alpha3", "scheduling.k8s.io/v1alpha2"),
+    ("scheduling.volcano.sh/v1beta1",),
+    ("scheduling.x-k8s.io/v1alpha1",),
+)
+"""The three APIs that have a kind PodGroup, each with its versions, newest first. Kubernetes 1.36 has only v1alpha2."""
 
 
 class _Gang(msgspec.Struct, gc=False, rename="camel"):
@@ -24,23 +29,30 @@ class _Policy(msgspec.Struct, gc=False):
 class _Spec(msgspec.Struct, gc=False, rename="camel"):
     min_member: int | None = None
     scheduling_policy: _Policy | None = None
+    resource_claims: tuple[WireResourceClaim, ...] | None = None
+
+
+class _Status(msgspec.Struct, gc=False, rename="camel"):
+    resource_claim_statuses: tuple[WireResourceClaim, ...] | None = None
 
 
 class _PodGroup(msgspec.Struct, gc=False):
     metadata: WireMeta
     spec: _Spec | None = None
+    status: _Status | None = None
 
 
-def _gang_size(wire: _PodGroup) -> GangSize:
+def _gang_spec(wire: _PodGroup) -> GangSpec:
     """Convert a PodGroup to its model. Without a minimum, as under the policy ``basic``, its pods start one by one."""
     spec = wire.spec or _Spec()
     gang = (spec.scheduling_policy or _Policy()).gang or _Gang()
-    return GangSize(wire.metadata.model(frozenset()), max(1, gang.min_count or spec.min_member or 1))
+    claims = device_claims(spec.resource_claims, (wire.status or _Status()).resource_claim_statuses)
+    return GangSpec(wire.metadata.model(frozenset()), max(1, gang.min_count or spec.min_member or 1), claims)
 
 
-gang_size: Callable[[bytes | msgspec.Raw], GangSize] = reader(_PodGroup, _gang_size)
+gang_spec: Callable[[bytes | msgspec.Raw], GangSpec] = reader(_PodGroup, _gang_spec)
 
 
-def min_counts(groups: Iterable[GangSize]) -> dict[str, int]:
+def min_counts(groups: Iterable[GangSpec]) -> dict[str, int]:
     """Return how many pods of each group must start together, by ``namespace/name``."""
     return {f"{group.meta.namespace}/{group.meta.name}": group.min_count for group in groups}

@@ -53,7 +53,7 @@ class _Volume(msgspec.Struct, gc=False, rename="camel"):
     aws_elastic_block_store: _Present | None = None
 
 
-class _ResourceClaim(msgspec.Struct, gc=False, rename="camel"):
+class WireResourceClaim(msgspec.Struct, gc=False, rename="camel"):
     """An entry of ``spec.resourceClaims`` or of ``status.resourceClaimStatuses``."""
 
     name: str | None = None
@@ -85,7 +85,7 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
     tolerations: tuple[_Toleration, ...] | None = None
     topology_spread_constraints: tuple[Spread, ...] | None = None
     volumes: tuple[_Volume, ...] | None = None
-    resource_claims: tuple[_ResourceClaim, ...] | None = None
+    resource_claims: tuple[WireResourceClaim, ...] | None = None
     scheduling_gates: tuple[msgspec.Raw, ...] | None = None
     priority: int | None = None
     priority_class_name: str | None = None
@@ -168,7 +168,7 @@ class _Status(msgspec.Struct, gc=False, rename="camel"):
     init_container_statuses: tuple[ContainerStatus, ...] | None = None
     resources: Needs | None = None
     allocated_resources: Quantities | None = None
-    resource_claim_statuses: tuple[_ResourceClaim, ...] | None = None
+    resource_claim_statuses: tuple[WireResourceClaim, ...] | None = None
 
     def condition(self, kind: str) -> WireCondition | None:
         return next((c for c in self.conditions or () if c.type == kind), None)
@@ -238,17 +238,22 @@ def pod_model(wire: WirePod) -> Pod:
         restart_policy=spec.restart_policy or "Always",
         scheduler_name="" if spec.scheduler_name == "default-scheduler" else spec.scheduler_name or "",
         gang=spec.gang(wire.metadata),
-        device_claims=tuple(_device_claims(spec, status)) if spec.resource_claims else (),
+        device_claims=device_claims(spec.resource_claims, status.resource_claim_statuses),
     )
 
 
-def _device_claims(spec: WirePodSpec, status: _Status) -> Iterator[PodResourceClaim]:
-    """Yield the pod's ResourceClaims. A claim that is still to be created from its template has an empty name.
+def device_claims(
+    entries: tuple[WireResourceClaim, ...] | None, statuses: tuple[WireResourceClaim, ...] | None
+) -> tuple[PodResourceClaim, ...]:
+    """Return the ResourceClaims of a pod or PodGroup. One that is still to be made from its template has no name.
 
-    A claim is skipped if the pod's status lists it without a name. That is how Kubernetes marks a claim as not needed.
+    A claim is skipped if the status lists it without a name. That is how Kubernetes marks a claim as not needed.
     """
-    made = {entry.name: entry.resource_claim_name for entry in status.resource_claim_statuses or ()}
-    for entry in spec.resource_claims or ():
-        claim = entry.resource_claim_name or made.get(entry.name, "")
-        if claim is not None:
-            yield PodResourceClaim(claim, entry.resource_claim_template_name or "")
+    if not entries:
+        return ()
+    made = {entry.name: entry.resource_claim_name for entry in statuses or ()}
+    return tuple(
+        PodResourceClaim(claim, entry.resource_claim_template_name or "", entry.name or "")
+        for entry in entries
+        if (claim := entry.resource_claim_name or made.get(entry.name, "")) is not None
+    )

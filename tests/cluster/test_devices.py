@@ -13,13 +13,21 @@ from tests.device_objects import (
     SHARING,
     Json,
     claiming,
+    device_overlay,
     gpu_class,
     gpu_slice,
+    member,
     memory_at_least,
     nvidia_driver,
+    partitioned,
+    pod_group,
+    pool_slices,
     request,
+    resource,
     resource_claim,
+    selectors,
     shared_by,
+    taint_rule,
     template,
 )
 from tests.karpenter.cluster import NODE_CLASS, cluster
@@ -138,3 +146,39 @@ def test_pods_share_a_gpu_and_get_their_shares_again_when_their_node_drifts(tmp_
         second = start_driver(stack, 2, "g5.xlarge", "memory")
         stack.wait("all pods on the new GPU", lambda: list(nodes_of_pods(stack).values()) == [second] * 3)
         assert len(stack.ec2.calls("CreateFleet")) == 2
+
+
+def test_a_rule_stops_purchases_and_a_pod_group_gets_one_partitioned_gpu(tmp_path: Path) -> None:
+    features = ("DRADeviceTaintRules", "GenericWorkload", "GangScheduling", "DRAWorkloadResourceClaims")
+    gates = "--feature-gates=" + ",".join(f"{name}=true" for name in features)
+    served = "--runtime-config=resource.k8s.io/v1beta2=true,scheduling.k8s.io/v1alpha2=true"
+    flags = {"kube-apiserver": [gates, served], "kube-scheduler": [gates], "kube-controller-manager": [gates]}
+    with cluster(tmp_path / "cluster", flags) as stack:
+        profiles = ("1g.5gb", "1g.5gb", "2g.10gb", "3g.20gb")
+        whole_gpu = [
+            request(f"device.attributes['{NVIDIA}'].profile == '{one}'", name=f"r{n}") for n, one in enumerate(profiles)
+        ]
+        stack.apply(
+            NODE_CLASS,
+            gpu_pool(),
+            resource("DeviceClass", NVIDIA, {"selectors": selectors(f"device.attributes['{NVIDIA}'].type == 'mig'")}),
+            nvidia_driver(),
+            device_overlay("g5.xlarge", NVIDIA, 1, partitioned("gpu", {"unknown": True})),
+            taint_rule("recall", driver=NVIDIA),
+            template("t", *whole_gpu),
+            pod_group("gang", 2, "t"),
+            *(member(name, "gang", "t") for name in "ab"),
+        )
+        why = "DeviceTaintRule recall taints the devices of new nodes"
+        stack.wait("an Event that names the rule", lambda: why in json.dumps(stack.listed("events")))
+        assert why in stack.joinery("plan", kubeconfig=stack.control_plane.kubeconfig)
+        assert stack.claims() == []
+
+        stack.control_plane.kubectl("delete", "devicetaintrule", "recall")
+        stack.wait("a node", lambda: claims_that_are(stack, "Registered") == 1)
+        [name] = (node["metadata"]["name"] for node in stack.our_nodes())
+        gpu = partitioned("gpu-0", {"string": "GPU-0"})
+        stack.apply(*pool_slices(name, gpu["devices"], gpu["sharedCounters"]))
+        stack.wait("both pods on that node", lambda: nodes_of_pods(stack) == {"a": name, "b": name})
+        stack.wait("the node is initialized", lambda: claims_that_are(stack, "Initialized") == 1)
+        assert len(stack.listed("resourceclaims.resource.k8s.io")) == len(stack.ec2.calls("CreateFleet")) == 1

@@ -17,9 +17,12 @@ from tests.device_objects import (
     PCIE_ROOT,
     Json,
     claiming,
+    device_overlay,
     gpu_class,
     gpu_slice,
+    member,
     memory_at_least,
+    pod_group,
     request,
     resource,
     resource_claim,
@@ -96,6 +99,7 @@ def test_a_claim_buys_the_cheapest_type_that_satisfies_it(tmp_path: Path, device
         (request("device.driver =="), "cannot be evaluated"),
         (request("cel.bind(a, 1)"), "cannot be evaluated"),
         (request(adminAccess=True), "adminAccess"),
+        (request(derivedAttributes=[{"name": "derived/a", "expression": "1"}]), "derivedAttributes"),
         (request(capacity={"requests": {"memory": "1Ti"}}), "with as much memory as its capacity.requests ask"),
         (request(f"{ATTRIBUTES}.architecture == 'Ampere' && {ATTRIBUTES}.index == 0"), "selects devices by index"),
         (request(f"{ATTRIBUTES}.architecture == 'Pascal'"), "no instance type is known to have a device for which"),
@@ -254,15 +258,7 @@ def test_the_resource_of_a_class_buys_a_node(tmp_path: Path) -> None:
 
 def test_an_overlay_describes_the_devices_of_another_driver(tmp_path: Path) -> None:
     device = {"attributes": {"color": {"string": "black"}, "size": {"string": "large"}}}
-    overlay = {
-        "apiVersion": "karpenter.sh/v1alpha1",
-        "kind": "NodeOverlay",
-        "metadata": {"name": "cats", "annotations": {"joinery.sh/device": json.dumps(device)}},
-        "spec": {
-            "requirements": [{"key": names.INSTANCE_TYPE, "operator": "In", "values": ["m5.xlarge"]}],
-            "capacity": {"devices.joinery.sh/cats.example.com": "2"},
-        },
-    }
+    overlay = device_overlay("m5.xlarge", "cats.example.com", 2, device)
     cats = resource("DeviceClass", "cats", {"selectors": selectors("device.driver == 'cats.example.com'")})
     black = "cel.bind(cat, device.attributes['cats.example.com'], cat.color == 'black' && cat.size == 'large')"
     wanted = (cats, template("t", request(black, of="cats")), *(claiming(name, template="t") for name in "abc"))
@@ -305,3 +301,74 @@ def test_a_plan_without_claims_does_not_load_cel() -> None:
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
     assert "'agent.core.devices.counting'" in loaded
     assert "'cel'" not in loaded
+
+
+def test_claims_and_slices_of_v1beta1_are_converted(tmp_path: Path) -> None:
+    old = {"apiVersion": "resource.k8s.io/v1beta1"}
+    *there, published = gpu_node("n", "g4dn.12xlarge")
+    published["spec"]["devices"] = [{"name": one.pop("name"), "basic": one} for one in published["spec"]["devices"]]
+    wanted = template("t", {"name": "gpu", "deviceClassName": NVIDIA, "count": 3}) | old
+    answer = plan(tmp_path, *there, published | old, wanted, claiming("a", template="t"), claiming("b", template="t"))
+    assert bought(answer) == ["g4dn.12xlarge"]
+
+
+def test_the_pods_of_a_pod_group_share_its_claim(tmp_path: Path) -> None:
+    pods = [member(f"{group}{number}", group, "t") for group in "ab" for number in range(2)]
+    groups = [pod_group(group, 2, "t") for group in "ab"]
+    launches = actions(plan(tmp_path, template("t", request()), *groups, *pods), "launch")
+    assert sorted(one["pods"] for one in launches) == [["default/a0", "default/a1"], ["default/b0", "default/b1"]]
+    groups[0]["spec"]["resourceClaims"][0]["name"] = "another"
+    assert bought(plan(tmp_path, template("t", request()), *groups, *pods)) == ["g4dn.xlarge"] * 3
+
+
+@pytest.mark.parametrize(("kind", "is_split", "nodes"), [("p5", False, 0), ("p5", True, 1), ("p5en", False, 1)])
+def test_no_node_is_bought_where_one_claim_for_all_devices_would_get_too_many(
+    tmp_path: Path, kind: str, is_split: bool, nodes: int
+) -> None:
+    adapters, gpus = request(name="efa", of=EFA, allocationMode="All"), request(allocationMode="All")
+    worker = claiming("p", template="t")
+    worker["spec"]["nodeSelector"] = {names.INSTANCE_TYPE: f"{kind}.48xlarge"}
+    worker["spec"]["resourceClaims"] += [{"name": "efa", "resourceClaimTemplateName": "efa"}] * is_split
+    templates = (template("t", gpus, *[adapters] * (not is_split)), template("efa", adapters))
+    answer = plan(tmp_path, gpu_pool("g4dn", kind), *templates, worker)
+    assert len(bought(answer)) == nodes
+    assert ("more than the 32 devices that Kubernetes allows" in refusals(answer)) == (not nodes)
+
+
+def test_a_constraint_does_not_narrow_a_request_for_all_devices(tmp_path: Path) -> None:
+    both = (request(name="efa", of=EFA, allocationMode="All"), request())
+    answer = plan(
+        tmp_path, template("t", *both, constraints=[{"matchAttribute": PCIE_ROOT}]), claiming("p", template="t")
+    )
+    assert bought(answer) == []
+    assert "allocationMode All takes every matching device of a node" in refusals(answer)
+
+
+def test_a_pod_with_admin_access_needs_a_node_with_the_devices_but_takes_none(tmp_path: Path) -> None:
+    watching = (template("t", request(allocationMode="All", adminAccess=True)), claiming("p", template="t"))
+    working = (resource_claim("c", request(), node="n"), user("u", "n", "c"))
+    *there, published = gpu_node("n", "g4dn.xlarge")
+    there[1]["metadata"]["labels"][names.HOSTNAME] = "n"
+    assert refusals(plan(tmp_path, *there, published, *working, *watching)) == "[]"
+    answer = plan(tmp_path, *there, *watching)
+    assert (bought(answer), "adminAccess" in refusals(answer)) == ([], True)
+
+
+def test_a_compute_domain_has_one_channel_on_each_node_that_an_overlay_names(tmp_path: Path) -> None:
+    spec = {"numNodes": 0, "channel": {"resourceClaimTemplate": {"name": "t"}}}
+    domain = resource("ComputeDomain", "d", spec) | {"apiVersion": "resource.nvidia.com/v1beta1"}
+    wanted = (domain, claiming("a", template="t"), claiming("b", template="t"))
+    assert "devices of DeviceClass compute-domain-default-channel.nvidia.com" in refusals(plan(tmp_path, *wanted))
+    channel = {"attributes": {"type": {"string": "channel"}, "id": {"int": 0}}}
+    overlay = device_overlay("p5.48xlarge", "compute-domain.nvidia.com", 1, channel)
+    assert bought(plan(tmp_path, overlay, *wanted)) == ["p5.48xlarge"] * 2
+
+
+@pytest.mark.parametrize(("newer", "expected"), [("any", "g4dn.xlarge"), ("large", "g5.xlarge")])
+def test_the_newest_class_serves_an_extended_resource(tmp_path: Path, newer: str, expected: str) -> None:
+    classes = []
+    for name, least in (("any", "1Gi"), ("large", "20Gi")):
+        spec = {"selectors": selectors(memory_at_least(least)), "extendedResourceName": "example.com/gpu"}
+        created = {"name": name, "creationTimestamp": f"2026-01-0{1 + (name == newer)}T00:00:00Z"}
+        classes.append(resource("DeviceClass", name, spec) | {"metadata": created})
+    assert bought(plan(tmp_path, *classes, claiming("p", **{"example.com/gpu": "1"}))) == [expected]

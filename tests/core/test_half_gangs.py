@@ -20,7 +20,7 @@ from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import DISRUPTED, Budget
 from agent.model.plan import Approvals, Backoff, DecisionSettings, Holds, Memory, Plan, Snapshot
 from agent.model.reasons import Reason
-from agent.wire.pod_groups import gang_size
+from agent.wire.pod_groups import gang_spec
 from tests.build import NOW, conditions, meta, pod, pool
 from tests.core.test_gangs import carried_out, gang, limited, placed
 from tests.core.test_rules_disruption import OLD, READY, Own, going, kept, own, small, world
@@ -155,7 +155,7 @@ def test_many_gangs_that_can_never_fit_do_not_keep_a_small_one_waiting() -> None
     ],
 )
 def test_the_minimum_is_read_from_each_kind_of_pod_group(spec: Any, minimum: int) -> None:
-    assert gang_size(msgspec.json.encode({"metadata": {"name": "a"}, "spec": spec})).min_count == minimum
+    assert gang_spec(msgspec.json.encode({"metadata": {"name": "a"}, "spec": spec})).min_count == minimum
 
 
 @pytest.mark.parametrize(("minimum", "nodes"), [(1, 5), (5, 5), (6, 0)])

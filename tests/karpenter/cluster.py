@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -32,10 +32,10 @@ NODE_CLASS = {
 
 
 @contextmanager
-def cluster(folder: Path) -> Iterator[Stack]:
-    """Start everything in a new folder."""
+def cluster(folder: Path, flags: Mapping[str, Sequence[str]] | None = None) -> Iterator[Stack]:
+    """Start everything in a new folder. ``flags`` are added to the components of the control plane, by their names."""
     folder.mkdir(parents=True)
-    plane = ControlPlane(folder / "plane")
+    plane = ControlPlane(folder / "plane", flags=flags)
     settings = {
         "listenAddress": f"{plane.host}:8081",
         # Karpenter has no such brakes.

@@ -8,10 +8,11 @@ import pytest
 
 from agent import wire
 from agent.core.decide import decide
-from agent.daemon.kinds import DEVICE_KINDS, counted_devices
+from agent.daemon.kinds import DEVICE_KINDS, TAINT_RULES, counted_devices
 from agent.kube.api import KubeApi
 from agent.kube.cache import Cache
 from tests.build import pod, snapshot
+from tests.device_objects import taint_rule
 from tests.kube.apiserver import ApiServer
 from tests.kube.observed import NODES, Owner, Wait
 
@@ -28,7 +29,7 @@ def test_other_pods_get_nodes_while_claims_cannot_be_read(
 ) -> None:
     for _ in range(100):
         server.fail("GET", "resourceslices", code)
-    cache = Cache(api, (NODES, *DEVICE_KINDS), wake=owner.wake, on_fault=owner.faults.append)
+    cache = Cache(api, (NODES, *DEVICE_KINDS, TAINT_RULES), wake=owner.wake, on_fault=owner.faults.append)
     cache.start()
     try:
         eventually(cache.synced)
@@ -42,5 +43,44 @@ def test_other_pods_get_nodes_while_claims_cannot_be_read(
         plan = decide(counted_devices(both, cache, 120))
         assert (cache.synced(), cache.fault, len(plan.launches)) == (True, "", 1)
         assert "cannot be read at present" in plan.refusals[0].reasons[0][1].message
+    finally:
+        cache.stop()
+
+
+def test_rules_are_read_in_the_api_version_that_the_server_has_also_after_an_upgrade(
+    server: ApiServer, api: KubeApi, owner: Owner, eventually: Wait
+) -> None:
+    def rules() -> list[str]:
+        return [rule.meta.name for rule in cache.current(TAINT_RULES.name, 120)]
+
+    for version in ("v1", "v1beta2"):
+        server.put(f"/apis/resource.k8s.io/{version}/devicetaintrules/{version}", taint_rule(version))
+    server.fail("GET", "v1/devicetaintrules", 404)
+    cache = Cache(api, (TAINT_RULES,), wake=owner.wake, on_fault=owner.faults.append)
+    cache.demand(TAINT_RULES.name)
+    try:
+        eventually(lambda: rules() == ["v1beta2"] and server.count("GET", "devicetaintrules", watch="true") == 1)
+        server.fail("GET", "v1beta2/devicetaintrules", 404)
+        server.cut_watches()
+        eventually(lambda: rules() == ["v1"])
+    finally:
+        cache.stop()
+
+
+@pytest.mark.parametrize(
+    ("code", "is_counted", "is_fault"), [(404, True, False), (403, True, True), (500, False, True)]
+)
+def test_claims_wait_for_the_rules_unless_the_server_refuses_to_list_them(
+    server: ApiServer, api: KubeApi, owner: Owner, eventually: Wait, code: int, is_counted: bool, is_fault: bool
+) -> None:
+    for _ in range(100):
+        server.fail("GET", "devicetaintrules", code)
+    cache = Cache(api, (*DEVICE_KINDS, TAINT_RULES), wake=owner.wake, on_fault=owner.faults.append)
+    claiming = snapshot(pods=(wire.pod(json.dumps(CLAIMING).encode()),))
+    try:
+        counted_devices(claiming, cache, 120)
+        eventually(lambda: all(cache.is_current(kind.name, 120) for kind in DEVICE_KINDS))
+        eventually(lambda: bool(cache.trouble(TAINT_RULES.name)) and bool(owner.faults) == is_fault)
+        assert (counted_devices(claiming, cache, 120) is not claiming) == is_counted
     finally:
         cache.stop()

@@ -1,6 +1,6 @@
 """Counts how many times the devices of one node can satisfy a set of ResourceClaims.
 
-The rules are those of k8s.io/dynamic-resource-allocation/structured. The search is greedy, so it may find fewer
+The rules are those of k8s.io/dynamic-resource-allocation/structured. The search is bounded, so it may find fewer
 allocations than exist, but each one that it finds is valid.
 """
 
@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from agent.core.scheduling.taints import tolerates
 from agent.model.devices import (
     Capacity,
     ClaimSpec,
@@ -31,6 +32,10 @@ MOST_TIMES: Final = 256
 """Allocations on one node are counted up to this number, because a device may be shared without limit."""
 _MOST_VARIANTS: Final = 64
 _MOST_ATTEMPTS: Final = 4096
+_MOST_RETRIES: Final = 1024
+"""How often the search may take back a choice among partitions, which can overlap."""
+ALLOCATED: Final = ""
+"""In place of a capacity's name: the number of a device's allocations."""
 
 
 class Inventory(msgspec.Struct, frozen=True, cache_hash=True):
@@ -38,12 +43,14 @@ class Inventory(msgspec.Struct, frozen=True, cache_hash=True):
 
     free: tuple[Device, ...] = ()
     taken: tuple[Device, ...] = ()
-    consumed: tuple[tuple[tuple[int, str], int], ...] = ()
-    """What is allocated of shared devices, which stay in ``free``: ((index in ``free``, capacity), amount)."""
+    consumed: tuple[tuple["Consumable", int], ...] = ()
+    """What is allocated of counters, and of shared devices, which stay in ``free``."""
 
 
-_Needs = dict[object, tuple[int, int]]
-"""What one allocation uses up: (amount needed, total amount) for each device, capacity or counter set."""
+Consumable = tuple[int | str, str]
+"""(Index of a free device, name of a capacity or ``ALLOCATED``), or (counter set, name of a counter)."""
+_Needs = dict[Consumable, tuple[int, int]]
+"""What one allocation uses up: (amount needed, total amount)."""
 
 
 class Variant(msgspec.Struct, frozen=True, cache_hash=True):
@@ -55,6 +62,8 @@ class Variant(msgspec.Struct, frozen=True, cache_hash=True):
     requests: tuple[DeviceRequest, ...]
     constraints: tuple[tuple[DeviceConstraint, frozenset[int]], ...] = ()
     """Each constraint, with the indexes of the requests that it applies to."""
+    claims_for_all: tuple[frozenset[int], ...] = ()
+    """The indexes of the requests of each claim that asks for all matching devices, and so may get too many."""
 
 
 def variants(specs: Sequence[ClaimSpec], classes: Mapping[str, DeviceClass]) -> Iterator[Variant]:
@@ -73,10 +82,12 @@ def variants(specs: Sequence[ClaimSpec], classes: Mapping[str, DeviceClass]) -> 
             for constraint in spec.constraints
         )
         requests = tuple(
-            DeviceRequest("", r.device_class, (*classes[r.device_class].selectors, *r.selectors), r.count, r.capacity)
+            msgspec.structs.replace(r, name="", selectors=(*classes[r.device_class].selectors, *r.selectors))
             for r in chosen
         )
-        yield Variant(requests, tuple(entry for entry in constraints if entry[1]))
+        for_all = sorted({owners[n] for n, request in enumerate(chosen) if request.count is None})
+        claims = tuple(frozenset(n for n, owner in enumerate(owners) if owner == number) for number in for_all)
+        yield Variant(requests, tuple(entry for entry in constraints if entry[1]), claims)
 
 
 def _applies_to(constraint: DeviceConstraint, request: DeviceRequest) -> bool:
@@ -98,7 +109,7 @@ def consumption(request: DeviceRequest, device: Device) -> dict[str, int] | None
     if any(name not in totals or amount > totals[name] for name, amount in asked.items()):
         return None
     consumed = {}
-    for capacity in device.capacities if device.is_divisible else ():
+    for capacity in device.capacities if device.is_shareable else ():
         amount = _rounded_up(asked.get(capacity.name), capacity)
         if amount is None or amount > capacity.total:
             return None
@@ -124,9 +135,7 @@ def count_allocations(alternatives: tuple[Variant, ...], inventory: Inventory, m
 
     ``alternatives`` are the different ways to satisfy one pod's claims. They are used up in order of preference.
     """
-    used = Counter[object]({name: 1 for device in inventory.taken for name in device.counter_sets})
-    used.update(dict(inventory.consumed))
-    count = 0
+    used, count = Counter(dict(inventory.consumed)), 0
     for variant in alternatives:
         candidates = [_candidates(request, inventory, matches) for request in variant.requests]
         while count < MOST_TIMES and (after := _allocate(variant, inventory, candidates, used)) is not None:
@@ -137,30 +146,34 @@ def count_allocations(alternatives: tuple[Variant, ...], inventory: Inventory, m
 def _candidates(request: DeviceRequest, inventory: Inventory, matches: Matcher) -> dict[int, _Needs]:
     """Return the indexes of the free devices that suit the request, each with the capacity that it would consume.
 
-    If the request asks for all matching devices and one of them is taken, the result is empty.
+    If the request asks for all matching devices and one of them is taken or tainted, the result is empty.
     """
     if request.count is None and any(is_selected(request.selectors, device, matches) for device in inventory.taken):
         return {}
     found = dict[int, _Needs]()
     for number, device in enumerate(inventory.free):
-        if is_selected(request.selectors, device, matches) and (consumed := consumption(request, device)) is not None:
-            if device.is_divisible:
-                found[number] = {(number, c.name): (consumed[c.name], c.total) for c in device.capacities}
-            else:  # only one partition of a physical device is used at a time
-                found[number] = dict.fromkeys((number, *device.counter_sets), (1, 1))
+        if not is_selected(request.selectors, device, matches) or (consumed := consumption(request, device)) is None:
+            continue
+        if tolerates(request.tolerations, device.taints):
+            found[number] = {(number, c.name): (consumed[c.name], c.total) for c in device.capacities if consumed}
+            found[number][number, ALLOCATED] = (1, MOST_TIMES if device.is_shareable else 1)
+        elif request.count is None:
+            return {}
     return found
 
 
 def _allocate(
-    variant: Variant, inventory: Inventory, candidates: Sequence[Mapping[int, _Needs]], used: Counter[object]
-) -> Counter[object] | None:
+    variant: Variant, inventory: Inventory, candidates: Sequence[Mapping[int, _Needs]], used: Counter[Consumable]
+) -> Counter[Consumable] | None:
     """Allocate devices for the variant once. Return what is used up afterwards, or None if no devices were found.
 
     ``candidates`` has an entry for each request. The values of ``matchAttribute`` constraints are tried one by one.
     """
     free = inventory.free
     counts = [request.count or len(some) or 1 for request, some in zip(variant.requests, candidates, strict=True)]
-    left = [{n: needs for n, needs in some.items() if _has_room(needs, used)} for some in candidates]
+    if sum(counts) > MOST_TIMES or any(sum(counts[n] for n in one) > MOST_DEVICES for one in variant.claims_for_all):
+        return None
+    left = [{n: needs for n, needs in some.items() if _consumes(n, free[n], needs, used)} for some in candidates]
     matched = [(constraint.attribute, about) for constraint, about in variant.constraints if not constraint.is_distinct]
     values = (dict.fromkeys(_attribute(free[n], name) for n in left[min(about)]) for name, about in matched)
     for agreed in islice(product(*values), _MOST_ATTEMPTS):
@@ -180,32 +193,53 @@ def _choose_devices(
     inventory: Inventory,
     candidates: Sequence[Mapping[int, _Needs]],
     counts: Sequence[int],
-    before: Counter[object],
-) -> Counter[object] | None:
+    before: Counter[Consumable],
+) -> Counter[Consumable] | None:
     """Choose devices for all requests. Return the total consumption afterwards, or None if a request cannot be met.
 
     Request i needs ``counts[i]`` of the devices in ``candidates[i]``. The request with the fewest candidates chooses
-    first. ``distinctAttribute`` constraints are respected.
+    first. ``distinctAttribute`` constraints are respected. The search backtracks only on nodes with partitions.
     """
     used, seen = before.copy(), set[object]()
-    for place in sorted(range(len(counts)), key=lambda place: len(candidates[place])):
+    places = [n for n in sorted(range(len(counts)), key=lambda n: len(candidates[n])) for _ in range(counts[n])]
+    retries = _MOST_RETRIES if any(device.counters for device in inventory.free) else 0
+
+    def choose(step: int, start: int) -> bool:
+        """Choose a device for each of ``places[step:]``, the first of them from the candidate ``start`` on."""
+        nonlocal retries
+        if step == len(places):
+            return True
+        place = places[step]
         distinct = [
             (n, c.attribute) for n, (c, about) in enumerate(variant.constraints) if c.is_distinct and place in about
         ]
-        wanted = counts[place]
-        for number, needs in candidates[place].items():
-            values = {(constraint, _attribute(inventory.free[number], name)) for constraint, name in distinct}
-            if wanted and _has_room(needs, used) and seen.isdisjoint(values) and all(value for _, value in values):
-                used.update({key: amount for key, (amount, _) in needs.items()})
-                seen |= values
-                wanted -= 1
-        if wanted:
-            return None
-    return used
+        for index, (number, needs) in islice(enumerate(candidates[place].items()), start, None):
+            device = inventory.free[number]
+            values = {(constraint, _attribute(device, name)) for constraint, name in distinct}
+            amounts = _consumes(number, device, needs, used)
+            if amounts and seen.isdisjoint(values) and all(value for _, value in values):
+                used.update(amounts)
+                seen.update(values)
+                if choose(step + 1, index + 1 if places[step + 1 : step + 2] == [place] else 0):
+                    return True
+                used.subtract(amounts)
+                seen.difference_update(values)
+                if (retries := retries - 1) < 0:
+                    break
+        return False
+
+    return used if choose(0, 0) else None
 
 
-def _has_room(needs: _Needs, used: Counter[object]) -> bool:
-    return all(used[key] + amount <= total for key, (amount, total) in needs.items())
+def _consumes(number: int, device: Device, needs: _Needs, used: Counter[Consumable]) -> dict[Consumable, int]:
+    """Return what one more allocation of the device with this index consumes. It is empty if too little is left.
+
+    A partition consumes its counters only with its first allocation.
+    """
+    if device.counters and not used[number, ALLOCATED]:
+        needs = needs | {(c.counter_set, c.name): (c.amount, c.total) for c in device.counters}
+    has_room = all(used[key] + amount <= total for key, (amount, total) in needs.items())
+    return {key: amount for key, (amount, _) in needs.items()} if has_room else {}
 
 
 def _attribute(device: Device, name: str) -> object:

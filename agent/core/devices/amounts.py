@@ -5,6 +5,7 @@
   selectors and constraints. It is left out where counting devices gives the same result.
 * ``claims.joinery.sh/all-DRIVER`` keeps other new claims for a driver off a node where one claim takes all devices.
 * ``claims.joinery.sh/capacity-NAME`` counts a capacity of shared devices, such as their memory.
+* ``claims.joinery.sh/counter-NAME`` counts a counter of partitioned devices, for which all their partitions compete.
 * ``claims.joinery.sh/paused-DIGEST`` marks the claims for which a NodePool has stopped buying. All devices provide it.
 * An extended resource that a DeviceClass serves counts the devices of that class.
 """
@@ -30,14 +31,21 @@ from agent.core.devices.allocation import (
     variants,
 )
 from agent.core.devices.inventories import Inventories
+from agent.core.scheduling.taints import describe, tolerates, untolerated
 from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, Undecided, qualified
+from agent.model.names import NodeName
 from agent.model.reasons import count
-from agent.model.resources import ALLOCATIONS, DEVICES, ZERO, Resources
+from agent.model.resources import ALLOCATIONS, DEVICES, TOO_MANY_DEVICES, ZERO, Resources
 
 _WHOLE_NODE: Final = 1 << 10
 """More than a node has pods."""
 _CAPACITY: Final = f"{ALLOCATIONS}capacity-"
+_COUNTER: Final = f"{ALLOCATIONS}counter-"
 _PAUSED: Final = f"{ALLOCATIONS}paused-"
+_ALL: Final = (
+    "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
+    f"gets at most {MOST_DEVICES}; use count"
+)
 _OVERLAY: Final = "a NodeOverlay can describe more devices (docs/devices.md)"
 
 
@@ -87,20 +95,26 @@ class Amounts:
         self._supplies: dict[Inventory, dict[str, int]] = {}
         self.served = {
             name: one
-            for one in classes
+            for one in sorted(sorted(classes, key=lambda one: one.meta.name, reverse=True), key=_creation)
             for name in (CLASS_RESOURCE + one.meta.name, one.extended_resource)
             if name in requested
         }
-        """The class behind each requested extended resource."""
+        """The class behind each requested extended resource. Of several, the newest wins, then the first by name."""
         for name, one in self.served.items():
             self._counted[name] = (Variant((DeviceRequest("", one.meta.name, one.selectors),)),)
         requests = {
             r for spec in specs for request in spec.requests for r in request if r.device_class in self._classes
         }
         requests |= {DeviceRequest("", one.meta.name) for one in self.served.values()}
+        self._tolerations = {request.tolerations for request in requests}
+        partitioned = (one.free for one in self._everywhere if any(device.counters for device in one.free))
+        self._beside_partitions = {device for free in partitioned for device in free}
+        """The free devices of all nodes and types that have partitions."""
+        self._counters = Counter[str]()
+        """The largest request for each resource that stands for a counter."""
         self._taken_whole = {self._driver(r.device_class) for r in requests if r.count is None} - {""}
-        self._divisible = {device for inventory in self._everywhere for device in inventory.free if device.is_divisible}
-        self._shared = {(d.driver, capacity.name) for d in self._divisible for capacity in d.capacities}
+        self._shareable = {device for inventory in self._everywhere for device in inventory.free if device.is_shareable}
+        self._shared = {(d.driver, capacity.name) for d in self._shareable for capacity in d.capacities}
         """The driver and the name of each capacity of shared devices."""
         self._defaulted = {
             name
@@ -131,10 +145,18 @@ class Amounts:
     def is_offered(self, resource: str, devices: Sequence[Device]) -> bool:
         """Return whether a node with these devices, all of them free, has any of the resource."""
         if resource.startswith(DEVICES):
-            return any(DEVICES + device.driver == resource for device in devices)
+            return any(DEVICES + device.driver == resource and self._is_usable(device) for device in devices)
         specs = self._pausable.get(resource)
         alternatives = self._counted.get(resource, ()) if specs is None else self.demand(specs).alternatives
         return self._fits(alternatives, [Inventory(tuple(devices))])
+
+    def nodes_with(self, requests: Sequence[DeviceRequest]) -> list[NodeName]:
+        """Return the nodes that have published devices for each of the requests, whether or not they are allocated."""
+        if any(request.device_class not in self._classes for request in requests):
+            return []
+        each = [tuple(variants((ClaimSpec(((request,),)),), self._classes)) for request in requests]
+        published = self._inventories.published.items()
+        return sorted(node for node, devices in published if all(self._fits(one, [Inventory(devices)]) for one in each))
 
     def demand(self, specs: tuple[ClaimSpec, ...]) -> Demand:
         """Return the resource requests that stand for these claims together. The result is cached."""
@@ -148,6 +170,7 @@ class Amounts:
         if inventory not in self._supplies:
             amounts = self._device_counts(inventory)
             amounts.update({_CAPACITY + name: self._capacity_left(inventory, name) for name in self._sizes})
+            amounts.update(self._counters_left(inventory))
             amounts.update({name: _WHOLE_NODE for name in self.paused if name.startswith(_PAUSED)})
             amounts.update(
                 {
@@ -162,6 +185,10 @@ class Amounts:
             self._supplies[inventory] = +amounts
         return self._supplies[inventory]
 
+    def _is_usable(self, device: Device) -> bool:
+        """Return whether the device has no taints, or some claim tolerates them."""
+        return not device.taints or any(tolerates(tolerations, device.taints) for tolerations in self._tolerations)
+
     def _device_counts(self, inventory: Inventory) -> Counter[str]:
         """Return the number of free devices of each driver, by resource. A shared device counts once for each share.
 
@@ -169,12 +196,12 @@ class Amounts:
         """
         counts, consumed = Counter[str](), dict(inventory.consumed)
         for number, device in enumerate(inventory.free):
-            shares = [MOST_TIMES if device.is_divisible else 1]
-            for one in device.capacities if device.is_divisible else ():
+            shares = [MOST_TIMES if device.is_shareable else 1]
+            for one in device.capacities if device.is_shareable else ():
                 default = one.total if one.default is None else one.default
                 if size := (default if one.name in self._defaulted else one.least):
                     shares.append(max(0, one.total - consumed.get((number, one.name), 0)) // size)
-            counts[DEVICES + device.driver] += min(shares)
+            counts[DEVICES + device.driver] += min(shares) if self._is_usable(device) else 0
         return counts
 
     def _capacity_left(self, inventory: Inventory, name: str) -> int:
@@ -189,22 +216,40 @@ class Amounts:
             max(0, one.total - consumed.get((number, name), 0)) // unit * unit
             for number, device in enumerate(inventory.free)
             for one in device.capacities
-            if one.name == name and device.is_divisible
+            if one.name == name and device.is_shareable and self._is_usable(device)
         ]
-        whole = largest * sum(not d.is_divisible and (d.driver, name) in self._shared for d in inventory.free)
+        unshared = (device for device in inventory.free if not device.is_shareable and self._is_usable(device))
+        whole = largest * sum((device.driver, name) in self._shared for device in unshared)
         return whole + max(sum(left) - max(0, len(left) - 1) * (largest - unit), max(left, default=0))
 
     def _least_consumption(self, request: DeviceRequest) -> dict[str, int]:
         """Return what the request consumes of each capacity on every shared device that suits it."""
-        selected = (device for device in self._divisible if is_selected(request.selectors, device, self._matches))
-        each = [consumed for device in selected if (consumed := consumption(request, device)) is not None]
-        least = {name: min(consumed.get(name, 0) for consumed in each) for name in set[str]().union(*each)}
-        return {name: amount for name, amount in least.items() if amount}
+        selected = (device for device in self._shareable if is_selected(request.selectors, device, self._matches))
+        return _least([consumed for device in selected if (consumed := consumption(request, device)) is not None])
+
+    def _least_counters(self, request: DeviceRequest) -> dict[str, int]:
+        """Return what the request consumes of each counter on every device that suits it, on nodes with partitions."""
+        selected = (d for d in self._beside_partitions if is_selected(request.selectors, d, self._matches))
+        suitable = (device for device in selected if consumption(request, device) is not None)
+        return _least([{} if d.is_shareable else {c.name: c.amount for c in d.counters} for d in suitable])
+
+    def _counters_left(self, inventory: Inventory) -> Counter[str]:
+        """Return how much of each requested counter is left on the node, by resource. Without partitions, plenty."""
+        totals = {(c.counter_set, c.name): c.total for device in inventory.free for c in device.counters}
+        if not totals:
+            return Counter({name: _WHOLE_NODE * amount for name, amount in self._counters.items() if inventory.free})
+        left, consumed = Counter[str](), dict(inventory.consumed)
+        for (counter_set, name), total in totals.items():
+            if _COUNTER + name in self._counters:
+                left[_COUNTER + name] += max(0, total - consumed.get((counter_set, name), 0))
+        return left
 
     def _unsupported(self, spec: ClaimSpec) -> Iterator[str]:
         """Yield each reason why Joinery cannot launch a node for the claim."""
         if sum(min(r.count or 1 for r in request) for request in spec.requests) > MOST_DEVICES:
             yield f"it claims more than {MOST_DEVICES} devices in one claim, which Kubernetes never allocates"
+        if spec.has_derived_attributes:
+            yield "its claim has derivedAttributes, which Joinery does not evaluate"
         for name in (r.device_class for request in spec.requests for r in request):
             if (known := self._classes.get(name)) is None:
                 yield f"its DeviceClass {name} does not exist; install the driver, or correct the claim"
@@ -229,14 +274,24 @@ class Amounts:
         alike = tuple(variant for variant in every if self._requests(variant) == requests)
         for name, amount in (entry for r in first.requests for entry in self._least_consumption(r).items()):
             self._sizes[name].add(amount)
+        self._counters |= Counter({name: amount for name, amount in requests.extended if name.startswith(_COUNTER)})
         refusal = "" if self._fits(alike, self._inventories.of_type.values()) else self._refusal(first)
         if refusal or not all(self._is_implied(alike, requests, inventory) for inventory in self._everywhere):
-            self._counted[_digest_resource(alike)] = alike
-            requests += Resources.of({_digest_resource(alike): 1})
+            name = _digest_resource(alike, TOO_MANY_DEVICES if self._is_too_many(first) else ALLOCATIONS)
+            self._counted[name] = alike
+            requests += Resources.of({name: 1})
         return Demand(requests, refusal, alike)
 
     def _fits(self, alternatives: tuple[Variant, ...], inventories: Iterable[Inventory]) -> bool:
         return any(count_allocations(alternatives, inventory, self._matches) for inventory in inventories)
+
+    def _is_too_many(self, variant: Variant) -> bool:
+        """Return whether a type on sale suits the variant, except that one claim would get too many of its devices."""
+        unlimited = msgspec.structs.replace(variant, claims_for_all=())
+        return unlimited != variant and any(
+            self._fits((unlimited,), [inventory]) and not self._fits((variant,), [inventory])
+            for inventory in self._inventories.on_sale
+        )
 
     def _is_implied(self, alternatives: tuple[Variant, ...], requests: Resources, inventory: Inventory) -> bool:
         """Return whether simply counting the inventory's devices gives the right number of times that the claims fit.
@@ -255,6 +310,8 @@ class Amounts:
             amounts.update(dict.fromkeys(served, request.count or 1))
             consumed = self._least_consumption(request).items()
             amounts.update({_CAPACITY + name: amount * (request.count or 1) for name, amount in consumed})
+            counters = self._least_counters(request).items()
+            amounts.update({_COUNTER + name: amount * (request.count or 1) for name, amount in counters})
             if driver := self._driver(request.device_class):
                 amounts[DEVICES + driver] += request.count or 1
                 if driver in self._taken_whole:
@@ -287,13 +344,26 @@ class Amounts:
             if not (devices := [device for device in devices if consumption(request, device) is not None]):
                 asked = " and ".join(name for name, _ in request.capacity)
                 return f"no instance type is known to have a device with as much {asked} as its capacity.requests ask"
+            if not (tolerated := [device for device in devices if tolerates(request.tolerations, device.taints)]):
+                return self._why_tainted(request, devices[0])
+            devices = tolerated
             most = max((sum(device in devices for device in inventory.free) for inventory in inventories), default=0)
             if most < (request.count or 1):
                 wanted = count(request.count or 1, "device")
                 return f"it claims {wanted} of DeviceClass {request.device_class}, and no type has more than {most}"
         attributes = " and ".join(dict.fromkeys(constraint.attribute for constraint, _ in variant.constraints))
         together = f"with its constraint on {attributes}" if attributes else "together"
-        return f"no instance type is known to have all the devices that it claims {together}"
+        advice = f"; {_ALL}" if variant.claims_for_all else ""
+        return f"no instance type is known to have all the devices that it claims {together}{advice}"
+
+    def _why_tainted(self, request: DeviceRequest, device: Device) -> str:
+        """Return the message for a request that does not tolerate a taint of a new node's device."""
+        taint = untolerated(request.tolerations, device.taints) or device.taints[0]
+        rules = (f"DeviceTaintRule {rule.meta.name}" for rule in self._inventories.taint_rules if rule.taint == taint)
+        return (
+            f"{next(rules, 'a NodeOverlay')} taints the devices of new nodes with {describe(taint)}; remove the taint, "
+            "or tolerate it in the claim without tolerationSeconds"
+        )
 
     def _why_no_match(self, selector: str, devices: Sequence[Device]) -> str:
         """Return why the selector matches none of the devices."""
@@ -306,6 +376,16 @@ class Amounts:
         if error := next((one.error for one in undecided if one.error), ""):
             return f"its selector `{text}` cannot be evaluated: {error}"
         return f"no instance type is known to have a device for which `{text}` is true"
+
+
+def _creation(device_class: DeviceClass) -> float:
+    return device_class.meta.created_at.timestamp() if device_class.meta.created_at else math.inf
+
+
+def _least(each: Sequence[Mapping[str, int]]) -> dict[str, int]:
+    """Return the smallest amount of each name that is positive in all the mappings."""
+    least = {name: min(amounts.get(name, 0) for amounts in each) for name in set[str]().union(*each)}
+    return {name: amount for name, amount in least.items() if amount}
 
 
 @lru_cache(maxsize=1024)

@@ -4,7 +4,7 @@ The figures are those that Karpenter 1.15 collected from real nodes, and those o
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
-from agent.model.devices import Attribute, Capacity, Device, DeviceClass
+from agent.model.devices import Attribute, Capacity, Device, DeviceClass, DeviceId
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Meta
 from agent.model.overlays import NodeOverlay
@@ -31,8 +31,20 @@ _MOST_OF_A_DRIVER: Final = 256
 _PCIE_ROOT: Final = "resource.kubernetes.io/pcieRoot"
 _EFA_DEVICE: Final = "Elastic Fabric Adapter (EFA)"
 
+_DOMAINS: Final = "compute-domain.nvidia.com"
+CHANNEL_CLASS: Final = "compute-domain-default-channel.nvidia.com"
+"""The DeviceClass in the ResourceClaimTemplate that NVIDIA's driver creates for a ComputeDomain."""
+
+
+def _of_type(driver: str, kind: str) -> str:
+    return f"device.driver == '{driver}' && device.attributes['{driver}'].type == '{kind}'"
+
+
 USUAL_CLASSES: Final = (
-    DeviceClass(Meta(NVIDIA), (f"device.driver == '{NVIDIA}' && device.attributes['{NVIDIA}'].type == 'gpu'",)),
+    DeviceClass(Meta(NVIDIA), (_of_type(NVIDIA, "gpu"),)),
+    DeviceClass(Meta("mig.nvidia.com"), (_of_type(NVIDIA, "mig"),)),
+    DeviceClass(Meta(f"vfio.{NVIDIA}"), (_of_type(NVIDIA, "vfio"),)),
+    DeviceClass(Meta(CHANNEL_CLASS), (_of_type(_DOMAINS, "channel"), f"device.attributes['{_DOMAINS}'].id == 0")),
     DeviceClass(Meta(NEURON), (f"device.driver == '{NEURON}'",)),
     DeviceClass(
         Meta("efa.networking.k8s.aws"),
@@ -100,11 +112,38 @@ def expected_devices(kind: InstanceType, overlays: Sequence[NodeOverlay], sharin
     for name, count in kind.capacity.extended:
         if name.startswith(DEVICES):
             driver = name.removeprefix(DEVICES)
-            usual = next((device for device in known if device.driver == driver), Device(driver))
-            described = (o.device for o in overlays if o.device and o.device.driver == driver and _selects(o, kind))
-            added = [next(described, usual)] * min(count, _MOST_OF_A_DRIVER)
+            usual = [next((device for device in known if device.driver == driver), Device(driver))]
+            described = (o.devices for o in overlays if o.devices[0].driver == driver and _selects(o, kind))
+            one = next(described, None)
+            added = _repeated(one, count) if one else usual * min(count, _MOST_OF_A_DRIVER)
             known = (*(device for device in known if device.driver != driver), *added)
     return known
+
+
+def expected_names(devices: Iterable[Device]) -> Iterator[tuple[DeviceId, Device]]:
+    """Yield each of a new node's devices with its ID, as far as that is known: never the pool, and only GPUs' names."""
+    gpus = 0
+    for device in devices:
+        is_gpu = Attribute(f"{NVIDIA}/type", "string", "gpu") in device.attributes
+        yield (device.driver, "?", f"gpu-{gpus}" if is_gpu else "?"), device
+        gpus += is_gpu
+
+
+@lru_cache(maxsize=1024)
+def _repeated(devices: tuple[Device, ...], count: int) -> tuple[Device, ...]:
+    """Return what a driver publishes for ``count`` physical devices, given the ``devices`` that it publishes for one.
+
+    Each physical device has counters of its own, and its own values of the attributes that only a running node knows.
+    """
+    return tuple(
+        replace(
+            device,
+            attributes=tuple(replace(a, value=number) if a.kind == "unknown" else a for a in device.attributes),
+            counters=tuple(replace(c, counter_set=f"{c.counter_set}/{number}") for c in device.counters),
+        )
+        for number in range(min(count, _MOST_OF_A_DRIVER // len(devices)))
+        for device in devices
+    )
 
 
 def _selects(overlay: NodeOverlay, kind: InstanceType) -> bool:

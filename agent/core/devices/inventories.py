@@ -4,11 +4,12 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
-from agent.core.devices.allocation import Inventory
-from agent.core.devices.drivers import EFA, SHARING, expected_devices
+from agent.core.devices.allocation import ALLOCATED, Consumable, Inventory
+from agent.core.devices.drivers import EFA, SHARING, expected_devices, expected_names
 from agent.core.scheduling.requirements import Requirements, type_labels
-from agent.model.devices import Device, DeviceId, DeviceObjects, ResourceSlice, qualified
+from agent.model.devices import Device, DeviceId, DeviceObjects, DeviceTaintRule, ResourceSlice, qualified
 from agent.model.kubernetes import NodeClaim
 from agent.model.names import ClassName, NodeName
 from agent.model.plan import Snapshot
@@ -26,13 +27,16 @@ class Inventories(msgspec.Struct, frozen=True):
     with_listed_adapters: frozenset[ClassName]
     published: dict[NodeName, tuple[Device, ...]]
     """All devices of each node, whether free or taken."""
+    taint_rules: tuple[DeviceTaintRule, ...]
+    """The rules that keep devices from being allocated. Their taints are on the devices."""
 
     @classmethod
     def of(cls, snapshot: Snapshot, objects: DeviceObjects) -> "Inventories":
         """Collect the devices that nodes have published, and the devices that each instance type is expected to have.
 
-        A published device counts as taken if it is tainted, or allocated to a ResourceClaim and not shared.
+        A published device counts as taken if it is allocated to a ResourceClaim and not shared.
         """
+        rules = tuple(rule for rule in objects.taint_rules if rule.taint is not None)
         # kube-scheduler allocates before it binds. The pod still asks for those devices, so they count as free.
         unbound = {pod.meta.uid for pod in snapshot.pods if pod.node_name is None and pod.meta.uid}
         claims = (claim for claim in objects.claims if claim.extended_resources_of not in unbound)
@@ -40,9 +44,9 @@ class Inventories(msgspec.Struct, frozen=True):
         for key, consumed in (entry for claim in claims if claim.allocation for entry in claim.allocation.devices):
             allocated[key].update({qualified(name, key[0]): amount for name, amount in consumed})
         named = defaultdict[NodeName | None, list[tuple[DeviceId, Device]]](list)
-        for one in _complete_slices(objects.slices):
-            named[one.node_name] += (((one.driver, one.pool, name), device) for name, device in one.devices.items())
-        overlays = sorted((o for o in snapshot.overlays if o.device and not o.faults), key=lambda o: -o.weight)
+        for node, key, device in _published_devices(objects.slices):
+            named[node].append((key, _with_taints(device, key, rules)))
+        overlays = sorted((o for o in snapshot.overlays if o.devices and not o.faults), key=lambda o: -o.weight)
         listed = frozenset(node_class.name for node_class in snapshot.classes if node_class.network_interfaces)
         of_type, on_sale = dict[tuple[ClassName, str], Inventory](), set[Inventory]()
         sharing = {node_class.name: node_class.meta.annotations.get(SHARING, "") for node_class in snapshot.classes}
@@ -50,12 +54,14 @@ class Inventories(msgspec.Struct, frozen=True):
             pools = [Requirements.of(pool.requirements) for pool in snapshot.pools if pool.node_class == node_class]
             for kind in kinds:
                 if devices := expected_devices(kind, overlays, sharing.get(node_class, "")):
+                    if rules:
+                        devices = tuple(_with_taints(device, key, rules) for key, device in expected_names(devices))
                     of_type[node_class, kind.name] = Inventory(devices)
                     if any(type_labels(kind.requirements).overlaps(pool) for pool in pools):
                         on_sale.add(Inventory(devices))
         of_node = {node: _inventory(devices, allocated) for node, devices in named.items() if node}
         published = {node: (*inventory.free, *inventory.taken) for node, inventory in of_node.items()}
-        return cls(of_node, of_type, frozenset(on_sale), tuple(d for _, d in named[None]), listed, published)
+        return cls(of_node, of_type, frozenset(on_sale), tuple(d for _, d in named[None]), listed, published, rules)
 
     def everywhere(self) -> set[Inventory]:
         """Return the distinct inventories of nodes and types."""
@@ -82,25 +88,41 @@ def _inventory(
     devices: Sequence[tuple[DeviceId, Device]], allocated: Mapping[DeviceId, Mapping[str, int]]
 ) -> Inventory:
     """Return the inventory of a node's devices. ``allocated`` has the consumed capacities of each allocated device."""
-    free, taken, consumed = list[Device](), list[Device](), list[tuple[tuple[int, str], int]]()
+    free, taken, consumed = list[Device](), list[Device](), Counter[Consumable]()
     for key, device in devices:
-        # An allocation without consumed capacities was made before the device could be shared.
-        is_shared = device.is_divisible and (not device.capacities or bool(allocated.get(key)))
-        if device.is_tainted or (key in allocated and not is_shared):
-            taken.append(device)
-        else:
-            consumed += (((len(free), name), amount) for name, amount in allocated.get(key, {}).items())
+        if key not in allocated:
             free.append(device)
-    return Inventory(tuple(free), tuple(taken), tuple(consumed))
+            continue
+        consumed.update({(c.counter_set, c.name): c.amount for c in device.counters})
+        # An allocation without consumed capacities was made before the device could be shared.
+        if device.is_shareable and (allocated[key] or not device.capacities):
+            consumed.update({(len(free), name): amount for name, amount in (*allocated[key].items(), (ALLOCATED, 1))})
+            free.append(device)
+        else:
+            taken.append(device)
+    return Inventory(tuple(free), tuple(taken), tuple(consumed.items()))
 
 
-def _complete_slices(slices: Iterable[ResourceSlice]) -> Iterator[ResourceSlice]:
-    """Yield the newest ResourceSlices of each device pool. A pool is skipped while some of its slices are missing."""
+def _with_taints(device: Device, key: DeviceId, rules: Iterable[DeviceTaintRule]) -> Device:
+    """Return the device with the taints of the rules that select it."""
+    added = tuple(rule.taint for rule in rules if rule.taint is not None and rule.selects(key))
+    return replace(device, taints=(*device.taints, *added)) if added else device
+
+
+def _published_devices(slices: Iterable[ResourceSlice]) -> Iterator[tuple[NodeName | None, DeviceId, Device]]:
+    """Yield the devices in the newest ResourceSlices of each device pool, each with its node and its ID.
+
+    A pool is skipped while some of its slices are missing. The order is that in which kube-scheduler tries them.
+    """
     pools = defaultdict[tuple[str, str], list[ResourceSlice]](list)
     for one in slices:
         pools[one.driver, one.pool].append(one)
-    for pool in pools.values():
+    for (driver, name), pool in pools.items():
         generation = max(one.generation for one in pool)
-        newest = [one for one in pool if one.generation == generation]
-        if len(newest) >= newest[0].slices_in_pool:
-            yield from newest
+        newest = sorted((one for one in pool if one.generation == generation), key=lambda one: one.meta.name)
+        sets = {key: total for one in newest for key, total in one.counter_sets.items()}
+        for one in newest if len(newest) >= newest[0].slices_in_pool else ():
+            yield from (
+                (one.node_name, (driver, name, own), device.with_totals(sets, name))
+                for own, device in one.devices.items()
+            )

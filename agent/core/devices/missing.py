@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
+from agent.core.devices.allocation import Inventory
 from agent.core.devices.amounts import Amounts
 from agent.core.devices.drivers import EFA, NEURON, NVIDIA
 from agent.core.devices.inventories import Inventories
@@ -214,7 +215,11 @@ class Failures:
         """Yield a failure for each kind of device that the node has not published within ``NEVER_READY`` of joining."""
         if claim.is_true("Initialized") or node.ready != "True" or self._cluster.snapshot.now < since + NEVER_READY:
             return
+        expected = self._expected(claim).free
         for name, _ in claim.requests.extended:
+            # While a rule taints the devices of all new nodes, it is not the pool that needs mending.
+            if any(device.taints for device in expected) and not self._amounts.is_offered(name, expected):
+                continue
             if (name.startswith(DEVICES) or name in self._amounts.served) and not self._offers(node, name):
                 why = (
                     f"its node {node.name} had no device of {name.removeprefix(DEVICES)} after "
@@ -226,8 +231,8 @@ class Failures:
         """Yield a failure for each pod whose claims match the node's instance type, but not its real devices."""
         published = self._inventories.published.get(node.name, ())
         drivers = {name.removeprefix(DEVICES) for name, _ in claim.requests.extended if name.startswith(DEVICES)}
-        expected = self._inventories.of_type.get((claim.node_class, claim.meta.labels.get(names.INSTANCE_TYPE, "")))
-        if expected is None or not drivers or not drivers <= {device.driver for device in published}:
+        expected = self._expected(claim)
+        if not drivers or not drivers <= {device.driver for device in published}:
             return
         for pod, resource in self._pods.waiting(promised_pods(claim), node.name):
             if self._amounts.is_offered(resource, expected.free) and not self._offers(node, resource):
@@ -237,9 +242,14 @@ class Failures:
                 )
                 yield Failure(claim, resource, since, why)
 
+    def _expected(self, claim: NodeClaim) -> Inventory:
+        """Return the devices of the claim's instance type."""
+        key = (claim.node_class, claim.meta.labels.get(names.INSTANCE_TYPE, ""))
+        return self._inventories.of_type.get(key, Inventory())
+
     def _offers(self, node: Node, resource: str) -> bool:
         """Return whether the node has devices for the resource, whether or not they are allocated."""
-        devices = [device for device in self._inventories.published.get(node.name, ()) if not device.is_tainted]
+        devices = self._inventories.published.get(node.name, ())
         return bool(node.allocatable.amount(resource)) or self._amounts.is_offered(resource, devices)
 
     def _offering(self, pool: NodePool, resource: str) -> list[tuple[NodeClaim, datetime]]:

@@ -34,6 +34,8 @@ class _Use(msgspec.Struct):
     is_allocated: bool = True
     """Whether all needed claims have devices at present."""
     fault: str = ""
+    refusal: str = ""
+    """Why only existing nodes will do."""
 
     @property
     def specs(self) -> tuple[ClaimSpec, ...]:
@@ -94,6 +96,8 @@ class ClaimingPods:
         if fault := next((use.fault for use in group if use.fault), ""):
             return impossible(fault)
         demand = self._amounts.demand(tuple({key: spec for use in group for key, spec in use.needed.items()}.values()))
+        if refusal := next((use.refusal for use in group if use.refusal), ""):
+            demand = replace(demand, refusal=refusal)
         paused = self._amounts.paused.intersection(self._amounts.pause_resource(use.specs) for use in group)
         return replace(demand, requests=demand.requests + Resources.of(dict.fromkeys(paused, 1))) if paused else demand
 
@@ -117,14 +121,20 @@ class ClaimingPods:
                 use.fault = f"its ResourceClaim {key} is being deleted"
             elif claim is not None and claim.allocation and self._must_follow_allocation(pod, key, claim.allocation):
                 use.terms = _intersect_terms(use.terms, claim.allocation.terms)
-            elif source.spec.has_admin_access and not pod.is_daemon:
-                use.fault = (
-                    "it claims devices with adminAccess, which is for watching devices; no node is bought for that"
-                )
             else:
+                if source.spec.admin_requests and not pod.is_daemon:
+                    self._restrict_to_existing(use, source.spec)
                 use.needed[key if claim is not None else f"{pod.key}/{number}"] = source.spec
                 use.is_allocated &= claim is not None and claim.allocation is not None
         return use
+
+    def _restrict_to_existing(self, use: _Use, spec: ClaimSpec) -> None:
+        """Restrict a pod with admin access to the existing nodes that have its devices."""
+        use.refusal = "it claims devices with adminAccess, which is for watching devices; no node is bought for that"
+        if nodes := tuple(self._amounts.nodes_with(spec.admin_requests)):
+            use.terms = _intersect_terms(use.terms, ((Requirement(names.HOSTNAME, "In", nodes),),))
+        else:
+            use.fault = use.refusal
 
     def _must_follow_allocation(self, pod: Pod, key: str, allocation: Allocation) -> bool:
         """Return whether the pod is tied to the nodes on which the claim's devices are already allocated.

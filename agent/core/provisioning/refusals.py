@@ -26,8 +26,12 @@ from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import PoolName
 from agent.model.quantity import format_amount, format_rounded
 from agent.model.reasons import Reason, count
-from agent.model.resources import ALLOCATIONS, DEVICES, EPHEMERAL_STORAGE, INSTANCE_STORE, PODS
+from agent.model.resources import ALLOCATIONS, DEVICES, EPHEMERAL_STORAGE, INSTANCE_STORE, PODS, TOO_MANY_DEVICES
 
+_TOO_MANY_DEVICES: Final = (
+    "with allocationMode All, the largest types would give one claim more than the 32 devices that Kubernetes allows; "
+    "use one claim for each DeviceClass, or allow other types that have such devices"
+)
 _FORMER_NODEPOOL: Final = "karpenter.sh/provisioner-name"
 _USABLE_BYTES_PER_GB: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100 * 9 // 10
 """The bytes per GB of local disk left for pods, after the file system and kubelet's 10 % eviction threshold."""
@@ -350,6 +354,10 @@ def _pair_advice(offerings: OfferingIndex, step: _Step, partner: _Step, group: P
             if volume := _volume_text(group, other.key):
                 return f"{both}; {volume} needs {other.text}: remove {mine.text} from the pod"
         return f"{both}; remove one of them from the pod"
+    if offerings.resources[step.resource].startswith(TOO_MANY_DEVICES):
+        return _TOO_MANY_DEVICES
+    if offerings.resources[step.resource].startswith(ALLOCATIONS):
+        return f"those with {partner.text} have no such devices: change the claim, or allow other types"
     most = _most_room_text(offerings, partner.mask, step.resource)
     remove = "" if _volume_text(group, partner.key) else f", or remove {partner.text}"
     return f"those with {partner.text} have at most {most}: ask for less{remove}"
@@ -371,6 +379,8 @@ def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step]
                 "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id, in an "
                 "EC2NodeClass without instanceStorePolicy"
             )
+        if most == "0" and offerings.resources[step.resource].startswith(TOO_MANY_DEVICES):
+            return _TOO_MANY_DEVICES
         if most == "0" and offerings.resources[step.resource].startswith((ALLOCATIONS, DEVICES)):
             return "allow types that have such devices, or change the claim"
         if most == "0" and offerings.resources[step.resource].startswith(CLASS_RESOURCE) and partner is None:

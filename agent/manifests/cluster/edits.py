@@ -11,6 +11,7 @@ import msgspec
 
 from agent.manifests import Document, parse_node_class, parse_node_pool
 from agent.manifests.cluster.filled import encoded
+from agent.manifests.cluster.operators import OPERATED, split_workload
 from agent.manifests.cluster.workloads import DEFAULT_NAMESPACE, WORKLOADS, Workload, has_pods, read_workload
 from agent.manifests.faults import Note
 from agent.model import names
@@ -93,9 +94,11 @@ def _pool_name(document: Document) -> str | None:
 def _readable_workloads(edits: Iterable[Document]) -> Iterator[Workload]:
     """Yield the workloads among the edits. Invalid ones are skipped here; a later step reports their faults."""
     for edit in edits:
-        if (edit.group, edit.kind) in WORKLOADS:
-            with contextlib.suppress(WireFault):
+        with contextlib.suppress(WireFault):
+            if (edit.group, edit.kind) in WORKLOADS:
                 yield read_workload(encoded(edit.obj))
+            elif (edit.group, edit.kind) in OPERATED:
+                yield from (read_workload(encoded(part.obj)) for part, _ in split_workload(edit))
 
 
 def _key(document: Document) -> Key:

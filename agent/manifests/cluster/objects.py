@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from agent import wire
-from agent.core.devices.drivers import USUAL_CLASSES
 from agent.manifests import CLUSTER, Document, check_documents
 from agent.manifests.cluster.buffers import KINDS as BUFFERED
 from agent.manifests.cluster.buffers import capacity_buffers
+from agent.manifests.cluster.devices import ComputeDomain, channel_templates, with_group_claims, with_usual_classes
 from agent.manifests.cluster.diagnosis import decoding_faults
 from agent.manifests.cluster.filled import (
     Assumed,
@@ -31,6 +31,7 @@ from agent.manifests.cluster.filled import (
     link_claims,
     with_priorities,
 )
+from agent.manifests.cluster.operators import OPERATED, split_workload
 from agent.manifests.cluster.readers import READERS, Value, value_of
 from agent.manifests.cluster.requests import PROVISIONING_REQUEST, provisioning_requests
 from agent.manifests.cluster.selections import selections
@@ -53,9 +54,9 @@ from agent.manifests.text import TextError
 from agent.model import names
 from agent.model.buffers import CapacityBuffer
 from agent.model.devices import (
-    CLASS_RESOURCE,
     DeviceClass,
     DeviceObjects,
+    DeviceTaintRule,
     ResourceClaim,
     ResourceClaimTemplate,
     ResourceSlice,
@@ -63,7 +64,7 @@ from agent.model.devices import (
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import (
     DaemonSet,
-    GangSize,
+    GangSpec,
     Job,
     LabelSelection,
     Namespace,
@@ -92,7 +93,7 @@ _WHY: Final = {
 _VERSIONS: Final = {
     kind: f"{group}/v1" if group else "v1"
     for group, kind in (*READERS, *WORKLOADS)
-    if not group.startswith("karpenter.") and kind != "PodGroup"
+    if ("." not in group or group.endswith(".k8s.io")) and kind != "PodGroup"
 }
 """The API version of each built-in kind that a plan reads. Other API groups may have kinds with the same names."""
 _OWN_GROUPS: Final = frozenset({group for group, kind in (*READERS, *WORKLOADS) if kind in _VERSIONS} | {"extensions"})
@@ -152,12 +153,14 @@ def objects(documents: Iterable[Document]) -> Objects:
         reading.all_of(DeviceClass),
         reading.all_of(ResourceSlice),
         reading.all_of(ResourceClaim),
-        reading.all_of(ResourceClaimTemplate),
+        (*channel_templates(reading.all_of(ComputeDomain)), *reading.all_of(ResourceClaimTemplate)),
+        reading.all_of(DeviceTaintRule),
     )
-    pods = (*reading.all_of(Pod), *(daemonset.template for daemonset in reading.all_of(DaemonSet)))
-    devices, device_notes = (devices, ()) if is_cluster else with_usual_classes(devices, pods)
+    devices, pods = with_group_claims(devices, reading.all_of(Pod), reading.all_of(GangSpec))
+    daemons = (daemonset.template for daemonset in reading.all_of(DaemonSet))
+    devices, device_notes = (devices, ()) if is_cluster else with_usual_classes(devices, (*pods, *daemons))
     return Objects(
-        pods=tuple(with_priorities(reading.all_of(Pod), reading.all_of(PriorityClass))),
+        pods=tuple(with_priorities(pods, reading.all_of(PriorityClass))),
         nodes=nodes,
         claims=claims,
         pools=reading.all_of(NodePool),
@@ -168,7 +171,7 @@ def objects(documents: Iterable[Document]) -> Objects:
         pdbs=tuple(counted(reading.all_of(PodDisruptionBudget), reading.all_of(Pod))),
         daemonsets=reading.all_of(DaemonSet),
         jobs=reading.all_of(Job),
-        min_counts=min_counts(reading.all_of(GangSize)),
+        min_counts=min_counts(reading.all_of(GangSpec)),
         attachments=reading.all_of(VolumeAttachment),
         volumes=reading.all_of(Volume),
         volume_claims=(*volume_claims, *storage.claims),
@@ -178,7 +181,7 @@ def objects(documents: Iterable[Document]) -> Objects:
         selections=tuple(selections(listed)),
         devices=None if is_cluster and devices == DeviceObjects() else devices,
         newest=latest_timestamp(d.content for d in listed),
-        faults=(*checked.faults, *reading.faults),
+        faults=(*checked.faults, *dict.fromkeys(reading.faults)),
         notes=(
             *checked.notes,
             *reading.notes,
@@ -199,7 +202,7 @@ class _Reading(msgspec.Struct):
     notes: list[Note] = []
     _made: list[VolumeClaim] = []
     _values: defaultdict[type, list[Any]] = msgspec.field(default_factory=lambda: defaultdict(list))
-    _workloads: list[tuple[Document, Workload]] = []
+    _workloads: list["_PodSource"] = []
     _sources: dict[tuple[type[Value], str, str], str] = {}
     _misplaced_fields: defaultdict[tuple[str, str, str, str], list[str]] = msgspec.field(
         default_factory=lambda: defaultdict(list)
@@ -220,23 +223,24 @@ class _Reading(msgspec.Struct):
         """Read one document and record its faults. A kind that plans do not use is counted as ignored."""
         kind = (document.group, document.kind)
         written = document.content if isinstance(document.content, dict) else {}
-        if (kind in WORKLOADS or kind == ("", "Pod")) and is_unusual_hook(written):
+        if (kind in WORKLOADS or kind in OPERATED or kind == ("", "Pod")) and is_unusual_hook(written):
             self._add_note(
                 document, f"left out: it runs only when the chart is tested, deleted or rolled back ({HOOK})"
             )
             return
         if isinstance(document.content, dict) and (kind in READERS or kind in WORKLOADS):
-            for path, why in misplaced(document.kind, document.content):
-                self._misplaced_fields[document.source, document.kind, path, why].append(document.name)
-            for path, why in rejected_fields(document.kind, document.content):
-                self._add_fault(document, path, why)
+            self._check_fields(document, document.kind, document.content)
         try:
             if kind in READERS:
                 self._keep(document, value_of(document))
             elif kind in WORKLOADS:
-                self._workloads.append((document, read_workload(encoded(as_job(document.obj)))))
+                inside = "spec.jobTemplate.spec.template." if document.kind == "CronJob" else "spec.template."
+                workload = read_workload(encoded(as_job(document.obj)))
+                self._workloads.append(_PodSource(document, document, workload, inside))
                 if document.kind == "Job":
                     self._values[Job].append(job(encoded(document.obj)))
+            elif kind in OPERATED:
+                self._take_operated(document)
             elif (
                 kind not in {*BUFFERED, PROVISIONING_REQUEST}
                 and document.obj.get("kind")
@@ -244,10 +248,8 @@ class _Reading(msgspec.Struct):
             ):
                 self._ignored[document.source, document.kind, document.api_version] += 1
         except (WireFault, TextError) as error:
-            read = READERS.get(kind)
-            self._add_reader_faults(
-                document, error, _Tried(read_workload if read is None else functools.partial(read, document))
-            )
+            read = functools.partial(READERS[kind], document) if kind in READERS else OPERATED.get(kind, read_workload)
+            self._add_reader_faults(document, error, _Tried(read))
 
     def expand(self) -> None:
         """Create the pods and volume claims that the workloads in the files would create.
@@ -256,25 +258,23 @@ class _Reading(msgspec.Struct):
         CronJob without a status is treated as if it were running now.
         """
         given = labels_by_namespace(self.all_of(Pod)) if self._workloads else {}
-        for document, workload in self._workloads:
+        for document, part, workload, inside in self._workloads:
             if document.source == CLUSTER:
                 continue  # it has made their pods
             if workload.replicas == 0 or workload.is_going or workload.is_owned or has_pods(workload, given):
                 continue
-            inside = "spec.template."
             if document.kind == "CronJob":
                 if workload.is_made:
                     continue  # the cluster has the Jobs that run
                 self._add_note(document, "counts as if it ran now")
-                inside = f"spec.jobTemplate.{inside}"
-            for obj in workload_pods(document, workload):
+            for obj in workload_pods(part, workload):
                 try:
                     self._keep(document, as_pod(encoded(obj)), obj)
                 except (WireFault, TextError) as error:
                     self._add_reader_faults(document, error, _Tried(as_pod, obj, inside))
                     break
                 try:
-                    self._made += [wire.volume_claim(encoded(claim)) for claim in claims_of(document, obj)]
+                    self._made += [wire.volume_claim(encoded(claim)) for claim in claims_of(part, obj)]
                 except (WireFault, TextError) as error:
                     self._add_fault(document, "spec.volumeClaimTemplates", str(error))
                     break
@@ -292,6 +292,22 @@ class _Reading(msgspec.Struct):
             Note(source, kind, "", "", f"{count(number, 'object')} ignored: {why_unread(kind, version)}")
             for (source, kind, version), number in self._ignored.items()
         )
+
+    def _take_operated(self, document: Document) -> None:
+        """Read an operator's workload as several plain ones. Raises ``WireFault`` or ``TextError``."""
+        templates = {}
+        for part, path in split_workload(document):
+            templates[path] = part.obj["spec"]["template"]
+            self._workloads.append(_PodSource(document, part, read_workload(encoded(part.obj)), f"{path}."))
+        for path, template in templates.items():
+            self._check_fields(document, "PodTemplateSpec", template, f"{path}.")
+
+    def _check_fields(self, document: Document, kind: str, obj: object, inside: str = "") -> None:
+        """Record the fields of ``obj`` that Kubernetes would drop or reject. ``inside`` is its path in the document."""
+        for path, why in misplaced(kind, obj):
+            self._misplaced_fields[document.source, document.kind, inside + path, why].append(document.name)
+        for path, why in rejected_fields(kind, obj):
+            self._add_fault(document, inside + path, why)
 
     def _keep(self, document: Document, value: Value, made: Mapping[str, Any] | None = None) -> None:
         """Store a model object, or record a fault if it has no name, is a duplicate or has invalid timestamps.
@@ -343,6 +359,17 @@ class _Reading(msgspec.Struct):
             self._add_fault(document, tried.inside + path, sentence)
 
 
+class _PodSource(NamedTuple):
+    """A workload, or one set of equal pods in an operator's workload."""
+
+    document: Document
+    part: Document
+    """The document itself, or that set as a plain workload."""
+    workload: Workload
+    inside: str
+    """The path of the pod template in the document, as a prefix for the paths of faults."""
+
+
 class _Tried(NamedTuple):
     """The reader that refused an object, and its input."""
 
@@ -378,22 +405,6 @@ def _timestamps(value: Value) -> Iterator[datetime]:
     elif isinstance(value, Pod):
         times.add(value.started_at)
     yield from sorted((t for t in times if t is not None), key=datetime.isoformat)
-
-
-def with_usual_classes(objects: DeviceObjects, pods: Iterable[Pod]) -> tuple[DeviceObjects, tuple[Note, ...]]:
-    """Return the device objects with missing DeviceClasses added, and a note for each added class.
-
-    A class is added if a claim, template or pod uses it and it belongs to a well-known driver.
-    """
-    specs = (*(claim.spec for claim in objects.claims), *(template.spec for template in objects.templates))
-    used = {one.device_class for spec in specs for request in spec.requests for one in request}
-    resources = {name for pod in pods for name, _ in pod.requests.extended if name.startswith(CLASS_RESOURCE)}
-    used |= {name.removeprefix(CLASS_RESOURCE) for name in resources}
-    missing = used - {one.meta.name for one in objects.classes}
-    added = tuple(one for one in USUAL_CLASSES if one.meta.name in missing)
-    sentence = "not in the files; assumed to be as its driver installs it"
-    notes = tuple(Note("", "DeviceClass", one.meta.name, "", sentence) for one in added)
-    return msgspec.structs.replace(objects, classes=(*objects.classes, *added)), notes
 
 
 class _Metadata(msgspec.Struct, rename="camel"):

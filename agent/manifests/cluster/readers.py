@@ -14,13 +14,14 @@ from agent.manifests import (
     parse_node_overlay,
     parse_node_pool,
 )
+from agent.manifests.cluster.devices import OLD_API, ComputeDomain, as_v1, compute_domain
 from agent.manifests.cluster.filled import as_node, as_pod, as_volume_claim, encoded, inside_namespace
-from agent.model.devices import DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice
+from agent.model.devices import DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice
 from agent.model.ec2 import KubeletSettings, NodeClass, PlacementGroup, Subnet
 from agent.model.kubernetes import (
     Condition,
     DaemonSet,
-    GangSize,
+    GangSpec,
     Namespace,
     Node,
     NodeClaim,
@@ -95,16 +96,18 @@ Value = (
     | AttachLimits
     | Namespace
     | PriorityClass
-    | GangSize
+    | GangSpec
     | DeviceClass
     | ResourceSlice
     | ResourceClaim
     | ResourceClaimTemplate
+    | DeviceTaintRule
+    | ComputeDomain
 )
 
-_POD_GROUPS: Final = tuple((version.partition("/")[0], "PodGroup") for version in pod_groups.API_VERSIONS)
+_POD_GROUPS: Final = tuple((versions[0].partition("/")[0], "PodGroup") for versions in pod_groups.APIS)
 READERS: Final[Mapping[tuple[str, str], Callable[[Document, bytes | msgspec.Raw], Value]]] = {
-    **dict.fromkeys(_POD_GROUPS, lambda _, raw: pod_groups.gang_size(raw)),
+    **dict.fromkeys(_POD_GROUPS, lambda _, raw: pod_groups.gang_spec(raw)),
     ("", "Pod"): lambda _, raw: as_pod(raw),
     ("", "Node"): lambda _, raw: as_node(raw),
     ("karpenter.sh", "NodeClaim"): lambda _, raw: wire.node_claim(raw),
@@ -124,6 +127,8 @@ READERS: Final[Mapping[tuple[str, str], Callable[[Document, bytes | msgspec.Raw]
     ("resource.k8s.io", "ResourceSlice"): lambda _, raw: devices.resource_slice(raw),
     ("resource.k8s.io", "ResourceClaim"): lambda _, raw: devices.resource_claim(raw),
     ("resource.k8s.io", "ResourceClaimTemplate"): lambda _, raw: devices.resource_claim_template(raw),
+    ("resource.k8s.io", "DeviceTaintRule"): lambda _, raw: devices.device_taint_rule(raw),
+    ("resource.nvidia.com", "ComputeDomain"): lambda _, raw: compute_domain(raw),
 }
 """The reader function for each API group and kind. Each may raise ``WireFault``."""
 _NAMESPACED: Final = frozenset(
@@ -135,6 +140,7 @@ _NAMESPACED: Final = frozenset(
         ("apps", "DaemonSet"),
         ("resource.k8s.io", "ResourceClaim"),
         ("resource.k8s.io", "ResourceClaimTemplate"),
+        ("resource.nvidia.com", "ComputeDomain"),
     }
 )
 
@@ -142,6 +148,8 @@ _NAMESPACED: Final = frozenset(
 def value_of(document: Document) -> Value:
     """Return a document's model object, with a missing namespace filled in. Raises ``WireFault`` or ``TextError``."""
     kind = (document.group, document.kind)
+    if document.api_version == OLD_API:
+        document = msgspec.structs.replace(document, content=dict(as_v1(document.obj)))
     read, content = READERS[kind], document.content
     if isinstance(content, msgspec.Raw):
         value = read(document, content)

@@ -18,12 +18,17 @@ MAX_REPLICAS: Final = 100_000
 WORKLOADS: Final = frozenset(
     {("apps", "Deployment"), ("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("batch", "Job"), ("batch", "CronJob")}
 )
+_ROLES: Final = {"MPIJob": "mpiReplicaSpecs", "PyTorchJob": "pytorchReplicaSpecs"}
+"""The field that has the launcher, workers and so on, for each of Kubeflow's jobs."""
+_SCALABLE: Final = (
+    WORKLOADS | {("kubeflow.org", kind) for kind in _ROLES} | {("leaderworkerset.x-k8s.io", "LeaderWorkerSet")}
+)
 HOOK: Final = "helm.sh/hook"
 _UNUSUAL_HOOKS: Final = frozenset({"test", "test-success", "test-failure"}) | {
     f"{when}-{what}" for when in ("pre", "post") for what in ("delete", "rollback")
 }
 """Hooks that run when somebody tests, removes or rolls back a Helm release, but not while it is installed."""
-_ENDED: Final = frozenset({"Complete", "Failed"})
+_ENDED: Final = frozenset({"Complete", "Succeeded", "Failed"})
 
 
 class Workload(msgspec.Struct, gc=False):
@@ -98,7 +103,7 @@ class _Status(msgspec.Struct, gc=False):
 
     @property
     def has_ended(self) -> bool:
-        """Whether the Job has completed or failed."""
+        """Whether the job has completed or failed."""
         return any(c.type in _ENDED and c.status == "True" for c in self.conditions or ())
 
 
@@ -175,7 +180,7 @@ def scale_workloads(
     found, missing = list[Document](), set(replicas)
     for document in documents:
         names = {document.name, f"{document.kind.lower()}/{document.name}"} & replicas.keys()
-        if names and (document.group, document.kind) in WORKLOADS:
+        if names and (document.group, document.kind) in _SCALABLE:
             missing -= names
             obj = _with_replicas(document.obj, replicas[max(names, key=len)])
             found.append(msgspec.structs.replace(document, content=obj))
@@ -185,8 +190,14 @@ def scale_workloads(
 
 
 def _with_replicas(obj: Mapping[str, Any], count: int) -> dict[str, Any]:
-    """Return a copy of the workload with ``count`` replicas. For a Job or CronJob, sets parallelism and completions."""
+    """Return a copy of the workload with ``count`` replicas.
+
+    For a Job or CronJob, sets parallelism and completions. For one of Kubeflow's jobs, sets the number of workers.
+    """
     spec = mapping(obj, "spec")
+    if field := _ROLES.get(str(obj.get("kind"))):
+        roles = mapping(spec, field)
+        return {**obj, "spec": {**spec, field: {**roles, "Worker": {**mapping(roles, "Worker"), "replicas": count}}}}
     if obj.get("kind") == "CronJob":
         return {
             **obj,
