@@ -5,7 +5,20 @@ from pathlib import Path
 import pytest
 
 from tests.core.device_plans import actions, bought, gpu_node, gpu_pool, plan, refusals, user
-from tests.device_objects import NVIDIA, Json, claiming, request, resource_claim, taint_rule, template, tolerating
+from tests.device_objects import (
+    GPU_PRESENT,
+    NVIDIA,
+    Json,
+    claiming,
+    gpu_class,
+    nvidia_driver,
+    request,
+    resource_claim,
+    taint_rule,
+    template,
+    tolerating,
+)
+from tests.report.plans import planned, written
 
 
 def wanting(pods: str = "p", **fields: object) -> list[Json]:
@@ -68,3 +81,26 @@ def test_a_running_pod_is_not_moved_to_devices_that_would_be_tainted(tmp_path: P
     )
     assert len(actions(plan(tmp_path, *there), "disrupt")) == 1
     assert plan(tmp_path, *there, taint_rule("r", driver=NVIDIA))["actions"] == plan(tmp_path, *there[1:])["actions"]
+
+
+@pytest.mark.parametrize(("labels", "nodes"), [({GPU_PRESENT: "true"}, 0), ({}, 1)])
+def test_a_rule_stops_an_extended_resource_only_where_the_driver_serves_it(
+    tmp_path: Path, labels: dict[str, str], nodes: int
+) -> None:
+    pool = gpu_pool()
+    pool["spec"]["template"]["metadata"] = {"labels": labels}
+    driver = (gpu_class(extendedResourceName="nvidia.com/gpu"), nvidia_driver())
+    answer = plan(tmp_path, pool, *driver, taint_rule("recall"), claiming("p", **{"nvidia.com/gpu": "1"}))
+    assert (len(bought(answer)), "DeviceTaintRule recall" in refusals(answer)) == (nodes, not nodes)
+
+
+@pytest.mark.parametrize(("rules", "is_paused"), [([taint_rule("r")], False), ([taint_rule("r", pool="n")], True)])
+def test_a_node_that_joins_under_a_rule_for_all_nodes_leaves_no_pause_behind(
+    tmp_path: Path, rules: list[Json], is_paused: bool
+) -> None:
+    there = gpu_node("n", "g4dn.xlarge")
+    there[0]["status"]["conditions"].pop()
+    listed = {"apiVersion": "v1", "kind": "List", "items": [gpu_pool(), *there, *rules, *wanting()]}
+    saved = tmp_path / "snapshot.json"
+    planned(["-f", written(tmp_path, "objects.json", listed), "--now", "2026-11-21T12:00:00Z", "--save", str(saved)])
+    assert ("DevicesMissing" in saved.read_text()) == is_paused

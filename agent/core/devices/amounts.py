@@ -31,10 +31,10 @@ from agent.core.devices.allocation import (
     variants,
 )
 from agent.core.devices.inventories import Inventories
-from agent.core.scheduling.taints import describe, tolerates, untolerated
-from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, Undecided, qualified
+from agent.core.devices.refusals import why_no_type
+from agent.core.scheduling.taints import tolerates
+from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, qualified
 from agent.model.names import NodeName
-from agent.model.reasons import count
 from agent.model.resources import ALLOCATIONS, DEVICES, TOO_MANY_DEVICES, ZERO, Resources
 
 _WHOLE_NODE: Final = 1 << 10
@@ -42,11 +42,6 @@ _WHOLE_NODE: Final = 1 << 10
 _CAPACITY: Final = f"{ALLOCATIONS}capacity-"
 _COUNTER: Final = f"{ALLOCATIONS}counter-"
 _PAUSED: Final = f"{ALLOCATIONS}paused-"
-_ALL: Final = (
-    "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
-    f"gets at most {MOST_DEVICES}; use count"
-)
-_OVERLAY: Final = "a NodeOverlay can describe more devices (docs/devices.md)"
 
 
 class Demand(msgspec.Struct, frozen=True):
@@ -90,6 +85,7 @@ class Amounts:
         self._inventories, self._matches = inventories, matches
         self._everywhere = inventories.everywhere()
         self._demands: dict[tuple[ClaimSpec, ...], Demand] = {}
+        self._nodes: dict[tuple[DeviceRequest, ...], tuple[NodeName, ...]] = {}
         self._drivers: dict[str, str] = {}
         self._counted: dict[str, tuple[Variant, ...]] = {}
         self._supplies: dict[Inventory, dict[str, int]] = {}
@@ -150,13 +146,15 @@ class Amounts:
         alternatives = self._counted.get(resource, ()) if specs is None else self.demand(specs).alternatives
         return self._fits(alternatives, [Inventory(tuple(devices))])
 
-    def nodes_with(self, requests: Sequence[DeviceRequest]) -> list[NodeName]:
+    def nodes_with(self, requests: tuple[DeviceRequest, ...]) -> tuple[NodeName, ...]:
         """Return the nodes that have published devices for each of the requests, whether or not they are allocated."""
         if any(request.device_class not in self._classes for request in requests):
-            return []
-        each = [tuple(variants((ClaimSpec(((request,),)),), self._classes)) for request in requests]
-        published = self._inventories.published.items()
-        return sorted(node for node, devices in published if all(self._fits(one, [Inventory(devices)]) for one in each))
+            return ()
+        if requests not in self._nodes:
+            each = [tuple(variants((ClaimSpec(((request,),)),), self._classes)) for request in requests]
+            nodes = ((node, [Inventory(devices)]) for node, devices in sorted(self._inventories.published.items()))
+            self._nodes[requests] = tuple(node for node, there in nodes if all(self._fits(one, there) for one in each))
+        return self._nodes[requests]
 
     def demand(self, specs: tuple[ClaimSpec, ...]) -> Demand:
         """Return the resource requests that stand for these claims together. The result is cached."""
@@ -275,7 +273,8 @@ class Amounts:
         for name, amount in (entry for r in first.requests for entry in self._least_consumption(r).items()):
             self._sizes[name].add(amount)
         self._counters |= Counter({name: amount for name, amount in requests.extended if name.startswith(_COUNTER)})
-        refusal = "" if self._fits(alike, self._inventories.of_type.values()) else self._refusal(first)
+        has_type = self._fits(alike, self._inventories.of_type.values())
+        refusal = "" if has_type else why_no_type(first, self._classes, self._inventories, self._matches)
         if refusal or not all(self._is_implied(alike, requests, inventory) for inventory in self._everywhere):
             name = _digest_resource(alike, TOO_MANY_DEVICES if self._is_too_many(first) else ALLOCATIONS)
             self._counted[name] = alike
@@ -329,53 +328,6 @@ class Amounts:
                     drivers.add(device.driver)
             self._drivers[device_class] = drivers.pop() if len(drivers) == 1 else ""
         return self._drivers[device_class]
-
-    def _refusal(self, variant: Variant) -> str:
-        """Return a message that explains why no instance type has the devices that the variant asks for."""
-        inventories = list(dict.fromkeys(self._inventories.of_type.values()))
-        for request in variant.requests:
-            devices = list(dict.fromkeys(device for inventory in inventories for device in inventory.free))
-            of_class = len(self._classes[request.device_class].selectors)
-            for number, selector in enumerate(request.selectors):
-                if not (selected := [device for device in devices if self._matches(selector, device) is True]):
-                    unknown = f"no instance type is known to have devices of DeviceClass {request.device_class}"
-                    return self._why_no_match(selector, devices) if number >= of_class else f"{unknown}; {_OVERLAY}"
-                devices = selected
-            if not (devices := [device for device in devices if consumption(request, device) is not None]):
-                asked = " and ".join(name for name, _ in request.capacity)
-                return f"no instance type is known to have a device with as much {asked} as its capacity.requests ask"
-            if not (tolerated := [device for device in devices if tolerates(request.tolerations, device.taints)]):
-                return self._why_tainted(request, devices[0])
-            devices = tolerated
-            most = max((sum(device in devices for device in inventory.free) for inventory in inventories), default=0)
-            if most < (request.count or 1):
-                wanted = count(request.count or 1, "device")
-                return f"it claims {wanted} of DeviceClass {request.device_class}, and no type has more than {most}"
-        attributes = " and ".join(dict.fromkeys(constraint.attribute for constraint, _ in variant.constraints))
-        together = f"with its constraint on {attributes}" if attributes else "together"
-        advice = f"; {_ALL}" if variant.claims_for_all else ""
-        return f"no instance type is known to have all the devices that it claims {together}{advice}"
-
-    def _why_tainted(self, request: DeviceRequest, device: Device) -> str:
-        """Return the message for a request that does not tolerate a taint of a new node's device."""
-        taint = untolerated(request.tolerations, device.taints) or device.taints[0]
-        rules = (f"DeviceTaintRule {rule.meta.name}" for rule in self._inventories.taint_rules if rule.taint == taint)
-        return (
-            f"{next(rules, 'a NodeOverlay')} taints the devices of new nodes with {describe(taint)}; remove the taint, "
-            "or tolerate it in the claim without tolerationSeconds"
-        )
-
-    def _why_no_match(self, selector: str, devices: Sequence[Device]) -> str:
-        """Return why the selector matches none of the devices."""
-        verdicts = [self._matches(selector, device) for device in devices]
-        text, undecided = " ".join(selector.split()), [one for one in verdicts if isinstance(one, Undecided)]
-        known = {a.name.partition("/")[2] for device in devices for a in device.attributes if a.kind != "unknown"}
-        known |= {capacity.name.partition("/")[2] for device in devices for capacity in device.capacities}
-        if missing := next((one.missing for one in undecided if one.missing and one.missing not in known), ""):
-            return f"it selects devices by {missing}: no new node can promise that"
-        if error := next((one.error for one in undecided if one.error), ""):
-            return f"its selector `{text}` cannot be evaluated: {error}"
-        return f"no instance type is known to have a device for which `{text}` is true"
 
 
 def _creation(device_class: DeviceClass) -> float:

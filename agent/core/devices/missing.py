@@ -18,6 +18,7 @@ from agent.core.devices.amounts import Amounts
 from agent.core.devices.drivers import EFA, NEURON, NVIDIA
 from agent.core.devices.inventories import Inventories
 from agent.core.devices.pods import ClaimingPods
+from agent.core.devices.refusals import who_taints
 from agent.core.lifecycle.claims import NEVER_READY
 from agent.core.lifecycle.node_pools import generations
 from agent.core.provisioning.node_templates import SIMULATED, pool_labels
@@ -71,20 +72,21 @@ def missing_devices_of(
         daemonsets = _daemonsets_of(driver, snapshot.daemonsets)
         affected = defaultdict[str, list[str]](list)
         for kind in snapshot.instance_types.get(pool.node_class, ()):
-            inventory = inventories.of_type.get((pool.node_class, kind.name))
-            # A device plugin may provide a resource such as nvidia.com/gpu where the driver does not run.
-            if inventory is None or (kind.capacity.amount(resource) and not resource.startswith(DEVICES)):
+            inventory = inventories.of_type.get((pool.node_class, kind.name), Inventory())
+            devices = [device for device in inventory.free if device.driver == driver]
+            if not devices or (labels := of_pool & _labels_of(kind)).conflict is not None:
                 continue
-            labels = of_pool & _labels_of(kind)
-            if labels.conflict is not None or all(device.driver != driver for device in inventory.free):
-                continue
-            if driver in absent:
+            reasons = [_why_not_running(one, pool, labels, snapshot.daemonsets) for one in daemonsets]
+            if kind.capacity.amount(resource) and not resource.startswith(DEVICES):
+                # A device plugin may provide a resource such as nvidia.com/gpu, but only where the driver does not run.
+                is_tainted = "" in reasons and all(device.taints for device in devices)
+                why = f"{who_taints(devices[0].taints[0], inventories.taint_rules)}; remove it" if is_tainted else ""
+            elif driver in absent:
                 why = (
                     f"no DaemonSet of the DRA driver {driver} was found; install the driver, or give its DaemonSet "
                     f"the label {DRIVER_LABEL}={driver}"
                 )
             else:
-                reasons = [_why_not_running(one, pool, labels, snapshot.daemonsets) for one in daemonsets]
                 why = reasons[0] if reasons and all(reasons) else _why_fractional(driver, kind, of_pool)
             if why:
                 affected[why].append(kind.name)
@@ -215,10 +217,10 @@ class Failures:
         """Yield a failure for each kind of device that the node has not published within ``NEVER_READY`` of joining."""
         if claim.is_true("Initialized") or node.ready != "True" or self._cluster.snapshot.now < since + NEVER_READY:
             return
-        expected = self._expected(claim).free
+        # A rule that taints the devices of all new nodes stops purchases by itself, and only while it exists.
+        tainted = {DEVICES + device.driver for device in self._expected(claim).free if device.taints}
         for name, _ in claim.requests.extended:
-            # While a rule taints the devices of all new nodes, it is not the pool that needs mending.
-            if any(device.taints for device in expected) and not self._amounts.is_offered(name, expected):
+            if name in tainted and not self._amounts.is_offered(name, self._expected(claim).free):
                 continue
             if (name.startswith(DEVICES) or name in self._amounts.served) and not self._offers(node, name):
                 why = (

@@ -131,7 +131,7 @@ class ClaimingPods:
     def _restrict_to_existing(self, use: _Use, spec: ClaimSpec) -> None:
         """Restrict a pod with admin access to the existing nodes that have its devices."""
         use.refusal = "it claims devices with adminAccess, which is for watching devices; no node is bought for that"
-        if nodes := tuple(self._amounts.nodes_with(spec.admin_requests)):
+        if nodes := self._amounts.nodes_with(spec.admin_requests):
             use.terms = _intersect_terms(use.terms, ((Requirement(names.HOSTNAME, "In", nodes),),))
         else:
             use.fault = use.refusal
