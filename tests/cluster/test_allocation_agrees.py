@@ -32,6 +32,8 @@ from tests.report.plans import node, planned, written
 ANY = resource("DeviceClass", NVIDIA, {})
 ATTRIBUTES = f"device.attributes['{NVIDIA}']"
 CASES, PODS = 90, 5
+REFUSALS = ('"Unschedulable"', "claim constraint would not be satisfied", "exceeds the claim limit")
+"""What the scheduler says of a pod that it will never bind. After its other errors, it may succeed."""
 
 
 @pytest.fixture(scope="module")
@@ -89,6 +91,8 @@ def partitioned_gpus(name: str, dice: random.Random) -> list[Json]:
     gpus = [partitioned(f"gpu-{number}", {"string": str(number)}) for number in range(dice.randint(1, 2))]
     devices = [device for gpu in gpus for device in gpu["devices"]]
     profiles = dice.choices(("1g.5gb", "1g.5gb", "2g.10gb", "3g.20gb", "whole"), k=dice.randint(1, 4))
+    if dice.random() < 1 / 3:
+        profiles = ["1g.5gb", "1g.5gb", "2g.10gb", "3g.20gb"]  # they fit only if the first choices are taken back
     requests = [request(f"{ATTRIBUTES}.profile == '{one}'", name=f"r{n}") for n, one in enumerate(profiles)]
     together = [{"matchAttribute": f"{NVIDIA}/parentUUID"}]
     counters = [counter for gpu in gpus for counter in gpu["sharedCounters"]]
@@ -116,9 +120,8 @@ def bound_by_scheduler(plane: ControlPlane, cases: dict[str, tuple[list[Json], l
         return plane.api("GET", "/api/v1/namespaces/default/pods")[1]["items"]
 
     def is_decided(pod: Json) -> bool:
-        # Of the scheduler's errors, only that about a constraint is not retried with success.
         said = json.dumps(pod["status"].get("conditions", ()))
-        return "nodeName" in pod["spec"] or '"Unschedulable"' in said or "claim constraint" in said
+        return "nodeName" in pod["spec"] or any(refusal in said for refusal in REFUSALS)
 
     # The scheduler sees nodes and slices in order. So it knows them all once it has bound a pod to the last node.
     last = f"last-{next(iter(cases))}"
