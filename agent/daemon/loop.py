@@ -16,7 +16,7 @@ from agent.core.decide import decide
 from agent.core.lifecycle.holds import write
 from agent.core.lifecycle.memory import absorb
 from agent.core.parts import FaultBarrier
-from agent.core.scheduling.pods import gang_specs, pending
+from agent.core.scheduling.pods import gang_sizes, pending
 from agent.daemon.act import Actor
 from agent.daemon.batch import BatchWindow
 from agent.daemon.consolidating import Consolidating
@@ -153,7 +153,7 @@ class Loop:
         # `joinery replace` marks one node after the other, and their pods share new nodes, too.
         replaced = (node.meta.uid for node in snapshot.nodes if names.REPLACE in node.meta.labels)
         waiting = pending(snapshot)
-        closed = self.batch.offer((*(pod.meta.uid for pod in waiting), *gang_specs(waiting), *replaced), now)
+        closed = self.batch.offer((*(pod.meta.uid for pod in waiting), *gang_sizes(waiting), *replaced), now)
         return msgspec.structs.replace(
             snapshot,
             provision=snapshot.provision and closed,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.scheduling.pods import gang_specs
+from agent.core.scheduling.pods import gang_sizes
 from agent.daemon.batch import BatchWindow
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Node, Pod
@@ -88,10 +88,10 @@ def test_nothing_is_bought_for_a_gang_with_one_pod_that_no_node_holds() -> None:
 
 def test_a_gang_that_shrinks_opens_the_batch_window() -> None:
     window = BatchWindow(timedelta(seconds=1), timedelta(seconds=10))
-    window.offer(gang_specs(gang("a", 8)), NOW)
+    window.offer(gang_sizes(gang("a", 8)), NOW)
     window.decided()
-    assert window.offer(gang_specs(gang("a", 8)), NOW)
-    assert not window.offer(gang_specs(gang("a", 2)), NOW)
+    assert window.offer(gang_sizes(gang("a", 8)), NOW)
+    assert not window.offer(gang_sizes(gang("a", 2)), NOW)
 
 
 def test_what_a_gang_cannot_use_goes_to_others() -> None:

@@ -46,7 +46,7 @@ def pending(snapshot: Snapshot) -> tuple[Pod, ...]:
     return tuple(pod for pod in waiting if pod.key not in provided) if provided else waiting
 
 
-def gang_specs(pods: Iterable[Pod]) -> list[str]:
+def gang_sizes(pods: Iterable[Pod]) -> list[str]:
     """Return ``namespace/gang/size`` for each gang among the pods.
 
     The batch window treats each new string like a new pod, so it keeps waiting while a gang grows or shrinks.
