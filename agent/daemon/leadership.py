@@ -22,6 +22,7 @@ class Leadership:
         self._wake = changed
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
+        self._has_competed = False
         self._role = ""
         """The description of this daemon's role that was logged last."""
         self.failed: BaseException | None = None
@@ -47,9 +48,11 @@ class Leadership:
         return self._lease.holder
 
     def role(self) -> str:
-        """Return this daemon's role as text: "leading", or "standing by" with the current holder of the Lease."""
+        """Return this daemon's role as text: "starting", "leading", or "standing by" with the holder of the Lease."""
         if self._lease.held():
             return "leading"
+        if not self._has_competed:
+            return "starting, and changing nothing yet"
         holder = self._lease.holder
         leader = f"the Lease is held by {holder}" if holder else "the Lease could not be taken"
         return f"standing by, and changing nothing: {leader}"
@@ -68,6 +71,7 @@ class Leadership:
             self._lease.renew()
         else:
             self._lease.try_acquire()
+        self._has_competed = True
         if (role := self.role()) != self._role:
             log.info("lease.leading" if self._lease.held() else "lease.standby", holder=self._lease.holder, why=role)
             self._role = role

@@ -71,6 +71,7 @@ def test_a_standby_logs_once_for_whom_it_stands_by(tmp_path):
     try:
         with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf"))) as api:
             first, second = (Leadership(LeaseLock(api, "joinery-system", "joinery", n), lambda: None) for n in "ab")
+            assert first.role() == "starting, and changing nothing yet"
             with structlog.testing.capture_logs() as logged:
                 for daemon in (first, second, second, first):
                     daemon.compete()

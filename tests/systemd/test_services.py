@@ -75,9 +75,9 @@ def started(machine: Machine) -> Iterator[Machine]:
 
 
 def test_the_daemon_is_ready_when_systemd_says_so_and_runs_as_its_own_user(started: Machine) -> None:
-    about = started.show("joinery", "ActiveState", "SubState", "User", "StatusText", "MainPID")
+    about = started.show("joinery", "ActiveState", "SubState", "User", "MainPID")
     assert (about["ActiveState"], about["SubState"], about["User"]) == ("active", "running", "joinery")
-    assert "nodes" in about["StatusText"]
+    started.wait("the status of a cycle", lambda: "nodes" in started.show("joinery", "StatusText")["StatusText"])
     owner = started.ok("stat", "-c", "%U", f"/proc/{about['MainPID']}").strip()
     assert owner == "joinery"
 
