@@ -100,6 +100,18 @@ UNWRITTEN: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO
 """The errors of a write to a full disk or to a pipe that nobody reads."""
 
 
+@contextmanager
+def _hidden(package: str) -> Iterator[None]:
+    """Make imports of the package fail inside the block, unless it is loaded already."""
+    modules: dict[str, Any] = sys.modules
+    modules.setdefault(package, None)
+    try:
+        yield
+    finally:
+        if modules.get(package, True) is None:
+            del modules[package]
+
+
 class Commands(click.Group):
     """The root command group. It imports each command on demand, because importing all of them is slow."""
 
@@ -119,7 +131,8 @@ class Commands(click.Group):
         if cmd_name not in BRIEF:
             gc.enable()
         name = cmd_name.replace("-", "_") + "_" * keyword.iskeyword(cmd_name)
-        command: click.Command = getattr(importlib.import_module(f"agent.cli.{module}"), name)
+        with _hidden("rich"):  # the CEL library installs it, and structlog would then load its 4 MB for nothing
+            command: click.Command = getattr(importlib.import_module(f"agent.cli.{module}"), name)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature

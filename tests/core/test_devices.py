@@ -372,3 +372,10 @@ def test_the_newest_class_serves_an_extended_resource(tmp_path: Path, newer: str
         created = {"name": name, "creationTimestamp": f"2026-01-0{1 + (name == newer)}T00:00:00Z"}
         classes.append(resource("DeviceClass", name, spec) | {"metadata": created})
     assert bought(plan(tmp_path, *classes, claiming("p", **{"example.com/gpu": "1"}))) == [expected]
+
+
+def test_the_daemon_loads_what_cel_needs_only_with_cel() -> None:
+    run = "import sys; from agent.cli import Commands; Commands().get_command(None, 'run')"
+    code = f"{run}; print('rich' in sys.modules); import cel; print('rich' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["False", "True"]
