@@ -18,8 +18,9 @@ if TYPE_CHECKING:
 _Typed = dict[str, Any]
 _MILLI: Final = 1000
 _VERSION: Final = re.compile(r"([0-9]+)\.([0-9]+)\.([0-9]+)(?:-([0-9A-Za-z.-]+))?(?:\+[0-9A-Za-z.-]+)?")
-_DOMAIN: Final = re.compile(r"""(attributes|capacity)\s*\[\s*["']([^"']+)["']\s*\]""")
-_TOKEN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|cel\.bind\s*\(|.""", re.DOTALL)
+_DOMAIN: Final = re.compile(r"""(attributes|capacity)\s*\[\??\s*["']([^"']+)["']\s*\]""")
+_TOKEN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|cel\.bind\s*\(|\.\?\s*\w+|\[\?|.""", re.DOTALL)
+_PRESENCE_TEST: Final = re.compile(r"\.\?|\[\?|\bhas\s*\(|\bin\b")
 
 
 @functools.lru_cache(maxsize=1 << 16)
@@ -30,8 +31,12 @@ def matches(expression: str, device: Device) -> bool | Undecided:
     """
     if (program := _compile(expression)) is None:
         return Undecided(error="its syntax is wrong or not supported")
+    # A running node will have the attributes whose values are not known yet, so their absence must not decide.
+    unknown = (one.name.partition("/")[2] for one in device.attributes if one.kind == "unknown")
+    if _PRESENCE_TEST.search(expression) and (named := set(re.findall(r"\w+", expression)).intersection(unknown)):
+        return Undecided(missing=min(named))
     try:
-        result = program.execute({"device": _device_variable(device, expression), **_FUNCTIONS})
+        result = program.execute({"device": _device_variable(device, expression), **_functions_of(expression)})
     except KeyError as error:
         return Undecided(missing=str(error.args[0]))
     except (ArithmeticError, LookupError, RuntimeError, TypeError, ValueError) as error:
@@ -45,22 +50,40 @@ def _compile(expression: str) -> "cel.Program | None":
     import cel  # noqa: PLC0415 - it takes 0.3 s and 10 MB, and most clusters have no claims
 
     try:
-        return cel.compile(_without_bindings(expression))
+        return cel.compile(_rewritten(expression))
     except ValueError:
         return None
 
 
-def _without_bindings(expression: str) -> str:
-    """Rewrite ``cel.bind(name, value, body)``, which the library lacks, as ``[value].map(name, body)[0]``."""
+@functools.lru_cache(maxsize=1024)
+def _functions_of(expression: str) -> dict[str, Callable[..., object]]:
+    """Return the functions beyond standard CEL that the expression may call. Each slows down every evaluation."""
+    from cel.stdlib import EXTENSIONS  # noqa: PLC0415 - see _compile
+
+    known = EXTENSIONS["strings"] | EXTENSIONS["sets"] | _FUNCTIONS
+    text = _rewritten(expression)
+    return {name: function for name, function in known.items() if name in text}
+
+
+def _rewritten(expression: str) -> str:
+    """Rewrite the syntax that the library lacks.
+
+    ``cel.bind(name, value, body)`` becomes ``[value].map(name, body)[0]``. ``a.?b`` and ``a[?'b']`` become
+    ``a.optionalEntry('b')``.
+    """
     brackets: list[tuple[str, list[str]]] = [("", [""])]  # each open bracket with its arguments so far
     for token in _TOKEN.findall(expression):
-        if token in {"(", "[", "{"} or token.startswith("cel.bind"):
+        if token.startswith(".?"):
+            brackets[-1][1][-1] += f".optionalEntry('{token[2:].strip()}')"
+        elif token in {"(", "[", "[?", "{"} or token.startswith("cel.bind"):
             brackets.append((token, [""]))
         elif token in {")", "]", "}"} and len(brackets) > 1:
             opening, arguments = brackets.pop()
             if opening.startswith("cel.bind"):
                 name, value, body = arguments
                 brackets[-1][1][-1] += f"[{value}].map({name}, {body})[0]"
+            elif opening == "[?":
+                brackets[-1][1][-1] += f".optionalEntry({','.join(arguments)})"
             else:
                 brackets[-1][1][-1] += opening + ",".join(arguments) + token
         elif token == ",":  # noqa: S105 - a token of the expression
@@ -87,6 +110,14 @@ def _device_variable(device: Device, expression: str) -> dict[str, object]:
         domain, _, name = capacity.name.partition("/")
         fields["capacity"].setdefault(domain, {})[name] = {"quantity": capacity.total}
     return {"driver": device.driver, "allowMultipleAllocations": device.is_shareable, **fields}
+
+
+def _optional_entry(container: "dict[str, object] | cel.OptionalValue", key: str) -> "cel.OptionalValue":
+    """Return the entry of a map, or of an optional map, as an optional."""
+    from cel import OptionalValue  # noqa: PLC0415 - see _compile
+
+    entries = container.or_value({}) if isinstance(container, OptionalValue) else container
+    return OptionalValue.of(entries[key]) if key in entries else OptionalValue.none()
 
 
 def _quantity(text: str) -> _Typed:
@@ -147,6 +178,5 @@ _FUNCTIONS: Final[dict[str, Callable[..., object]]] = {
     "major": lambda version: version["semver"][0],
     "minor": lambda version: version["semver"][1],
     "patch": lambda version: version["semver"][2],
-    "lowerAscii": lambda text: text.encode().lower().decode(),
-    "upperAscii": lambda text: text.encode().upper().decode(),
+    "optionalEntry": _optional_entry,
 }

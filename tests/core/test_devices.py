@@ -91,6 +91,8 @@ def test_a_claim_buys_the_cheapest_type_that_satisfies_it(tmp_path: Path, device
     [
         (request(f"{ATTRIBUTES}.uuid == 'GPU-1'"), "selects devices by uuid: no new node can promise that"),
         (request(f"{ATTRIBUTES}.driverVersion.major() >= 580"), "selects devices by driverVersion"),
+        (request(f"{ATTRIBUTES}.?driverVersion.orValue(semver('1.0.0')).major() < 500"), "by driverVersion"),
+        (request(f"!has({ATTRIBUTES}.uuid)"), "selects devices by uuid"),
         (request(memory_at_least("1Ti")), "no instance type is known to have a device for which"),
         (request(memory_at_least("200Gi")), "0 with the devices that the pod claims; allow types that have such"),
         (request(count=9), "claims 9 devices of DeviceClass gpu.nvidia.com, and no type has more than 8"),
@@ -281,6 +283,11 @@ def test_a_thousand_pods_get_a_thousand_gpus(tmp_path: Path) -> None:
         ("'model' in device.attributes['other.example.com']", False),
         (f"cel.bind(a, {ATTRIBUTES}, cel.bind(b, a.type, b in ['a,)', 'gpu']))", True),
         (f"{ATTRIBUTES}.model == 'x'", Undecided(missing="model")),
+        (f"{ATTRIBUTES}.?reserved.orValue(false) || {ATTRIBUTES}[?'type'].orValue('') != 'gpu'", False),
+        (f"device.attributes[?'{NVIDIA}'].?type.hasValue() && !device.attributes['a.io'].?type.hasValue()", True),
+        (f"device.capacity['{NVIDIA}'].?memory.orValue(quantity('0')).isGreaterThan(quantity('1Gi'))", True),
+        ("'a.?b[?'.size() == 6 && (true ? 1 : 2) == 1", True),
+        (f"{ATTRIBUTES}.productName.split(' ')[1].lowerAscii() == 't4' && sets.contains([1, 2], [2])", True),
         ("device.driver", Undecided(error="its result is not true or false")),
     ],
 )
