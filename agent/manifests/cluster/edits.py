@@ -62,7 +62,7 @@ def simulate_edits(
     pools = {name for kind, name in deleted if kind == "nodepool"}
     heads = {(key[1], key[3]) for key in given}
     kept, notes = list[Document](), list[Note]()
-    rolled = list(_readable_workloads(given.values()))
+    rolled = {workload.selection() for workload in _readable_workloads(given.values())}
     for document in documents:
         if (document.kind.lower(), document.name) in deleted:
             continue

@@ -258,10 +258,11 @@ class _Reading(msgspec.Struct):
         CronJob without a status is treated as if it were running now.
         """
         given = labels_by_namespace(self.all_of(Pod)) if self._workloads else {}
+        exist = functools.cache(functools.partial(has_pods, pods=given))
         for document, part, workload, inside in self._workloads:
             if document.source == CLUSTER:
                 continue  # it has made their pods
-            if workload.replicas == 0 or workload.is_going or workload.is_owned or has_pods(workload, given):
+            if workload.replicas == 0 or workload.is_going or workload.is_owned or exist(workload.selection()):
                 continue
             if document.kind == "CronJob":
                 if workload.is_made:

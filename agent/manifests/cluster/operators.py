@@ -100,15 +100,15 @@ class _LeaderWorkerSet(msgspec.Struct):
             (group.leader_template, "spec.leaderWorkerTemplate.leaderTemplate") if group.leader_template else worker
         )
         for number in range(replicas if size else 0):
-            labels = {f"{_LWS}/name": name, f"{_LWS}/group-index": str(number)}
             # The leader is pod NAME-GROUP, and its workers are NAME-GROUP-1 and so on.
             for (template, path), prefix, count, start in (
                 (leader, name, 1, number),
                 (worker, f"{name}-{number}", size - 1, 1),
             ):
                 placed = _exclusive(template, topology, f"{name}-{number}") if topology else template
+                placed = _labelled(placed, {f"{_LWS}/group-index": str(number)})
                 more = {"ordinals": {"start": start}, "volumeClaimTemplates": group.volume_claim_templates}
-                yield Replicas(prefix, _spec(placed, labels, count) | more, path)
+                yield Replicas(prefix, _spec(placed, {f"{_LWS}/name": name}, count) | more, path)
 
 
 def _require_plannable(count: int, path: str) -> None:

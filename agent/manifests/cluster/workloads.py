@@ -29,6 +29,8 @@ _UNUSUAL_HOOKS: Final = frozenset({"test", "test-success", "test-failure"}) | {
 }
 """Hooks that run when somebody tests, removes or rolls back a Helm release, but not while it is installed."""
 _ENDED: Final = frozenset({"Complete", "Succeeded", "Failed"})
+Selection = tuple[str, Requirements | None]
+"""A namespace, and requirements on the labels of pods in it. None selects no pod."""
 
 
 class Workload(msgspec.Struct, gc=False):
@@ -64,17 +66,14 @@ class Workload(msgspec.Struct, gc=False):
         """Whether the workload has an owner, such as a Deployment. The owner then accounts for the pods."""
         return bool(self.metadata.owner_references)
 
-    def selected(self) -> Requirements | None:
-        """Return the label requirements that identify the workload's pods.
-
-        They come from the selector or, failing that, from the pod template's labels. Returns None if there is neither.
-        """
-        spec = self.spec or _Spec()
+    def selection(self) -> Selection:
+        """Return what identifies the workload's pods: its selector or, failing that, its pod template's labels."""
+        spec, namespace = self.spec or _Spec(), self.metadata.namespace or DEFAULT_NAMESPACE
         if spec.selector is not None and (requirements := spec.selector.model()):
-            return Requirements.of(requirements)
+            return namespace, Requirements.of(requirements)
         made = (spec.template or _Template()).metadata or _TemplateMeta()
         wanted = texts(made.labels)
-        return Requirements.from_labels(wanted) if wanted else None
+        return namespace, Requirements.from_labels(wanted) if wanted else None
 
 
 class _Meta(msgspec.Struct, gc=False, rename="camel"):
@@ -143,11 +142,10 @@ def labels_by_namespace(pods: Iterable[Pod]) -> dict[str, list[dict[str, str]]]:
     return {namespace: list(sets.values()) for namespace, sets in labelled.items()}
 
 
-def has_pods(workload: Workload, pods: Mapping[str, Sequence[Mapping[str, str]]]) -> bool:
-    """Return whether the workload selects any of the pods. ``pods`` is a result of ``labels_by_namespace``."""
-    selected = workload.selected()
-    labelled = pods.get(workload.metadata.namespace or DEFAULT_NAMESPACE, ())
-    return selected is not None and any(selected.admits(labels) for labels in labelled)
+def has_pods(selection: Selection, pods: Mapping[str, Sequence[Mapping[str, str]]]) -> bool:
+    """Return whether a workload's selection has any of the pods. ``pods`` is a result of ``labels_by_namespace``."""
+    namespace, selected = selection
+    return selected is not None and any(selected.admits(labels) for labels in pods.get(namespace, ()))
 
 
 def is_unusual_hook(obj: Mapping[str, Any]) -> bool:
