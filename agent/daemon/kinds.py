@@ -156,7 +156,10 @@ def counted_devices(snapshot: Snapshot, cache: Cache, max_age_seconds: float) ->
     """Return the snapshot with the devices of Dynamic Resource Allocation counted in.
 
     Starts to watch the device kinds once a pod may need them. Until their data is current, the snapshot is returned
-    unchanged, and pods with resource claims stay unsupported. A server that refuses to list DeviceTaintRules has none.
+    unchanged, and pods with resource claims stay unsupported.
+
+    If the server refuses to list DeviceTaintRules, there are none. Those last read still count for ``max_age_seconds``,
+    because a server that is starting may refuse anything.
     """
     if not may_use_devices(snapshot):
         return snapshot
@@ -166,7 +169,8 @@ def counted_devices(snapshot: Snapshot, cache: Cache, max_age_seconds: float) ->
     needed = DEVICE_KINDS if cache.is_refused(TAINT_RULES.name) else watched
     if not all(cache.is_current(kind.name, max_age_seconds) for kind in needed):
         return snapshot
-    return with_devices(snapshot, DeviceObjects(*(cache.items(kind.name) for kind in needed)), matches)
+    recent = watched if cache.age(TAINT_RULES.name) <= max_age_seconds else DEVICE_KINDS
+    return with_devices(snapshot, DeviceObjects(*(cache.items(kind.name) for kind in recent)), matches)
 
 
 def with_min_counts(snapshot: Snapshot, cache: Cache) -> Snapshot:

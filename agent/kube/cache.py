@@ -99,7 +99,7 @@ class Cache:
         return self._watchers[kind].is_awaited
 
     def is_refused(self, kind: str) -> bool:
-        """Return whether the last attempt to read a kind failed because the server does not serve it, or denies it."""
+        """Return whether the server has not known a kind, or has denied reading it, since a watch last worked."""
         return self._watchers[kind].is_refused
 
     def trouble(self, kind: str) -> str:

@@ -131,7 +131,7 @@ class Watcher:
         self.trouble = ""
         """The latest error in reading from the API server; empty once reading works again."""
         self.is_refused = False
-        """Whether the API server does not serve this kind, or denies reading it."""
+        """Whether the API server has not known this kind, or has denied reading it, since a watch last worked."""
         self.unreadable: dict[str, str] = {}
         """Objects that are left out, by key, and why."""
         self._api = api
@@ -221,9 +221,10 @@ class Watcher:
         if isinstance(error, Expired | OlderHistory) or (isinstance(error, NotFound) and self.kind.older_paths):
             self.store.doubt()
         self._raise_if_long_behind(error)
-        was_refused, self.is_refused = self.is_refused, isinstance(error, Denied | NotFound)
-        if self.is_refused and not was_refused and self.kind.may_be_absent:
-            self._owner.wake()  # a decision may be waiting to learn whether the kind exists
+        if isinstance(error, Denied | NotFound) and not self.is_refused:
+            self.is_refused = True
+            if self.kind.may_be_absent:
+                self._owner.wake()  # a decision may be waiting to learn whether the kind exists
         # Expired history is normal after a long disconnection. It is a fault only if it follows another failure.
         ordinary = isinstance(error, Expired) and self._failures == 0
         if not ordinary:
@@ -278,7 +279,7 @@ class Watcher:
         held = {key: entry for key, entry in entries.items() if entry is not None}
         changed = self.store.replace(listing, held, version or 0)
         self._older_since = None
-        self._unsure = self.is_refused = False
+        self._unsure = False
         if changed:
             self._owner.wake()
 
@@ -314,7 +315,7 @@ class Watcher:
             if self._should_stop_watching():
                 return
             self.store.heard()
-            self.trouble = ""
+            self.trouble, self.is_refused = "", False
             for line in watch:
                 self.store.heard()
                 self._apply_event(line)

@@ -99,10 +99,6 @@ class DeviceTaintRule(msgspec.Struct, frozen=True):
     selector: DeviceId = ("", "", "")
     """An empty part matches every device."""
 
-    def selects(self, device: DeviceId) -> bool:
-        """Return whether the rule applies to the device."""
-        return all(wanted in {"", part} for wanted, part in zip(self.selector, device, strict=True))
-
 
 class DeviceClass(msgspec.Struct, frozen=True):
     """A DeviceClass."""

@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
 from agent.daemon.kinds import DEVICE_KINDS, TAINT_RULES, counted_devices
 from agent.kube.api import KubeApi
 from agent.kube.cache import Cache
+from agent.model.resources import Resources
 from tests.build import pod, snapshot
-from tests.device_objects import taint_rule
+from tests.device_objects import NVIDIA, gpu_class, request, resource_claim, taint_rule
 from tests.kube.apiserver import ApiServer
 from tests.kube.observed import NODES, Owner, Wait
 
@@ -82,5 +84,31 @@ def test_claims_wait_for_the_rules_unless_the_server_refuses_to_list_them(
         eventually(lambda: all(cache.is_current(kind.name, 120) for kind in DEVICE_KINDS))
         eventually(lambda: bool(cache.trouble(TAINT_RULES.name)) and bool(owner.faults) == is_fault)
         assert (counted_devices(claiming, cache, 120) is not claiming) == is_counted
+    finally:
+        cache.stop()
+
+
+def test_a_rule_outlasts_a_short_refusal(server: ApiServer, api: KubeApi, owner: Owner, eventually: Wait) -> None:
+    def refusal() -> str:
+        return counted_devices(claiming, cache, 120).pods[0].device_refusal
+
+    api_path = "/apis/resource.k8s.io/v1"
+    server.put(f"{api_path}/devicetaintrules/recall", taint_rule("recall"))
+    server.put(f"{api_path}/deviceclasses/{NVIDIA}", gpu_class())
+    server.put(f"{api_path}/namespaces/default/resourceclaims/gpu", resource_claim("gpu", request()))
+    claiming = snapshot(pods=(wire.pod(json.dumps(CLAIMING).encode()),))
+    with_gpu = {
+        name: tuple(replace(kind, capacity=kind.capacity + Resources.of({"nvidia.com/gpu": 1})) for kind in kinds)
+        for name, kinds in claiming.instance_types.items()
+    }
+    claiming = replace(claiming, instance_types=with_gpu)
+    cache = Cache(api, (*DEVICE_KINDS, TAINT_RULES), wake=owner.wake, on_fault=owner.faults.append)
+    try:
+        eventually(lambda: "recall" in refusal() and server.count("GET", "devicetaintrules", watch="true") == 1)
+        for _ in range(100):
+            server.fail("GET", "devicetaintrules", 403)
+        server.cut_watches()
+        eventually(lambda: cache.is_refused(TAINT_RULES.name))
+        assert "recall" in refusal()
     finally:
         cache.stop()

@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import product
 
 import msgspec
 from msgspec.structs import replace
@@ -10,7 +11,7 @@ from agent.core.devices.allocation import ALLOCATED, Consumable, Inventory
 from agent.core.devices.drivers import EFA, SHARING, expected_devices, expected_names
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model.devices import Device, DeviceId, DeviceObjects, DeviceTaintRule, ResourceSlice, qualified
-from agent.model.kubernetes import NodeClaim
+from agent.model.kubernetes import NodeClaim, Taint
 from agent.model.names import ClassName, NodeName
 from agent.model.plan import Snapshot
 
@@ -28,7 +29,7 @@ class Inventories(msgspec.Struct, frozen=True):
     published: dict[NodeName, tuple[Device, ...]]
     """All devices of each node, whether free or taken."""
     taint_rules: tuple[DeviceTaintRule, ...]
-    """The rules that keep devices from being allocated. Their taints are on the devices."""
+    """Their taints are already on the devices."""
 
     @classmethod
     def of(cls, snapshot: Snapshot, objects: DeviceObjects) -> "Inventories":
@@ -36,7 +37,9 @@ class Inventories(msgspec.Struct, frozen=True):
 
         A published device counts as taken if it is allocated to a ResourceClaim and not shared.
         """
-        rules = tuple(rule for rule in objects.taint_rules if rule.taint is not None)
+        taints = defaultdict[tuple[str, ...], list[Taint]](list)
+        for rule in objects.taint_rules:
+            taints[rule.selector] += [rule.taint] if rule.taint else []
         # kube-scheduler allocates before it binds. The pod still asks for those devices, so they count as free.
         unbound = {pod.meta.uid for pod in snapshot.pods if pod.node_name is None and pod.meta.uid}
         claims = (claim for claim in objects.claims if claim.extended_resources_of not in unbound)
@@ -45,7 +48,7 @@ class Inventories(msgspec.Struct, frozen=True):
             allocated[key].update({qualified(name, key[0]): amount for name, amount in consumed})
         named = defaultdict[NodeName | None, list[tuple[DeviceId, Device]]](list)
         for node, key, device in _published_devices(objects.slices):
-            named[node].append((key, _with_taints(device, key, rules)))
+            named[node].append((key, _with_taints(device, key, taints)))
         overlays = sorted((o for o in snapshot.overlays if o.devices and not o.faults), key=lambda o: -o.weight)
         listed = frozenset(node_class.name for node_class in snapshot.classes if node_class.network_interfaces)
         of_type, on_sale = dict[tuple[ClassName, str], Inventory](), set[Inventory]()
@@ -54,14 +57,15 @@ class Inventories(msgspec.Struct, frozen=True):
             pools = [Requirements.of(pool.requirements) for pool in snapshot.pools if pool.node_class == node_class]
             for kind in kinds:
                 if devices := expected_devices(kind, overlays, sharing.get(node_class, "")):
-                    if rules:
-                        devices = tuple(_with_taints(device, key, rules) for key, device in expected_names(devices))
+                    if taints:
+                        devices = tuple(_with_taints(device, key, taints) for key, device in expected_names(devices))
                     of_type[node_class, kind.name] = Inventory(devices)
                     if any(type_labels(kind.requirements).overlaps(pool) for pool in pools):
                         on_sale.add(Inventory(devices))
         of_node = {node: _inventory(devices, allocated) for node, devices in named.items() if node}
         published = {node: (*inventory.free, *inventory.taken) for node, inventory in of_node.items()}
-        return cls(of_node, of_type, frozenset(on_sale), tuple(d for _, d in named[None]), listed, published, rules)
+        unattached = tuple(device for _, device in named[None])
+        return cls(of_node, of_type, frozenset(on_sale), unattached, listed, published, objects.taint_rules)
 
     def everywhere(self) -> set[Inventory]:
         """Return the distinct inventories of nodes and types."""
@@ -103,9 +107,12 @@ def _inventory(
     return Inventory(tuple(free), tuple(taken), tuple(consumed.items()))
 
 
-def _with_taints(device: Device, key: DeviceId, rules: Iterable[DeviceTaintRule]) -> Device:
-    """Return the device with the taints of the rules that select it."""
-    added = tuple(rule.taint for rule in rules if rule.taint is not None and rule.selects(key))
+def _with_taints(device: Device, key: DeviceId, taints: Mapping[tuple[str, ...], Sequence[Taint]]) -> Device:
+    """Return the device with the taints that rules put on it. ``taints`` has those of each rule's selector."""
+    if not taints:
+        return device
+    selectors = product(*((part, "") for part in key))
+    added = tuple(taint for selector in selectors for taint in taints.get(selector, ()))
     return replace(device, taints=(*device.taints, *added)) if added else device
 
 
