@@ -57,7 +57,7 @@ test-cluster: $(STAMP)  ## Test with a real control plane and Kueue (the first b
 test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's tools
 	$(PYTEST) tests/system
 
-test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about three minutes)
+test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about ten minutes)
 	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 tests/virtual
 
 test-systemd: $(STAMP)  ## Run the units under a real systemd (needs root and cgroup v2)
@@ -89,7 +89,7 @@ bench: $(STAMP)  ## Measure everything in benchmarks/README.md
 	$(BIN)/python tests/cluster/build.py
 	$(BIN)/python -m benchmarks
 
-hours: $(STAMP)  ## Play 10,000 hours of clusters with failures in virtual time (about an hour)
+hours: $(STAMP)  ## Play 10,000 hours of clusters with failures in virtual time (several hours)
 	$(BIN)/python -m benchmarks.hours
 
 generate: $(STAMP)  ## Write the CRDs, their documentation and Terraform's scripts
