@@ -53,8 +53,14 @@ def test_no_node_is_bought_whose_devices_a_rule_would_taint(
 
 
 def test_the_refusal_names_the_rule(tmp_path: Path) -> None:
-    why = refusals(plan(tmp_path, taint_rule("recall", driver=NVIDIA), *wanting()))
+    rules = (taint_rule("adapters", driver="dra.net"), taint_rule("recall", driver=NVIDIA))
+    why = refusals(plan(tmp_path, *rules, *wanting()))
     assert "DeviceTaintRule recall taints the devices of new nodes with example.com/unhealthy=true:NoSchedule" in why
+
+
+def test_a_count_that_leaves_out_tainted_devices_says_so(tmp_path: Path) -> None:
+    why = refusals(plan(tmp_path, taint_rule("r", device="gpu-0"), *wanting(count=8)))
+    assert "no type has more than 7 whose taints it tolerates" in why
 
 
 @pytest.mark.parametrize(("tolerations", "nodes"), [([], 1), (tolerating(), 0)])

@@ -79,8 +79,9 @@ def missing_devices_of(
             reasons = [_why_not_running(one, pool, labels, snapshot.daemonsets) for one in daemonsets]
             if kind.capacity.amount(resource) and not resource.startswith(DEVICES):
                 # A device plugin may provide a resource such as nvidia.com/gpu, but only where the driver does not run.
-                is_tainted = "" in reasons and all(device.taints for device in devices)
-                why = f"{who_taints(devices[0].taints[0], inventories.taint_rules)}; remove it" if is_tainted else ""
+                if "" not in reasons or not all(device.taints for device in devices):
+                    continue
+                why = f"{who_taints(devices[0].taints[0], driver, inventories.taint_rules)}; remove it"
             elif driver in absent:
                 why = (
                     f"no DaemonSet of the DRA driver {driver} was found; install the driver, or give its DaemonSet "

@@ -36,20 +36,22 @@ def why_no_type(
         usable = {device for device in devices if tolerates(request.tolerations, device.taints)}
         if not usable and (taint := untolerated(request.tolerations, devices[0].taints)) is not None:
             advice = "remove the taint, or tolerate it in the claim without tolerationSeconds"
-            return f"{who_taints(taint, inventories.taint_rules)}; {advice}"
+            return f"{who_taints(taint, devices[0].driver, inventories.taint_rules)}; {advice}"
         most = max((sum(device in usable for device in inventory.free) for inventory in of_types), default=0)
         if most < (request.count or 1):
             wanted = count(request.count or 1, "device")
-            return f"it claims {wanted} of DeviceClass {request.device_class}, and no type has more than {most}"
+            which = " whose taints it tolerates" if len(usable) < len(devices) else ""
+            return f"it claims {wanted} of DeviceClass {request.device_class}, and no type has more than {most}{which}"
     attributes = " and ".join(dict.fromkeys(constraint.attribute for constraint, _ in variant.constraints))
     together = f"with its constraint on {attributes}" if attributes else "together"
     advice = f"; {_ALL}" if variant.claims_for_all else ""
     return f"no instance type is known to have all the devices that it claims {together}{advice}"
 
 
-def who_taints(taint: Taint, rules: Iterable[DeviceTaintRule]) -> str:
-    """Return a sentence that names the source of a taint on the devices of new nodes."""
-    named = (f"DeviceTaintRule {rule.meta.name}" for rule in rules if rule.taint == taint and not rule.selector[1])
+def who_taints(taint: Taint, driver: str, rules: Iterable[DeviceTaintRule]) -> str:
+    """Return a sentence that names the source of a taint on this driver's devices on new nodes."""
+    for_all_pools = {(driver, ""), ("", "")}
+    named = (f"DeviceTaintRule {r.meta.name}" for r in rules if r.taint == taint and r.selector[:2] in for_all_pools)
     return f"{next(named, 'a NodeOverlay')} taints the devices of new nodes with {describe(taint)}"
 
 
