@@ -23,18 +23,19 @@ from agent.model.devices import (
     ResourceSlice,
     qualified,
 )
-from agent.model.kubernetes import Taint, Toleration
+from agent.model.kubernetes import Taint
 from agent.model.names import NodeName
 from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
 from agent.wire.objects import WireFault, WireMeta
+from agent.wire.pods import WireToleration
 from agent.wire.reading import reader
 
 API_VERSION: Final = "resource.k8s.io/v1"
 TAINT_RULE_VERSIONS: Final = (API_VERSION, "resource.k8s.io/v1beta2", "resource.k8s.io/v1alpha3")
 """The APIs that have DeviceTaintRules since Kubernetes 1.37, 1.36 and 1.33. The last two are off by default."""
 _MOST_PARTITIONS: Final = 128
-"""As many devices as a ResourceSlice can have."""
+"""Our own limit for one physical device in a NodeOverlay."""
 _EXTENDED: Final = "resource.kubernetes.io/extended-resource-claim"
 
 
@@ -181,8 +182,9 @@ def described_devices(text: str, driver: str) -> tuple[Device, ...]:
         raise WireFault(f"it has more than {_MOST_PARTITIONS} devices")
     sets = _counter_sets(described.shared_counters, driver)
     devices = tuple(device.model(driver) for device in described.devices or (described,))
-    for use in (use for device in devices for use in device.counters if (use.counter_set, use.name) not in sets):
-        raise WireFault(f"sharedCounters has no set {use.counter_set} with a counter {use.name.partition('/')[2]}")
+    for use in (use for device in devices for use in device.counters):
+        if (use.counter_set, use.name) not in sets:
+            raise WireFault(f"sharedCounters has no set {use.counter_set} with a counter {use.name.partition('/')[2]}")
     return tuple(device.with_totals(sets, driver) for device in devices)
 
 
@@ -270,18 +272,13 @@ class _CapacityRequests(msgspec.Struct):
     requests: dict[str, str | int] | None = None
 
 
-class _Toleration(msgspec.Struct, rename="camel"):
-    key: str | None = None
+class _Toleration(WireToleration, rename="camel"):
     operator: Literal["Equal", "Exists", ""] | None = None
-    value: str | None = None
-    effect: str | None = None
     toleration_seconds: int | None = None
 
-    def model(self) -> Toleration | None:
-        """Convert the toleration to its model, or return None if it only delays the pod's eviction."""
-        if self.effect == "NoExecute" and self.toleration_seconds is not None:
-            return None
-        return Toleration(self.key or "", self.operator or "Equal", self.value or "", self.effect or "")
+    @property
+    def only_delays_eviction(self) -> bool:
+        return self.effect == "NoExecute" and self.toleration_seconds is not None
 
 
 class _Exactly(msgspec.Struct, rename="camel"):
@@ -308,7 +305,7 @@ class _Exactly(msgspec.Struct, rename="camel"):
             tuple(selector.cel.expression for selector in self.selectors or ()),
             None if self.allocation_mode == "All" else self.count or 1,
             _amounts(self.capacity.requests if self.capacity else None),
-            tuple(filter(None, (toleration.model() for toleration in self.tolerations or ()))),
+            tuple(one.model() for one in self.tolerations or () if not one.only_delays_eviction),
         )
 
 

@@ -61,13 +61,16 @@ class WireResourceClaim(msgspec.Struct, gc=False, rename="camel"):
     resource_claim_template_name: str | None = None
 
 
-class _Toleration(msgspec.Struct, gc=False):
+class WireToleration(msgspec.Struct, gc=False):
+    """A toleration of a pod or of a request for devices."""
+
     key: str | None = None
     operator: str | None = None
     value: str | None = None
     effect: str | None = None
 
     def model(self) -> Toleration:
+        """Convert the toleration to its model."""
         return Toleration(self.key or "", self.operator or "Equal", self.value or "", self.effect or "")
 
 
@@ -82,7 +85,7 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
     resources: Needs | None = None
     node_selector: Texts | None = None
     affinity: Affinity | None = None
-    tolerations: tuple[_Toleration, ...] | None = None
+    tolerations: tuple[WireToleration, ...] | None = None
     topology_spread_constraints: tuple[Spread, ...] | None = None
     volumes: tuple[_Volume, ...] | None = None
     resource_claims: tuple[WireResourceClaim, ...] | None = None
