@@ -26,7 +26,7 @@ admission: attested
 # private-dns only for clusters with the AWS cloud controller manager.
 nodeName: instance-id
 
-# Bake an image for each class, from which nodes start without installing anything.
+# Bake an image for each class, from which nodes start faster.
 bakeImages: true
 
 repair: true

@@ -47,7 +47,7 @@ def matches(expression: str, device: Device) -> bool | Undecided:
 @functools.lru_cache(maxsize=1024)
 def _compile(expression: str) -> "cel.Program | None":
     """Return the compiled selector, or None if its syntax is wrong or unsupported."""
-    import cel  # noqa: PLC0415 - it takes 0.3 s and 10 MB, and most clusters have no claims
+    import cel  # noqa: PLC0415 - it takes 0.3 s and 14 MB, and most clusters have no claims
 
     try:
         return cel.compile(_rewritten(expression))
