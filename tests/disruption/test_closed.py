@@ -12,6 +12,7 @@ from agent.model import names
 from agent.model.kubernetes import Closed, NodePool
 from tests.build import NOW, meta, pod
 from tests.core.rules_disruption_helpers import ANY, OPEN, going, guard, kept, own, running, small, world
+from tests.disruption.repair_helpers import sick
 
 NIGHT = Closed("0 12 * * *", 8 * 3600)
 """From now on."""
@@ -56,6 +57,13 @@ def test_marks_and_budgets_of_pods_hold_a_closed_pools_nodes_until_its_deadline(
     assert going(decide(world(guarded, pdbs=(guard(),), pools=closed()))) == {}
     late = own(1, small("a"), termination_grace_seconds=600)
     assert going(decide(world(late, pdbs=(guard(),), pools=closed()))) == {"workers-1": "Closed"}
+
+
+def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted() -> None:
+    unrepaired = {names.DO_NOT_REPAIR: "true"}
+    assert going(decide(world(sick(annotations=unrepaired), pools=closed()))) == {"workers-1": "Closed"}
+    examined = sick(annotations=unrepaired | {names.DO_NOT_DISRUPT: "true"})
+    assert going(decide(world(examined, pools=closed()))) == {}
 
 
 @pytest.mark.parametrize(

@@ -121,3 +121,17 @@ def test_another_process_keeps_the_pauses() -> None:
         world.start("two")
         world.run(300)
         assert len(bought(world)) <= before + 1
+
+
+def test_a_restarted_daemon_keeps_to_the_launch_rate() -> None:
+    with World(seed=1, launchesPerMinute=2, leaseDurationSeconds=15) as world:
+        world.pool(limits={"nodes": 6})
+        world.supervise("one")
+        world.run(20)
+        world.land.deploy("web", 40, cpu="1500m")
+        world.until(lambda: len(world.claims()) == 2)
+        world.run(10)  # both launches are over, so the next daemon takes no part in them
+        world.processes[-1].kill()
+        world.run(40)
+        assert (len(world.processes), len(world.claims())) == (2, 2)
+        world.until(lambda: len(world.claims()) == 4, 60)
