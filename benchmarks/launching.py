@@ -31,7 +31,8 @@ def buy_and_give_back(bench: Bench, number: int) -> float:
     stack.wait("a launch", lambda: bool(stack.ec2.calls("CreateFleet")), 60)
     at = float(stack.ec2.calls("CreateFleet")[0]["at"])
     bench.api.delete(paths.pods("default", name), grace_seconds=0)
-    stack.wait("a recorded launch", lambda: bool(stack.ec2.alive()), 30)
+    # A claim that is deleted before it names its instance stays until EC2's list has surely caught up.
+    stack.wait("a recorded launch", lambda: any("providerID" in c.get("status", ()) for c in stack.claims()), 30)
     stack.control_plane.kubectl("delete", "nodeclaims.karpenter.sh", "--all", "--wait=false")
     stack.wait("nothing left", lambda: not stack.claims() and not stack.ec2.alive(), 60)
     time.sleep(2)
