@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from benchmarks import (
     claims,
@@ -18,9 +19,11 @@ from benchmarks import (
     replaying,
     syncing,
 )
+from benchmarks.chart import chart
 from benchmarks.cluster import Bench
 from benchmarks.report import Row, machine, table
 
+CHART = Path("build/deciding.svg")
 SMALL, LARGE = (20, 200), (1_000, 10_000)
 Measure = Callable[[Bench], Iterable[Row]]
 SMALL_MEASURES: dict[str, Measure] = {
@@ -65,6 +68,10 @@ def main(wanted: list[str]) -> int:
     finally:
         # What was measured before something failed is worth seeing too.
         print(f"\n{machine()}\n\n{table(rows)}")
+    if "decide" in chosen:
+        CHART.parent.mkdir(exist_ok=True)
+        CHART.write_text(chart(rows))
+        print(f"\nThe chart is {CHART}")
     return 0 if all(row.within for row in rows) else 1
 
 

@@ -1,13 +1,12 @@
-"""`python -m benchmarks.chart FILE`: time and price of one decision for each mix, beside Karpenter's, as an SVG."""
+"""Draws the time and price of one decision for each mix, beside Karpenter's, as an SVG."""
 
 import math
-import sys
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+import statistics
+from collections.abc import Iterable, Iterator, Sequence
 
-from agent.core.decide import decide
-from benchmarks.deciding import POD_COUNT, gap_percent, median_seconds
-from benchmarks.mixes import MIXES, snapshot
+from benchmarks.deciding import POD_COUNT, price_title, time_title
+from benchmarks.mixes import MIXES
+from benchmarks.report import Row
 
 LEFT, TOP, BAR, STEP, WIDTH = 70, 62, 11, 40, 300
 GAP_BETWEEN = 90
@@ -15,8 +14,12 @@ OURS, THEIRS = "#2a6fbb", "#b9c2cc"
 Pair = tuple[float, float]
 
 
-def chart(names: Sequence[str], seconds: Sequence[Pair], gaps: Sequence[Pair]) -> str:
-    """Two panels of bars, ours above Karpenter's; times on a logarithmic scale."""
+def chart(rows: Iterable[Row]) -> str:
+    """Draw the medians of the rows of `decide` as two panels of bars, ours above Karpenter's."""
+    median = {row.what: statistics.median(row.values) for row in rows}
+    names = [mix.name for mix in MIXES]
+    seconds = [(median[time_title(mix)], mix.go_seconds) for mix in MIXES]
+    gaps = [(median[price_title(mix)], mix.go_gap_percent or 0) for mix in MIXES]
     height = TOP + STEP * len(names) + 40
     whole = 2 * (LEFT + WIDTH) + GAP_BETWEEN
     font = 'font-family="sans-serif" font-size="12" fill="#222"'
@@ -52,21 +55,3 @@ def _width(value: float, most: float, *, logarithmic: bool) -> float:
     if logarithmic:
         return max(1.0, WIDTH * math.log(max(value, least) / least) / math.log(most / least))
     return max(1.0, WIDTH * value / most)
-
-
-def main(arguments: list[str]) -> int:
-    """Measure and write; 64 for wrong usage."""
-    if len(arguments) != 1:
-        print("usage: python -m benchmarks.chart FILE", file=sys.stderr)
-        return 64
-    snapshots = [snapshot(mix.name, mix.count) for mix in MIXES]
-    seconds = [(median_seconds(whole), mix.go_seconds) for mix, whole in zip(MIXES, snapshots, strict=True)]
-    gaps = [(gap_percent(decide(whole)), mix.go_gap_percent or 0) for mix, whole in zip(MIXES, snapshots, strict=True)]
-    path = Path(arguments[0])
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(chart([mix.name for mix in MIXES], seconds, gaps))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -69,7 +69,7 @@ def measure() -> Iterator[Row]:
         fresh = decide(_unplaced(fleet)).price.after
         dearer = 100 * (_price(fleet) / fresh - 1)
         what = f"{case.name}, {len(fleet.pods):,} pods"
-        yield Row(f"{what}: processor time of one decision", tuple(took), "s", SECONDS)
+        yield Row(f"{what}: processor time of the slowest decision", (max(took),), "s", SECONDS)
         # Where nodes were bought for these pods, a few percent are not worth moving them.
         most = None if case.is_bought_well else DEARER_PERCENT
         yield Row(f"{what}: price at rest over a fresh packing", (dearer,), "%", most, 1)

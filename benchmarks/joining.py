@@ -8,6 +8,8 @@ from benchmarks.report import Row
 from tests.cluster.instance import Instance
 
 RUNS = 5
+SECONDS = 10
+"""Includes three seconds for the simulated pod network, and a restart of the kubelet for the cluster's cgroupfs."""
 
 
 def measure(bench: Bench) -> Iterator[Row]:
@@ -15,7 +17,7 @@ def measure(bench: Bench) -> Iterator[Row]:
     with Daemon(bench) as daemon:
         daemon.settle()
         took = tuple(_once(bench, n) for n in range(RUNS))
-    yield Row(f"script start to node Ready, real kubelet, {bench.size}", took, "s", 5)
+    yield Row(f"script start to node Ready, real kubelet, {bench.size}", took, "s", SECONDS)
 
 
 def _once(bench: Bench, number: int) -> float:

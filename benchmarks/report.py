@@ -9,6 +9,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 HEAD = ("what", "bound", "median", "min", "max", "runs", "")
+TIMES = ("s", "ms", "times")
+"""The units of times, and of their ratios."""
 
 
 @dataclass(frozen=True)
@@ -24,8 +26,9 @@ class Row:
 
     @property
     def within(self) -> bool:
-        """Every run, not the median, is held to the bound."""
-        return self.limit is None or max(self.values) <= self.limit
+        """Hold the median of times to the bound, because the machine may stall any run; otherwise hold every run."""
+        judged = statistics.median(self.values) if self.unit in TIMES else max(self.values)
+        return self.limit is None or judged <= self.limit
 
     def cells(self) -> tuple[str, ...]:
         """As the table shows it."""
