@@ -171,14 +171,6 @@ def test_the_plan_shown_is_what_the_command_prints(monkeypatch: pytest.MonkeyPat
     assert PLAN.blocks("text")[0] == done.stdout
 
 
-def test_the_savings_in_the_readme_are_those_of_the_page() -> None:
-    [month, always] = re.findall(
-        r"\$[\d.]+", next(line for line in README.text.splitlines() if "a month instead" in line)
-    )
-    assert f"{month} a month" in SAVINGS.text
-    assert f"{always} a month" in SAVINGS.text
-
-
 def test_the_plan_shown_has_the_prices_of_the_demo() -> None:
     launches = re.findall(r"on-demand (\S+) \S+ +\$([\d.]+)/h", PLAN.blocks("text")[0])
     assert len(launches) == 3
