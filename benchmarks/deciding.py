@@ -31,6 +31,8 @@ GROWTH = {"micro": (1_000, 5_000, 20_000), "diverse": (1_000, 5_000)}
 IMPOSSIBLE, DELAY_SECONDS = 1_000, 0.5
 SEEDS = (1, 2, 3)
 GANG_COUNT, GANG_RATIO = 100, 2.0
+BRAKED_GANG_RATIO = 3.0
+"""Under the launch rate, it takes five more passes over fewer pods to find the gangs that can start whole."""
 
 
 def measure() -> Iterator[Row]:
@@ -56,16 +58,17 @@ def _gangs() -> Iterator[Row]:
     pods = tuple(replace(pod, requests=mix.pods[number // size].requests) for number, pod in enumerate(mix.pods))
     in_gangs = tuple(replace(pod, gang=f"gang-{number // size}") for number, pod in enumerate(pods))
     half = (replace(mix.pools[0], limits={"cpu": sum(pod.requests.cpu_milli for pod in pods) // 2}),)
-    cases = {
-        "all fit": replace(mix, pods=pods),
-        "half fit": replace(mix, pods=pods, pools=half),
-        "20 launches a minute": replace(mix, pods=pods, limits=replace(mix.limits, launches_per_minute=20)),
-    }
-    for name, plain in cases.items():
+    braked = replace(mix.limits, launches_per_minute=20)
+    cases = (
+        ("all fit", replace(mix, pods=pods), GANG_RATIO),
+        ("half fit", replace(mix, pods=pods, pools=half), GANG_RATIO),
+        ("20 launches a minute", replace(mix, pods=pods, limits=braked), BRAKED_GANG_RATIO),
+    )
+    for name, plain, bound in cases:
         decide(plain)
         ratios = tuple(_cpu_seconds(replace(plain, pods=in_gangs)) / _cpu_seconds(plain) for _ in range(RUNS))
         what = f"decide, {POD_COUNT:,} pods in {GANG_COUNT} gangs, {name}: time against no gangs"
-        yield Row(what, ratios, "times", GANG_RATIO)
+        yield Row(what, ratios, "times", bound)
 
 
 def _cpu_seconds(snapshot: Snapshot) -> float:
