@@ -23,7 +23,7 @@ FASTER, GAP_PERCENT = 10, 2
 FASTER_IF_ALL_DIFFER = 3
 """Speed comes from deciding about equal pods together, which mixes of different pods, or of pods with rules, lack."""
 BRAKED_SECONDS = 2.0
-"""A second for each of two passes: pods that a brake refuses are tried again on the new nodes' spare room."""
+"""A second for each of two passes: pods that the launch rate refuses are tried again on the new nodes' spare room."""
 LARGE_NODES = 1_000
 MEMORY_MIB = 150
 GROWTH = {"micro": (1_000, 5_000, 20_000), "diverse": (1_000, 5_000)}
