@@ -1,6 +1,7 @@
 import random
 from collections.abc import Sequence
 from datetime import timedelta
+from itertools import pairwise
 
 import msgspec
 import pytest
@@ -9,11 +10,12 @@ from agent.core.forecast.replay import Replay, Stay, replay
 from agent.model import names
 from agent.model.constraints import PreferredTerm, Requirement
 from agent.model.kubernetes import Budget, Pod
-from agent.model.plan import DecisionSettings, Snapshot
+from agent.model.plan import Approvals, DecisionSettings, Snapshot
 from tests.build import NOW, amounts, pod, pool, snapshot
 
 HOUR = timedelta(hours=1)
 SHAPE = pod("", cpu="1500m", memory="2Gi")
+ANYWHERE = (PreferredTerm(1, (Requirement(names.ARCH, "In", ("amd64",)),)),)
 
 
 def world(**fields: object) -> Snapshot:
@@ -87,13 +89,32 @@ def test_pods_that_share_fewer_nodes_after_others_have_gone_cost_less() -> None:
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_preference_that_every_node_meets_changes_no_bill(seed: int) -> None:
     """The daemon's own search answers for pods that prefer anything."""
-    anywhere = (PreferredTerm(1, (Requirement(names.ARCH, "In", ("amd64",)),)),)
-    preferring = [msgspec.structs.replace(shape, preferred_terms=anywhere) for shape in MIXED]
+    preferring = [msgspec.structs.replace(shape, preferred_terms=ANYWHERE) for shape in MIXED]
     plain, particular = (
         replay(world(consolidation_policy="WhenEmptyOrUnderutilized"), stays, NOW, NOW + 4 * HOUR)
         for stays in (day(seed, 60, 4, MIXED), day(seed, 60, 4, preferring))
     )
     assert dollars(particular) == pytest.approx(dollars(plain), rel=0.01)
+
+
+@pytest.mark.parametrize("preferred", [(), ANYWHERE], ids=["the fast search", "the daemon's search"])
+@pytest.mark.parametrize("seconds", [3600, 7200])
+def test_a_pod_that_has_moved_stays_for_move_again_after_seconds(preferred, seconds: int) -> None:
+    """Two neighbours leave, 20 minutes apart. Each time, a smaller node would do."""
+    shape = msgspec.structs.replace(pod("", cpu="500m", memory="2Gi"), preferred_terms=preferred)
+    large = msgspec.structs.replace(shape, requests=amounts("500m", "7Gi"))
+    stays = [Stay(shape, NOW, NOW), Stay(shape, NOW, NOW, NOW + HOUR / 2), Stay(large, NOW, NOW, NOW + HOUR / 6)]
+    limits = DecisionSettings(move_again_after_seconds=seconds)
+    resting = msgspec.structs.replace(world(consolidation_policy="WhenEmptyOrUnderutilized"), limits=limits)
+    found = replay(resting, stays, NOW, NOW + 4 * HOUR)
+    first, second = (at for (_, before), (at, price) in pairwise(found.prices) if price < before)
+    assert seconds < (second - first).total_seconds() < seconds + 300
+
+
+def test_a_pause_of_today_does_not_apply_to_the_past() -> None:
+    keeping = world(expire_after_seconds=3600)
+    paused, stays = msgspec.structs.replace(keeping, approvals=Approvals(paused=True)), [Stay(SHAPE, NOW, NOW)]
+    assert replay(paused, stays, NOW, NOW + 3 * HOUR) == replay(keeping, stays, NOW, NOW + 3 * HOUR)
 
 
 def test_a_node_that_has_reached_expire_after_is_replaced() -> None:

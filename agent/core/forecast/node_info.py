@@ -17,6 +17,8 @@ from agent.model.plan import Cluster, DecisionSettings, Snapshot
 from agent.model.resources import ZERO, Resources
 
 BEFORE: Final = datetime.min.replace(tzinfo=UTC)
+MOVED: Final = "moved"
+"""The owner UID of all pods that replace an evicted pod. Recorded pods have no owner UID."""
 
 
 class KnownCandidate(Candidate, frozen=True, eq=False, kw_only=True):
@@ -58,6 +60,8 @@ class NodeInfo(msgspec.Struct, eq=False):
     """When a pod last came or left."""
     quiet_at: datetime = BEFORE
     """When consolidateAfter is over."""
+    moved_at: datetime = BEFORE
+    """When the last of its pods was moved."""
     name: NodeName = NodeName("")
     candidate: KnownCandidate | None = None
     """The cached candidate, or None if it has to be computed again."""
@@ -88,11 +92,17 @@ class NodeInfo(msgspec.Struct, eq=False):
             self._is_kept = hold is not None
         return self._is_kept is not False
 
+    def movable_at(self, limits: DecisionSettings) -> datetime:
+        """Return when both consolidateAfter and moveAgainAfterSeconds are over."""
+        return max(self.quiet_at, self.moved_at + timedelta(seconds=limits.move_again_after_seconds))
+
     def changed(self, at: datetime) -> None:
         """Record that a pod arrived or left: restart consolidateAfter, and drop the cached candidate."""
         after = self.pool.consolidate_after_seconds if self.pool is not None else None
         self.changed_at, self.candidate, self._is_kept = max(self.changed_at, at), None, None
         self.quiet_at = self.changed_at + timedelta(seconds=after or 0)
+        moves = (pod.meta.created_at or at for pod in self.pods.values() if pod.owner_uid == MOVED)
+        self.moved_at = max(moves, default=BEFORE)
 
     def take(self, key: PodKey, pod: Pod, at: datetime) -> None:
         """Add a pod that runs on the node from ``at`` on."""

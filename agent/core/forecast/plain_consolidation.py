@@ -4,6 +4,7 @@ The steps are those of the daemon. The values by which a node is judged are cach
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from datetime import datetime
 
 import msgspec
 
@@ -27,8 +28,9 @@ class PlainConsolidation(Consolidation):
 
     def __init__(
         self,
-        nodes: Iterable[NodeInfo],
-        quiet: Iterable[NodeInfo],
+        nodes: Collection[NodeInfo],
+        leaving: Iterable[NodeInfo],
+        now: datetime,
         elsewhere: NewNodePrices,
         limits: DecisionSettings,
         most: Mapping[PoolName, int],
@@ -38,8 +40,9 @@ class PlainConsolidation(Consolidation):
         """Collect the nodes that may be removed, and the prices of the pools.
 
         Args:
-            nodes: All nodes.
-            quiet: The nodes whose consolidateAfter has passed. Only they may be removed or receive pods.
+            nodes: The nodes that stay so far. Only those past their consolidateAfter may be removed or receive pods.
+            leaving: The nodes that are being removed.
+            now: The time of the search.
             elsewhere: Estimates what pods would cost on new nodes.
             limits: The settings.
             most: How many nodes of each pool may be disrupted.
@@ -48,16 +51,16 @@ class PlainConsolidation(Consolidation):
         """
         self.elsewhere, self._most, self._accepts, self._buy = elsewhere, most, accepts, buy
         pools = dict[PoolName, tuple[int, float]]()
-        for known in filter(None, map(self._cached_candidate, nodes)):
+        for known in filter(None, map(self._cached_candidate, (*nodes, *leaving))):
             price, cost = pools.get(pool := known.pool.name, (0, 0.0))
             pools[pool] = price + known.price, cost + known.cost
         self.savings = Savings(pools, limits.spot_to_spot_consolidation)
-        self._quiet = {info.name: info for info in quiet}
+        self._quiet = {info.name: info for info in nodes if info.quiet_at <= now}
         self.candidates = [
             c
             for info in self._quiet.values()
             if (c := info.candidate) is not None and c.may_go and most[c.pool.name]
-            if not info.is_kept(limits)
+            if info.movable_at(limits) <= now and not info.is_kept(limits)
         ]
 
     def allowed(self, pool: NodePool) -> int:

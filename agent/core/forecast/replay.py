@@ -20,10 +20,11 @@ from agent.core.disruption.budgets import next_change
 from agent.core.disruption.consolidation import POLICIES
 from agent.core.disruption.disrupt import plan_disruption
 from agent.core.disruption.emptiness import EMPTY_POLICIES
+from agent.core.disruption.recent_moves import ONGOING
 from agent.core.disruption.savings import Replacement
 from agent.core.forecast.carried_out import expected_node
 from agent.core.forecast.new_nodes import NewNodes
-from agent.core.forecast.node_info import NodeInfo
+from agent.core.forecast.node_info import MOVED, NodeInfo
 from agent.core.forecast.plain_consolidation import PlainConsolidation, is_plain
 from agent.core.forecast.played_cluster import PlayedCluster, depends_on_others
 from agent.core.parts import FaultBarrier
@@ -34,7 +35,7 @@ from agent.core.scheduling.offerings import price_of
 from agent.model.actions import Action, DisruptNode, Launch
 from agent.model.kubernetes import Meta, Pod
 from agent.model.names import ClaimName, NodeName, PodKey
-from agent.model.plan import Memory, Placement, Snapshot
+from agent.model.plan import Approvals, Holds, Memory, Placement, Snapshot
 from agent.model.resources import ZERO
 
 JOINS_AFTER: Final = timedelta(minutes=2)
@@ -101,8 +102,10 @@ def replay(world: Snapshot, stays: Iterable[Stay], began: datetime, ended: datet
     # Recorded pods have no names, so budgets' selectors and volume names cannot be matched to them.
     bare = {"pods": (), "claims": (), "machines": (), "pdbs": (), "attachments": (), "memory": Memory(), "busy": ()}
     numbered = {PodKey(f"{stay.pod.meta.namespace}/{number}"): stay for number, stay in enumerate(stays)}
-    # Today's ProvisioningRequests did not exist then. The pods of earlier ones are among the recorded pods.
-    return _Replaying(msgspec.structs.replace(world, requests=(), **bare), numbered, began).play(ended)
+    # Today's pause, back-offs and ProvisioningRequests did not exist then. The pods of earlier requests are recorded.
+    approvals = Approvals(holds=Holds(moved={MOVED: (began, ONGOING)}))
+    then = msgspec.structs.replace(world, requests=(), approvals=approvals, **bare)
+    return _Replaying(then, numbered, began).play(ended)
 
 
 class _Replaying:
@@ -334,10 +337,10 @@ class _Replaying:
         finds must be confirmed by the daemon's full search.
         """
         nodes, limits = self._nodes.values(), self._world.limits
-        quiet = [info for info in nodes if info.quiet_at <= self._now]
         look = PlainConsolidation(
-            [*nodes, *self._leaving.values()],
-            quiet,
+            nodes,
+            self._leaving.values(),
+            self._now,
             self._new_nodes.elsewhere,
             limits,
             {name: self._cluster.may_go(pool, "Underutilized", self._now) for name, pool in self._pools.items()},
@@ -355,8 +358,8 @@ class _Replaying:
             going, replacement = command
             self._apply_plan(replacement.launches, replacement.result.placements, [c.node.name for c in going])
             self._schedule_search(self._now)
-        elif len(quiet) < len(nodes):
-            self._schedule_search(min(info.quiet_at for info in nodes if info.quiet_at > self._now))
+        elif later := [t for info in nodes for t in (info.quiet_at, info.movable_at(limits)) if t > self._now]:
+            self._schedule_search(min(later))
 
     def _replacement(self, pods: Collection[PodKey], ceiling: int) -> Replacement | None:
         """Return new nodes for these pods that cost less than ``ceiling`` and may be launched now, or None."""
@@ -445,7 +448,8 @@ class _Replaying:
             self._moved += 1
             del self._node_of[key]
             if pod.owner_kind:
-                self._bind(key, pod)
+                meta = msgspec.structs.replace(pod.meta, created_at=self._now)
+                self._bind(key, msgspec.structs.replace(pod, meta=meta, owner_uid=MOVED))
         self._record_price()
         if self._waiting:
             # Also for those that limits have kept waiting.
