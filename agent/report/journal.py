@@ -280,13 +280,15 @@ class Journal:
         """Forget published messages that no longer apply, so that they are published again if they recur."""
         refused = {f"pod/{r.pod}" for r in plan.refusals} if snapshot.provision else self._sentences.keys()
         noticed = {_notice_key(n) for n in plan.notices}
+        # A claim gets no next step, and so no notices, while one of its actions is running.
+        busy = {name for c in snapshot.claims if c.name in snapshot.busy for name in (c.name, c.node_name)}
         waiting = {p.key for p in snapshot.pods if p.node_name is None}
         for key in list(self._sentences):
             topic, _, name = key.partition("/")
             gone = topic == "nominated" and name not in waiting
             # A running pod can be refused too, if its node is being removed and it fits nowhere else.
             gone = gone or (topic == "pod" and key not in refused)
-            gone = gone or (topic == "notice" and key not in noticed)
+            gone = gone or (topic == "notice" and key not in noticed and name.split("/")[1] not in busy)
             if gone:
                 self._dropped_refusals.discard(name)
                 del self._sentences[key]

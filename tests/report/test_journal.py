@@ -12,7 +12,7 @@ from agent.core.decide import decide
 from agent.core.disruption.holds import Kind
 from agent.model import names
 from agent.model.names import ClaimName, PodKey
-from agent.model.plan import Approvals, Cluster, Memory, Placement, Plan, Snapshot
+from agent.model.plan import Approvals, Cluster, Memory, Notice, Placement, Plan, Snapshot
 from agent.model.reasons import Blocked, Reason, Refusal
 from agent.report.journal import Journal
 from agent.report.pending_pods import refused_because
@@ -58,6 +58,20 @@ def test_a_pause_is_told_once_and_again_after_it_was_ended() -> None:
     assert _cycle(journal, paused=True) == []
     assert _cycle(journal, paused=False) == []
     assert len(_cycle(journal, paused=True)) == 1
+
+
+def test_a_notice_is_not_told_again_after_a_cycle_in_which_its_claim_was_busy() -> None:
+    claim, node, _ = joined(1)
+    journal, seen = Journal(None), snapshot(claims=(msgspec.structs.replace(claim, node_name=node.name),))
+    silent, waiting = Plan(now=NOW), Plan(now=NOW, notices=(Notice("Node", node.name, Reason("Draining", "waits")),))
+
+    def told(plan: Plan, *busy: str) -> int:
+        with capture_logs() as said:
+            journal.publish(msgspec.structs.replace(seen, busy=busy), plan, ())
+        return len(said)
+
+    assert [told(waiting), told(silent, claim.name), told(waiting)] == [1, 0, 0]
+    assert [told(silent, "another"), told(waiting)] == [0, 1]
 
 
 def test_a_pod_is_nominated_once_on_its_own_uid_as_karpenter_says_it() -> None:
