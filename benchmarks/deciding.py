@@ -130,9 +130,12 @@ def gap_percent(plan: Plan) -> float:
     return 100 * (plan.price.after / (plan.price.lower_bound or 1) - 1)
 
 
-def median_seconds(snapshot: Snapshot) -> float:
-    """Of several runs."""
-    return statistics.median(_runs(snapshot))
+def decision_seconds(snapshot: Snapshot) -> float:
+    """Return how long one decision takes on this machine."""
+    gc.collect()
+    began = time.perf_counter()
+    decide(snapshot)
+    return time.perf_counter() - began
 
 
 def _runs(snapshot: Snapshot) -> tuple[float, ...]:
@@ -141,10 +144,7 @@ def _runs(snapshot: Snapshot) -> tuple[float, ...]:
 
 def _seconds(snapshot: Snapshot) -> float:
     """As long as it would have taken where Karpenter was measured: a machine's speed changes from minute to minute."""
-    gc.collect()
-    before, began = _loop_seconds(), time.perf_counter()
-    decide(snapshot)
-    took = time.perf_counter() - began
+    before, took = _loop_seconds(), decision_seconds(snapshot)
     return took * mixes.GO_LOOP_SECONDS * 2 / (before + _loop_seconds())
 
 

@@ -5,6 +5,7 @@ Beside it, commands that people expect to answer at once.
 
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,7 @@ from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 from benchmarks import mixes, witness
-from benchmarks.deciding import POD_COUNT, SMALL_NODES, SMALL_PENDING, median_seconds
+from benchmarks.deciding import POD_COUNT, SMALL_NODES, SMALL_PENDING, decision_seconds
 from benchmarks.report import Row
 from benchmarks.workloads import pending, world
 
@@ -60,7 +61,7 @@ CLASS = {
 def measure() -> Iterator[Row]:
     """A large question, for what it takes beyond the decision and its memory; and that of a small cluster."""
     large = mixes.snapshot("micro", POD_COUNT)
-    decided = median_seconds(large)
+    decided = statistics.median(decision_seconds(large) for _ in range(RUNS))
     small = world(pending(SMALL_PENDING), SMALL_NODES)
     with tempfile.TemporaryDirectory(prefix="joinery-bench-") as folder:
         file = _written_down(small, Path(folder))
