@@ -10,6 +10,8 @@ from tests.build import TYPES
 from tests.cluster.tight_plans import EIGHTEEN, clear, run_pods, slow_cluster
 
 COUNT, ROUNDS = 200, 10
+OVER_PERCENT = 5
+"""Nodes are opened in turn for five minutes at most. So many may take longer, and then the last pods swap places."""
 PRICES = {str(kind.name): kind.offerings[0].price_nano_usd for kind in TYPES}
 
 
@@ -22,7 +24,9 @@ def measure() -> Iterator[Row]:
     what = f"{COUNT} pods planned on {len(planned)} nodes"
     yield Row(f"{what}: price of the plan", (_price(planned),), "$/h", digits=3)
     yield Row(f"{what}: price of what was bought in the end", (_price(bought),), "$/h", digits=3)
-    yield Row(f"{what}: bought over planned", (100 * (_price(bought) / _price(planned) - 1),), "%", 2, digits=1)
+    yield Row(
+        f"{what}: bought over planned", (100 * (_price(bought) / _price(planned) - 1),), "%", OVER_PERCENT, digits=1
+    )
 
 
 def repeated() -> Iterator[Row]:
