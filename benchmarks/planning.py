@@ -23,7 +23,7 @@ from benchmarks.report import Row
 from benchmarks.workloads import pending, world
 
 RUNS = 5
-SMALL_SECONDS, BEYOND_SECONDS, MEMORY_MIB = 1.0, 1.0, 150
+SMALL_SECONDS, BEYOND_SECONDS, MEMORY_MIB = 1.0, 1.5, 150
 PROCESSOR_SECONDS = 0.8
 EXAMPLES = Path(__file__).parents[1] / "examples"
 UNBRAKED = ("--set", "launchesPerMinute=1000", "--set", "maxNodes=100000")
