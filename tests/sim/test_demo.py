@@ -9,6 +9,8 @@ from xml.etree import ElementTree as ET
 import msgspec
 import pytest
 
+from agent.kube import paths
+from agent.model import names
 from agent.sim.demo.bill import Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
 from agent.sim.demo.picture import svg
@@ -26,12 +28,12 @@ def script(**more: Any) -> Script:
     return Script(pool, example("scan-workers.yaml"), **more)
 
 
-def told(folder: Path, server: Server, story: Script, **capacity: int) -> tuple[bool, str]:
+def told(folder: Path, server: Server, story: Script, kind: type[Story] = Story, **capacity: int) -> tuple[bool, str]:
     """Whether the story ended well, and all that was said."""
     out = io.StringIO()
     with brisk_sandbox(folder, server, *FEW) as sandbox:
         sandbox.ec2.capacity(**capacity)
-        ended_well = Story(sandbox, story, Terminal(out)).tell()
+        ended_well = kind(sandbox, story, Terminal(out)).tell()
     return ended_well, out.getvalue()
 
 
@@ -46,9 +48,8 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         "joinery buys on-demand t3.xlarge ap-northeast-2a of NodePool worker-scalable ($0.208/h)",
         "7 of 7 scan workers run, on 3 new nodes",
         "4 pods are left, scattered over nodes for $0.3640 an hour",
-        # Of one node after the other, or of both at once.
-        "fit on others, which saves",
-        "they run on one node for $0.2080 an hour",
+        # The small nodes go, or the large one is replaced: that depends on which may be disrupted first.
+        "for $0.2080 an hour instead of $0.3640",
         "joinery: phase=user-script",
         "has been empty for",
         "a month, busy or idle",
@@ -57,6 +58,27 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         assert sentence in said
     assert "NOT SO" not in said
     assert "\x1b" not in said, "piped output is plain"
+
+
+class LargeNodeFirst(Story):
+    """Only the t3.xlarge may be consolidated, as when pods reached the other nodes a second later."""
+
+    def _scale_to_half(self) -> None:
+        self._annotate_small_nodes("true")
+        super()._scale_to_half()
+        self._annotate_small_nodes(None)
+
+    def _annotate_small_nodes(self, do_not_disrupt: str | None) -> None:
+        patch = {"metadata": {"annotations": {names.DO_NOT_DISRUPT: do_not_disrupt}}}
+        for launched in self._launched_instances():
+            if launched.type != "t3.xlarge":
+                self._sandbox.api.merge_patch(paths.nodes(launched.id), patch)
+
+
+def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
+    ended_well, said = told(tmp_path, server, script(), LargeNodeFirst)
+    assert ended_well, said
+    assert "they run on 3 nodes for $0.2080 an hour instead of $0.3640" in said
 
 
 def test_without_capacity_in_ec2_the_story_does_not_end_well(server: Server, tmp_path: Path) -> None:

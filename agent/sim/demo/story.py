@@ -2,7 +2,6 @@
 
 import textwrap
 import time
-from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -141,26 +140,26 @@ class Story:
         self._wait("pods end", lambda: len(self._workers()) == left)
         name, before = self._script.node_pool["metadata"]["name"], self._live_hourly_nano()
         self._terminal.say(f"{left} pods are left, scattered over nodes for {dollars(before)} an hour")
-        wanted = {"spec": {"disruption": {"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "1s"}}}
+        wanted = {"spec": {"disruption": {"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "0s"}}}
         text = msgspec.json.encode(wanted).decode()
         self._terminal.command(f"kubectl patch nodepool {name} --type merge -p '{text}'", "now pods may move")
         self._sandbox.api.merge_patch(f"{POOLS}/{name}", wanted)
-        self._wait("pods move together", lambda: self._is_consolidated(left, before))
+        self._wait("pods move to cheaper nodes", lambda: self._is_consolidated(left, before))
         after = self._live_hourly_nano()
         nodes = len({str(p["spec"]["nodeName"]) for p in self._running_workers()})
         where = "one node" if nodes == 1 else f"{nodes} nodes"
-        self._terminal.say(f"they run on {where} for {dollars(after)} an hour; the others were given back", "good")
+        self._terminal.say(f"they run on {where} for {dollars(after)} an hour instead of {dollars(before)}", "good")
 
     def _is_consolidated(self, left: int, before: int) -> bool:
-        """Return whether consolidation is done: ``left`` pods run on the fewest nodes, for less than ``before``.
+        """Return whether consolidation is done: ``left`` pods run, each at the price that it had in the full queue.
 
-        ``before`` is in nano-dollars per hour. No NodeClaim may still be starting or terminating.
+        ``before`` is the full queue's price in nano-dollars per hour. The number of nodes does not matter, because one
+        large node costs as much as several small ones. No NodeClaim may still be starting or terminating.
         """
-        held, together = claims(self._sandbox.api), max(Counter(self._worker_nodes).values())
+        held = claims(self._sandbox.api)
         moving = [c for c in held if c["metadata"].get("deletionTimestamp") or not is_true(c, "Initialized")]
-        used = {str(p["spec"].get("nodeName")) for p in self._running_workers()}
-        packed = len(held) == len(used) <= -(-left // together)
-        return len(self._running_workers()) == left and not moving and packed and self._live_hourly_nano() < before
+        is_cheap = self._live_hourly_nano() * self._script.workers <= before * left
+        return len(self._running_workers()) == left and not moving and is_cheap
 
     def _live_hourly_nano(self) -> int:
         """Return the combined price of the launched instances that are still alive, in nano-dollars per hour."""
@@ -361,6 +360,8 @@ class Journal:
                 self._terminal.say(f"joinery buys {event['offering']}: {reason}", "money")
             case "disruption.blocked":
                 self._blocked[str(event["node"])] = str(event["why"])
+            case "notice" if event["level"] == "info":
+                self._terminal.say(f"joinery: {event['why']}", "dim")
             case "refused" | "notice":
                 self._terminal.say(f"joinery: {event['why']}", "bad")
 
