@@ -48,7 +48,6 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         "joinery buys on-demand t3.xlarge ap-northeast-2a of NodePool worker-scalable ($0.208/h)",
         "7 of 7 scan workers run, on 3 new nodes",
         "4 pods are left, scattered over nodes for $0.3640 an hour",
-        # The small nodes go, or the large one is replaced: that depends on which may be disrupted first.
         "for $0.2080 an hour instead of $0.3640",
         "joinery: phase=user-script",
         "has been empty for",
@@ -56,6 +55,10 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         "ok  0 instances of Joinery's are left",
     ):
         assert sentence in said
+    # Which of the two happens depends on the node that may be disrupted first.
+    small_nodes_go = "fit on others, which saves" in said and "they run on one node" in said
+    largest_is_replaced = "make room for 1 for $0.0520/h" in said and "they run on 3 nodes" in said
+    assert small_nodes_go or largest_is_replaced, said
     assert "NOT SO" not in said
     assert "\x1b" not in said, "piped output is plain"
 
@@ -78,6 +81,7 @@ class LargeNodeFirst(Story):
 def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script(), LargeNodeFirst)
     assert ended_well, said
+    assert "1 node for $0.2080/h make room for 1 for $0.0520/h" in said
     assert "they run on 3 nodes for $0.2080 an hour instead of $0.3640" in said
 
 
