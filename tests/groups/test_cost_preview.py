@@ -221,3 +221,15 @@ def test_it_names_the_folders_that_pods_only_read(cluster: Cluster, tmp_path: Pa
 
     assert "\n  a: pod default/site-1 reads /srv/www of this machine;" in said
     assert "calico" not in said
+
+
+def test_cost_and_replace_name_pods_that_use_far_more_than_they_request(cluster: Cluster, tmp_path: Path) -> None:
+    for name in ("java-1", "api-1"):
+        run_pod(cluster, name, "a")
+    serve_metrics(cluster, {"java-1": "1Gi", "api-1": "300Mi"})
+    which = "1 pod (default/java-1) uses far more memory than it requests"
+
+    assert which in " ".join(cost(tmp_path, "--region", REGION).stdout.split())
+    where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
+    replaced = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False)
+    assert f"warning: {which}" in replaced.stderr

@@ -1,6 +1,8 @@
 """`joinery replace` in the sandbox: it ends beside the pods of operators, with a daemon and without, and is undone."""
 
 import json
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,7 @@ import yaml
 
 from agent.kube import paths
 from agent.model import names
+from agent.sim.daemon import JOINERY
 from agent.sim.embedded import REGION
 from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed
 from tests.real.cluster.processes import wait_until
@@ -24,7 +27,8 @@ OPERATORS = {
 
 def pods_on(sandbox, node):
     listed = json.loads(sandbox.api.get(paths.pods("default")))["items"]
-    return {pod["metadata"]["name"]: pod["status"].get("phase") for pod in listed if pod["spec"]["nodeName"] == node}
+    there = (pod for pod in listed if pod["spec"].get("nodeName") == node)
+    return {pod["metadata"]["name"]: pod["status"].get("phase") for pod in there}
 
 
 @pytest.mark.parametrize("has_daemon", [True, False])
@@ -93,3 +97,27 @@ def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp
         with pytest.raises(SandboxFailed, match="joinery resume"):
             sandbox.joinery("replace", OLD, *settings)
         assert not json.loads(sandbox.api.get(paths.nodes(OLD)))["spec"].get("unschedulable")
+
+
+def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(tmp_path):
+    with Sandbox(tmp_path, fixed=FIXED) as sandbox:
+        wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
+        settings = yaml.safe_load(sandbox.settings.read_text()) | {"handOverSeconds": 20}
+        sandbox.settings.write_text(yaml.safe_dump(settings))
+        labels, sets = {"app": "web"}, paths.path_of("apps/v1", "replicasets", "default")
+        template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "main"}]}}
+        spec = {"replicas": 1, "selector": {"matchLabels": labels}, "template": template}
+        sandbox.api.create(sets, {"metadata": {"name": "web"}, "spec": spec})
+        wait_until("a pod", lambda: any("Running" in pods_on(sandbox, one.name).values() for one in FIXED))
+        [node] = (one.name for one in FIXED if pods_on(sandbox, one.name))
+        gated = {"spec": {"schedulingGates": [{"name": "example.com/never"}]}}
+        sandbox.api.merge_patch(f"{sets}/web", {"spec": {"template": gated}})
+        daemon = sandbox.start_daemon()
+        wait_until("a leader", lambda: daemon.events("lease.leading"))
+
+        where = ("--settings", str(sandbox.settings), "--kubeconfig", str(sandbox.kubeconfig))
+        command = [*JOINERY, "replace", node, *where]
+        done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
+        assert done.returncode == 1
+        assert re.search(r"no more pods of ReplicaSet default/web are moved.* Keep the machines", done.stdout)
+        assert json.loads(sandbox.api.get(paths.nodes(node)))["metadata"]["labels"][names.REPLACE] != names.DRAINED
