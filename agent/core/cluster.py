@@ -104,6 +104,8 @@ class ClusterState(msgspec.Struct, frozen=True):
     """Instances that are alive and lack a tag by which Joinery knows its own, without being somebody else's."""
     kept: frozenset[NodeName] = frozenset()
     """Nodes that stay for their data although their NodeClaim is deleted. They have no drain."""
+    undeleted: frozenset[ClaimName] = frozenset()
+    """Claims that are marked as deleted here only because this plan asks for that. The request may be refused."""
     _computed: dict[object, Any] = {}
     """Cache of the results of ``once``."""
     _types_by_class: dict[ClassName, dict[str, InstanceType]] = {}
@@ -159,6 +161,10 @@ class ClusterState(msgspec.Struct, frozen=True):
             ),
             untagged={m.id: m for m in snapshot.machines or () if m.alive and missing_tags(m, snapshot.cluster)},
         )
+
+    def reindexed(self, snapshot: Snapshot) -> "ClusterState":
+        """Index a changed copy of the snapshot, and keep what this decision has found out so far."""
+        return msgspec.structs.replace(ClusterState.of(snapshot), kept=self.kept, undeleted=self.undeleted)
 
     def once(self, function: "Callable[[ClusterState], T]") -> T:
         """Return ``function(self)``, which is computed only once. It must depend on objects only, not on back-offs."""

@@ -287,7 +287,7 @@ def _provision_with_retries(cluster: ClusterState, parts: FaultBarrier) -> tuple
         except PlanInvalid as error:
             parts.failed("nodes for pods", error, error.pods)
             kept = tuple(pod for pod in cluster.snapshot.pods if pod.key not in error.pods)
-            cluster = ClusterState.of(replace(cluster.snapshot, pods=kept))
+            cluster = cluster.reindexed(replace(cluster.snapshot, pods=kept))
     return cluster, provision(cluster)
 
 

@@ -329,8 +329,10 @@ def why_pool_cannot_launch(cluster: ClusterState, pool: NodePool) -> str:
         return "; ".join(pool.faults)
     held = protection(cluster, pool)
     if held is not None:
+        is_due = held.until <= cluster.snapshot.now
+        trial = "one node at a time is tried" if is_due else f"the next trial launch is at {held.until:%H:%M} UTC"
         return (
-            f"in protected mode, because joins keep failing; the next trial launch is at {held.until:%H:%M} UTC; "
+            f"in protected mode, because joins keep failing; {trial}; "
             f"joinery logs INSTANCE shows why they fail, and joinery resume {pool.name} ends the wait"
         )
     unready = _not_ready_condition(pool)

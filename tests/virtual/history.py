@@ -27,6 +27,9 @@ class Write(Record, frozen=True):
 class Claimed(Record, frozen=True):
     """The agent created a NodeClaim for a launch, not for an instance that had lost its claim."""
 
+    clock_steps: int = 0
+    """How often its clock has jumped so far."""
+
 
 class Launched(Record, frozen=True):
     """An instance began to run."""

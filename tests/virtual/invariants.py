@@ -136,7 +136,11 @@ def _exceeded(record: h.Launched, used: Counter[str], bounds: Bounds) -> Found:
 
 def launch_rate(history: Sequence[h.Record], bounds: Bounds) -> Found:
     recent: deque[float] = deque()
+    clock_steps = 0
     for claimed in _of(history, h.Claimed):
+        if claimed.clock_steps != clock_steps:  # by the daemon's clock, the minute may be over
+            recent.clear()
+            clock_steps = claimed.clock_steps
         recent.append(claimed.at)
         while recent[0] <= claimed.at - MINUTE + 1:
             recent.popleft()

@@ -296,10 +296,26 @@ class Land:
                 name = found["metadata"]["name"]
                 free[name] = free[name] - need
                 self._bind(pod, name)
-            else:
+            elif not self._preempt(pod, nodes, free):
                 self._refuse(pod, f"0/{len(nodes)} nodes are available: {self._why_not(nodes, pod)}.")
                 if any(n["metadata"]["name"] == _nomination(pod) and workloads.admits(n, pod) for n in nodes):
                     self.cluster.change(path_of(PODS, pod), {"status": {"nominatedNodeName": None}})
+
+    def _preempt(self, pod: Json, nodes: list[Json], free: dict[str, Resources]) -> bool:
+        """Delete pods of a negative priority to make room for the pod. Return whether that room is coming."""
+        low = [
+            p for p in self.cluster.items(PODS) if p["spec"].get("priority", 0) < 0 <= pod["spec"].get("priority", 0)
+        ]
+        for node in nodes if low and not self.objects_to(pod) else ():
+            name = node["metadata"]["name"]
+            victims = [one for one in low if one["spec"].get("nodeName") == name]
+            room = sum(map(requests_of, victims), free[name])
+            if victims and requests_of(pod).fits_in(room) and workloads.admits(node, pod) and self.suits(node, pod):
+                for victim in (one for one in victims if "deletionTimestamp" not in one["metadata"]):
+                    self.cluster.answer("DELETE", path_of(PODS, victim), b"{}")
+                free[name] = free[name] - requests_of(pod)
+                return True
+        return False
 
     def _why_not(self, nodes: list[Json], pod: Json) -> str:
         """As kube-scheduler says it: how many nodes are out of the question, and why."""

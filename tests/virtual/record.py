@@ -69,8 +69,8 @@ class Recorder:
         self.last_write = 0.0
         self.skew = timedelta(0)
         """How far ahead a daemon's clock may be, by which deadlines are counted."""
-        self.stepped = False
-        """A daemon's clock has been set forward or back."""
+        self.clock_steps = 0
+        """How often a daemon's clock has been set forward or back."""
         self._leaving = set[str]()
         self._noted = set[tuple[str, type[h.Record]]]()
         self._evicted: dict[str, list[float]] = {}
@@ -128,7 +128,7 @@ class Recorder:
                 ours=self.ours(i) or names.TAG_BAKE in i.tags,
                 needs=self._needs(claim) if claim is not None else (),
                 claimed=_seconds(claim["metadata"]["creationTimestamp"]) if claim is not None else self.now,
-                skewed=self.stepped,
+                skewed=bool(self.clock_steps),
             )
         )
         self.said("tags", repr(i.tags))
@@ -189,7 +189,7 @@ class Recorder:
             if record is not None:
                 self.add(record)
             if about[0] == "POST nodeclaims" and names.ADOPT.encode() not in answer[1]:
-                self.add(h.Claimed(at=self.now))
+                self.add(h.Claimed(at=self.now, clock_steps=self.clock_steps))
             if isinstance(record, h.Evicted):
                 self._evicted.setdefault(_owner(self._cluster.objects[PODS].get(record.pod)), []).append(self.now)
 
@@ -239,15 +239,16 @@ class Recorder:
         pod = self._cluster.objects[PODS].get(key, {"metadata": {}, "spec": {}})
         meta, node = pod["metadata"], pod["spec"].get("nodeName")
         claims = (claim for claim in self._cluster.items(CLAIMS) if claim.get("status", {}).get("nodeName") == node)
+        is_resting = key in self._moved and pod["spec"].get("priority", 0) >= 0  # expendable pods keep no node
         return h.Evicted(
             at=self.now,
             pod=key,
             pinned=meta.get("annotations", {}).get(names.DO_NOT_DISRUPT) == "true",
             is_hurried=self.is_hurried(node),
-            why="Unhealthy" if self._is_due_for_repair(node) else reason_of(next(claims, {})),
+            why="Unhealthy" if self.is_due_for_repair(node) else reason_of(next(claims, {})),
             final=FINAL in meta.get("labels", {}) and NEVER_STARTS not in meta.get("annotations", {}),
             # A daemon whose clock is ahead thinks that the hour is over.
-            moved_at=self._moved[key] - self.skew.total_seconds() if key in self._moved else None,
+            moved_at=self._moved[key] - self.skew.total_seconds() if is_resting else None,
         )
 
     def is_hurried(self, name: str | None) -> bool:
@@ -256,7 +257,7 @@ class Recorder:
         node = self._cluster.objects[NODES].get(name)
         if instance is None or node is None or instance.state != "running" or not is_ready(node):
             return True
-        if instance.noticed_at is not None or instance.impaired_at is not None or self._is_due_for_repair(name):
+        if instance.noticed_at is not None or instance.impaired_at is not None or self.is_due_for_repair(name):
             return True
         deadline = self._deadline(name)
         pods = (pod for pod in self._cluster.items(PODS) if pod["spec"].get("nodeName") == name)
@@ -265,7 +266,7 @@ class Recorder:
             seconds=grace + LAST_CALL
         )
 
-    def _is_due_for_repair(self, name: str | None) -> bool:
+    def is_due_for_repair(self, name: str | None) -> bool:
         conditions = self._cluster.objects[NODES].get(name, {}).get("status", {}).get("conditions", ())
         faults = (c for c in conditions if (c["type"], c["status"]) in TOLERATED_SECONDS and "lastTransitionTime" in c)
         ends = (_seconds(c["lastTransitionTime"]) + TOLERATED_SECONDS[c["type"], c["status"]] for c in faults)

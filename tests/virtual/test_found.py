@@ -76,3 +76,46 @@ def test_closing_time_removes_an_expired_node_that_waits_for_its_replacement():
     steps = [step(0, "closing_time", hour=7, hours=8), step(0, "expiry", after="1h"), step(0, "maxNodes", value=1)]
     steps += [step(10, "work", seconds=5400), step(10, "web", replicas=1, cpu="300m")]
     assert violations(9000, *steps) == []
+
+
+def test_the_last_replica_keeps_a_node_that_recovers_without_its_instance_manager():
+    steps = [step(0, "expiry"), step(0, "longhorn", guards="the last replica"), step(217, "airflow_worker")]
+    assert play(History(700189, 25766, [*steps, step(2363, "zone_fails", old_nodes_too=True)])).violations == []
+
+
+def test_a_clock_that_is_behind_makes_no_pod_look_pinned():
+    assert violations(3960, step(740, "website"), step(886, "drift"), step(891, "clock_steps", by=-240)) == []
+
+
+def test_replicas_that_come_back_are_evicted_ever_more_rarely():
+    played = play(History(1, 4 * 3600, [step(10, "typha", replicas=2), step(300, "drift")]), until="drains-end")
+    assert played.violations == []
+    assert played.counts["evictions"] <= 16
+
+
+def test_a_silent_node_is_no_room_for_a_pod_that_tolerates_everything():
+    assert violations(6120, step(0, "static_pool"), step(680, "node_is_silent"), step(811, "typha")) == []
+
+
+def test_claims_that_cannot_be_deleted_count_against_the_limits():
+    steps = [
+        step(93, "new_nodes_report_a_fault"),
+        step(837, "call_is_refused", action="DELETE nodeclaims", seconds=14400),
+    ]
+    assert violations(5672, *steps, step(3751, "provisioning_request")) == []
+
+
+def test_a_node_without_claim_and_tags_counts_against_the_limits():
+    steps = [step(0, "limits", cpu=4), step(10, "web", replicas=3, cpu="1500m")]
+    steps += [step(300, "tag_vanishes", node=0, tag="joinery.sh/cluster-uid", seconds=3600)]
+    assert violations(1500, *steps, step(600, "claims_vanish", which="all", seconds=120), step(700, "burst")) == []
+
+
+def test_a_replacement_that_expendable_pods_fill_is_not_bought_again():
+    steps = [step(10, "web"), step(200, "expendable", replicas=4), step(400, "drift")]
+    played = play(History(1, 1800, steps), until="purchases-end")
+    assert (played.violations, played.counts["launches"]) == ([], 2)
+
+
+def test_a_budget_that_is_about_to_open_does_not_let_a_second_node_go():
+    assert play(draw(700247), until="budget-kept").violations == []

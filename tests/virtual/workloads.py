@@ -15,8 +15,8 @@ START_SECONDS = "test/start-seconds"
 """An annotation: how long the pod takes from its binding until it is ready. Two seconds without it."""
 NEVER_STARTS = "test/never-starts"
 """An annotation: the pod's image cannot be pulled."""
-NODE_POD = "test/node-pod"
-"""A label for the checks: an operator runs the pod for its node."""
+NODE_POD = "longhorn.io/node"
+"""Longhorn's label, by which the checks know every pod that an operator runs for its node."""
 
 
 @dataclass

@@ -247,6 +247,8 @@ class World:
         coming = baked["reason"] in {"Baking", "BakeFailed", "Outdated", "ImagesUnreadable", "NotAllowed"}
         # The image in use need not be the newest: nodes may not start from that one, or the plain image was put back.
         used = set(re.findall(r"start from (ami-\w+)", baked.get("message", "")))
+        if baked["reason"] == "ImageSuspected":  # it stays until another node shows whether it is to blame
+            used |= {image.id for image in self.images.own()[-1:]}
         return [*self.images.leftovers(used), *([baked["message"]] if coming else [])]
 
     def expect_token_after(self, seconds: float) -> None:

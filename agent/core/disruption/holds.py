@@ -28,6 +28,7 @@ from agent.core.lifecycle.replicas import is_replica, replicas_of, starting_succ
 from agent.core.lifecycle.services import is_served_by_node, why_out_of_reach
 from agent.core.local_volumes import why_data_keeps
 from agent.core.scheduling.gangs import gang_name
+from agent.core.scheduling.known_pods import LONGHORN_NODE
 from agent.core.scheduling.marks import KEEPS_NODE, kept_by, mark_of
 from agent.core.scheduling.pods import (
     budgets_of,
@@ -39,7 +40,8 @@ from agent.core.scheduling.pods import (
     selects,
 )
 from agent.model import names
-from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
+from agent.model.constraints import named_value
+from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod, PodDisruptionBudget
 from agent.model.names import ClassName, PodKey
 from agent.model.reasons import Blocked, ReasonCode
 
@@ -255,6 +257,33 @@ def held_by_node_pod(cluster: ClusterState, candidate: Candidate) -> Hold | None
     own = (replace(pod, ready=True, meta=replace(pod.meta, deleted_at=None)) for pod in there)
     hold = next(_pod_budget_holds(cluster, candidate, own), None) if cluster.budgets else None
     return hold and replace(hold, kind=HoldKind.NODE_POD_BUDGET)
+
+
+def held_by_missing_node_pod(cluster: ClusterState, candidate: Candidate) -> Hold | None:
+    """Return a hold if Longhorn's PodDisruptionBudget for the node is closed and its pod does not run, else None.
+
+    That is so after an outage of the node. No refused eviction protects the data then.
+    """
+    name = candidate.node.name
+    for budget in cluster.once(_longhorn_budgets).get(name, ()):
+        running = (pod for pod in cluster.pods_on.get(name, ()) if is_active(pod) and pod.phase == "Running")
+        if not budget.disruptions_allowed and not any(selects(budget, pod) for pod in running):
+            blocker = f"PodDisruptionBudget {budget.meta.namespace}/{budget.meta.name}"
+            sentence = (
+                f"{blocker} may guard the only copy of a volume, and its pod does not run; uncordon the node so that "
+                "Longhorn starts it, or delete the budget if the data may be lost"
+            )
+            return Hold(blocker, sentence, kind=HoldKind.DATA)
+    return None
+
+
+def _longhorn_budgets(cluster: ClusterState) -> dict[str, list[PodDisruptionBudget]]:
+    """Return the PodDisruptionBudgets of Longhorn's instance managers, by node name."""
+    found = dict[str, list[PodDisruptionBudget]]()
+    for budget in cluster.snapshot.pdbs:
+        if (node := named_value(budget.selector or (), LONGHORN_NODE)) is not None:
+            found.setdefault(node, []).append(budget)
+    return found
 
 
 def held_by_repairs_in_vain(cluster: ClusterState, candidate: Candidate) -> Hold | None:
@@ -548,6 +577,7 @@ RULES: Final = (
     Rule(held_by_long_job, Urgency.SAVING),
     Rule(held_by_ending_pods, Urgency.SAVING),
     Rule(held_by_node_pod, Urgency.DATA_ONLY),
+    Rule(held_by_missing_node_pod, Urgency.DATA_ONLY),
     Rule(held_by_tied_replicas, Urgency.CHANGE, ends_at_deadline=True, yields_to_order=True),
     Rule(held_by_place_out_of_reach, Urgency.DUE, ends_at_deadline=True, yields_to_order=True),
     Rule(held_by_starting_successor, Urgency.DUE, lowest=Urgency.CHANGE, ends_at_deadline=True, yields_to_order=True),

@@ -28,7 +28,7 @@ CRITICAL = frozenset({"system-cluster-critical", "system-node-critical"})
 LAST_CALL = timedelta(seconds=30)
 """Pods are deleted at most this long before EC2 reclaims their instance, until when a budget may still let them go."""
 EVICTED_AGAIN_AFTER = timedelta(minutes=5)
-"""How long a pod that came during the drain is left alone. Its successor may well come to the same node again."""
+"""The least time for which a pod that came during the drain is left alone. Its successor may well come back too."""
 CORDON_SEEN = timedelta(seconds=2)
 """How long kube-scheduler may take to see a cordon."""
 
@@ -113,10 +113,14 @@ def came_back(departure: Departure | None, pod: Pod) -> bool:
 
 
 def is_pinned(departure: Departure | None, pod: Pod) -> bool:
-    """Return whether the pod came in spite of the cordon, so that its template must name the node."""
-    cordoned = departure.cordoned_at if departure is not None else None
+    """Return whether the pod came in spite of the cordon, so that its template must name the node.
+
+    The cordon's time is from Joinery's clock, which may be behind the one that dates pods and the drain's beginning.
+    """
     created = pod.meta.created_at
-    return cordoned is not None and created is not None and created > cordoned + CORDON_SEEN and not stays(pod)
+    if departure is None or departure.cordoned_at is None or created is None or stays(pod):
+        return False
+    return created > max(departure.cordoned_at, departure.since or departure.cordoned_at) + CORDON_SEEN
 
 
 def unfinished_work(cluster: ClusterState, departure: Departure, node: Node) -> list[Pod]:
@@ -248,14 +252,15 @@ def check_times(departure: Departure, waiting: Sequence[Pod], now: datetime) -> 
 def _evicted_again_at(departure: Departure, pod: Pod) -> datetime | None:
     """Return from when on a pod that came during the drain is evicted, or None for any other pod.
 
-    One that came with the cordon waits until its successor, should it come back too, is known to be pinned.
+    The pause doubles with each pod that comes back. One that came with the cordon waits until its successor, should
+    it come back too, is known to be pinned.
     """
     created = pod.meta.created_at
     began = departure.since
     if created is None or began is None or created < began:
         return None
     if came_back(departure, pod):
-        return created + EVICTED_AGAIN_AFTER
+        return created + max(EVICTED_AGAIN_AFTER, created - began)
     return departure.cordoned_at and departure.cordoned_at + 2 * CORDON_SEEN
 
 

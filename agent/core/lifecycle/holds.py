@@ -44,7 +44,7 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
         return msgspec.structs.replace(cluster, snapshot=snapshot)
     # kube-scheduler did not follow our nomination, so it keeps no node.
     pods = tuple(msgspec.structs.replace(p, nominated_node=None) if p.key in refused else p for p in snapshot.pods)
-    return ClusterState.of(msgspec.structs.replace(snapshot, pods=pods))
+    return cluster.reindexed(msgspec.structs.replace(snapshot, pods=pods))
 
 
 def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterState:
@@ -62,7 +62,8 @@ def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterS
         else claim
         for claim in snapshot.claims
     )
-    return with_backoffs(ClusterState.of(replace(snapshot, claims=claims)))
+    undeleted = frozenset(c.name for c in snapshot.claims if c.name in deleted and not c.is_leaving)
+    return with_backoffs(replace(cluster, undeleted=undeleted).reindexed(replace(snapshot, claims=claims)))
 
 
 def is_unwritten(snapshot: Snapshot, wanted: StoredState) -> bool:

@@ -6,7 +6,7 @@ a deleted CRD) than real leaks, so the sweep then stops and asks an operator. It
 somebody decides, whatever changes meanwhile.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 import msgspec
@@ -90,19 +90,26 @@ def _sorted_ids(held: Iterable[InstanceId], more: Iterable[Machine]) -> tuple[In
     return tuple(sorted({*held, *(m.id for m in more)}))
 
 
-def stray_nodes(cluster: ClusterState) -> tuple[Notice, ...]:
-    """Return a warning for each ready node of Joinery's that has lost both its NodeClaim and its instance's tags."""
-    found = list[Notice]()
+def untagged_nodes(cluster: ClusterState) -> Iterator[Node]:
+    """Yield the ready nodes of Joinery's that have lost both their NodeClaim and their instance's tags."""
     for node in cluster.snapshot.nodes if cluster.snapshot.machines is not None else ():
         is_own = names.NODEPOOL in node.meta.labels and names.TERMINATION_FINALIZER in node.meta.finalizers
         if not is_own or node.ready != "True" or cluster.claim_of(node.name) is not None:
             continue
         if (instance := cluster.instance_of(node.name)) is not None and instance not in cluster.machine:
-            sentence = (
-                f"node {node.name} has no NodeClaim, and EC2 lists no instance {instance} with Joinery's tags, so it "
-                "is never given back; restore its tags joinery.sh/* as other nodes have them, or terminate it"
-            )
-            found.append(Notice("Node", node.name, Reason("TagsLost", sentence), uid=node.meta.uid))
+            yield node
+
+
+def stray_nodes(cluster: ClusterState) -> tuple[Notice, ...]:
+    """Return a warning for each of the ``untagged_nodes``."""
+    found = list[Notice]()
+    for node in untagged_nodes(cluster):
+        sentence = (
+            f"node {node.name} has no NodeClaim, and EC2 lists no instance {cluster.instance_of(node.name)} with "
+            "Joinery's tags, so it is never given back; restore its tags joinery.sh/* as other nodes have them, or "
+            "terminate it"
+        )
+        found.append(Notice("Node", node.name, Reason("TagsLost", sentence), uid=node.meta.uid))
     return tuple(found)
 
 

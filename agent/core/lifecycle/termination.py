@@ -197,8 +197,15 @@ def _is_kept(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether the pod is annotated to stay, or its PodDisruptionBudget is closed although all replicas serve."""
     if protected_until(pod, cluster.snapshot.now) is not None:
         return True
-    is_whole = all(one.ready and is_active(one) for one in replicas.replicas_of(cluster, pod.owner_uid).pods)
+    workload = replicas.replicas_of(cluster, pod.owner_uid)
+    is_whole = len(workload.pods) >= workload.size and all(_serves_steadily(cluster, one) for one in workload.pods)
     return is_active(pod) and is_whole and bool(budgets_refusing_eviction(cluster, pod))
+
+
+def _serves_steadily(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod has been ready for so long that the status of its PodDisruptionBudget counts it."""
+    since = pod.ready_since or pod.meta.created_at
+    return pod.ready and is_active(pod) and (since is None or cluster.snapshot.now - since >= PODS_REPORT_WITHIN)
 
 
 def _drain_of(cluster: ClusterState, claim: NodeClaim) -> Drain | None:

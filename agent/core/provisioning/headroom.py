@@ -46,13 +46,13 @@ def headroom(cluster: ClusterState) -> Iterator[Pod]:
 
 
 def in_preemptible_room(inputs: SchedulingInput) -> dict[Placement, Resources]:
-    """Return the places of placeholders on nodes with expendable pods, each with the free room that it still needs.
+    """Return the places of headroom and moving pods beside expendable pods, each with the free room that it needs.
 
     The room of expendable pods is spare too, because other pods preempt them. Otherwise a node would be bought
-    whenever they have filled the headroom, and the full one would go as empty.
+    whenever they have filled the headroom or a replacement, and the full one would go as empty.
     """
     cutoff = inputs.settings.expendable_pods_priority_cutoff
-    spare = {pod.key: pod for pod in inputs.pods if pod.placeholder_for is not None and pod.placeholder_for.is_headroom}
+    spare = {pod.key: pod for pod in inputs.pods if _preempts_later(pod)}
     room = dict[str | None, Resources]()
     for pod in inputs.bound if spare else ():
         if pod.priority < cutoff:
@@ -68,6 +68,13 @@ def in_preemptible_room(inputs: SchedulingInput) -> dict[Placement, Resources]:
             requests, there = spare[place.pod].requests, room[place.node]
             needs[place], room[place.node] = (requests - there).largest(ZERO), (there - requests).largest(ZERO)
     return needs
+
+
+def _preempts_later(pod: Pod) -> bool:
+    """Return whether the pod stands for one that kube-scheduler has not seen yet, and that may preempt others."""
+    if pod.placeholder_for is not None:
+        return pod.placeholder_for.is_headroom
+    return pod.node_name is not None and not pod.gang
 
 
 def next_change(cluster: ClusterState) -> datetime | None:

@@ -14,7 +14,7 @@ from agent.core.lifecycle import backoff, failed_joins, unforeseen
 from agent.core.lifecycle.bakes import builders
 from agent.core.lifecycle.node_pools import protection
 from agent.core.lifecycle.observed import corrected_types
-from agent.core.lifecycle.orphans import homeless
+from agent.core.lifecycle.orphans import homeless, untagged_nodes
 from agent.core.lifecycle.unbound import Retry, pods_to_retry
 from agent.core.provisioning.gang_places import with_gang_needs
 from agent.core.provisioning.gangs import schedule_gangs
@@ -32,9 +32,8 @@ from agent.core.scheduling.volumes import Storage
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.constraints import Requirement
-from agent.model.ec2 import Machine
 from agent.model.kubernetes import Meta, NodeClaim, Pod, Toleration
-from agent.model.names import ClassName, PodKey
+from agent.model.names import ClassName, PodKey, PoolName
 from agent.model.plan import Notice, Placement, Snapshot
 from agent.model.reasons import Reason, Refusal
 from agent.model.resources import Resources
@@ -75,10 +74,10 @@ def _provision(cluster: ClusterState) -> Provisioned:
         return Provisioned((), SchedulingResult(next_at=next_change(cluster)), pool_notices)
     inputs = scheduling_input(cluster, pods, launch=may_launch(cluster.snapshot))
     # Pods that need a node anyway wait for one whose agents are starting. Only running pods are not moved there.
-    inputs = replace(inputs, closed=frozenset())
+    inputs = replace(inputs, closed=_silent_nodes(cluster.snapshot))
 
     # What is settled first: room on ready nodes for the requests that need it, the nodes of static pools, and the
-    # headroom that expendable pods use.
+    # room that expendable pods use.
     on_ready = place_on_ready_nodes(cluster, inputs, requests)
     left_out = {*on_ready.waiting, *(refusal.pod for refusal in on_ready.refusals)}
     inputs = replace(inputs, pods=_without(inputs.pods, left_out))
@@ -174,7 +173,7 @@ def scheduling_input(
         now=snapshot.now,
         pods=wanted,
         bound=staying,
-        strays=tuple(_as_claim(machine) for machine in (*homeless(cluster), *builders(cluster))),
+        strays=tuple(_strays(cluster)),
         nodes=tuple(_with_volume_limits(cluster, node, limits) for node in nodes),
         pools=snapshot.pools,
         classes=snapshot.classes,
@@ -186,7 +185,8 @@ def scheduling_input(
         launches=_launch_times(snapshot),
         reservations_at=snapshot.reservations_at,
         without=frozenset(without),
-        closed=frozenset(closed) | starting,
+        closed=frozenset(closed) | starting | _silent_nodes(snapshot),
+        undeleted=cluster.undeleted,
         protected=held,
         namespaces=snapshot.namespaces,
         seed=snapshot.seed,
@@ -196,6 +196,11 @@ def scheduling_input(
         obstacles=obstacles | blocked_pods(cluster, wanted, retried) | _expendable_refusals(snapshot, wanted),
     )
     return with_bookings(cluster, inputs)
+
+
+def _silent_nodes(snapshot: Snapshot) -> frozenset[str]:
+    """Return the nodes whose kubelet does not report. They would not start a pod that tolerates their taint either."""
+    return frozenset(node.name for node in snapshot.nodes if node.has_taint("node.kubernetes.io/unreachable"))
 
 
 def _avoiding_refused_nodes(pod: Pod, retry: Retry) -> Pod:
@@ -269,16 +274,18 @@ def _launch_times(snapshot: Snapshot) -> tuple[datetime, ...]:
     return max(remembered, tuple(at for at, _ in made), key=len)
 
 
-def _as_claim(machine: Machine) -> NodeClaim:
-    """Return a stand-in NodeClaim for a machine that has none, so that it counts against limits."""
-    described = {
-        names.INSTANCE_TYPE: str(machine.instance_type),
-        names.ZONE: str(machine.zone),
-        names.CAPACITY_TYPE: str(machine.capacity_type),
-    }
-    return NodeClaim(
-        Meta(str(machine.id), labels=described),
-        ClassName(machine.tags.get(names.TAG_CLASS, "")),
-        requirements=tuple(Requirement(key, "In", (value,)) for key, value in described.items()),
-        pool=machine.pool,
-    )
+def _strays(cluster: ClusterState) -> Iterator[NodeClaim]:
+    """Yield a stand-in NodeClaim for each machine of Joinery's that has none, so that it counts against limits."""
+    keys = (names.INSTANCE_TYPE, names.ZONE, names.CAPACITY_TYPE)
+    for machine in (*homeless(cluster), *builders(cluster)):
+        labels = dict(zip(keys, map(str, (machine.instance_type, machine.zone, machine.capacity_type)), strict=True))
+        yield _stand_in(machine.id, labels, machine.tags.get(names.TAG_CLASS, ""), machine.pool)
+    for node in untagged_nodes(cluster):
+        if (pool := cluster.pool.get(PoolName(node.meta.labels[names.NODEPOOL]))) is not None:
+            labels = {key: value for key, value in node.meta.labels.items() if key in keys}
+            yield _stand_in(node.name, labels, pool.node_class, pool.name)
+
+
+def _stand_in(name: str, labels: dict[str, str], node_class: str, pool: PoolName | None) -> NodeClaim:
+    requirements = tuple(Requirement(key, "In", (value,)) for key, value in labels.items())
+    return NodeClaim(Meta(name, labels=labels), ClassName(node_class), requirements=requirements, pool=pool)

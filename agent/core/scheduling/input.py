@@ -75,6 +75,8 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     """Pods that get no node because of their volumes or of what happened to earlier nodes, with the reason."""
     running_prices: dict[str, int] = {}
     """As in ``Snapshot``."""
+    undeleted: frozenset[str] = frozenset()
+    """As in ``ClusterState``. They count against their pools' limits until their deletion is stored."""
 
     @property
     def settings(self) -> DecisionSettings:
@@ -93,7 +95,8 @@ class SchedulingInput(msgspec.Struct, frozen=True):
         A node that is being removed does not count. Otherwise a full pool could never replace a node, and a blocked
         drain would keep pods waiting. The cluster-wide limits still cover the cost of all nodes.
         """
-        staying = (node for node in self.nodes if not _is_removed(node) and self.without.isdisjoint(node.names))
+        there = (node for node in self.nodes if self.without.isdisjoint(node.names))
+        staying = (node for node in there if not _is_removed(node) or self.undeleted & node.names)
         return (*(node.claim for node in staying if node.claim is not None), *self.coming, *self.strays)
 
     @property

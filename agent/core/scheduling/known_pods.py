@@ -16,6 +16,8 @@ NODE_PODS: Final = (
     PodMatch(labels={"app": "rook-ceph-crashcollector"}),
 )
 """Pods that an operator runs for their node, as a DaemonSet would."""
+LONGHORN_NODE: Final = "longhorn.io/node"
+"""The label by which the PodDisruptionBudget of an instance manager names its node."""
 SERVER_PODS: Final = (
     PodMatch("ShareManager"),  # Longhorn
     PodMatch("AutoscalingListener"),  # GitHub's runner controller

@@ -136,6 +136,7 @@ def webhook_refuses_evictions(run, code, seconds):
     seconds=(400, 2 * HOUR),
 )
 def capacity_runs_out(run, kind, zone, left, seconds):
+    kind = "*" if left == "InsufficientFreeAddressesInSubnet" else kind  # every type needs an address
     run.cloud.capacity[kind, zone, "*"] = left
     run.later(seconds, lambda: run.cloud.capacity.pop((kind, zone, "*"), None))
 
@@ -376,6 +377,12 @@ def daemon_is_stopped(run, seconds):
 @feature(0.05, by=(240, -240, 60, -60), seconds=BRIEF)
 def clock_steps(run, by, seconds):
     record = run.world.record
-    record.skew, record.stepped = max(record.skew, timedelta(seconds=by)), True
+    record.skew = max(record.skew, timedelta(seconds=by))
+
+    def count() -> None:
+        record.clock_steps += 1
+
+    count()
+    run.later(seconds, count)
     run.meanwhile(seconds, run.world.processes[-1], clock_offset=timedelta(seconds=by))
     run.excuse(seconds + abs(by))

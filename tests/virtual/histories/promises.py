@@ -163,14 +163,14 @@ def data_stays(truth: Truth, ended: h.Terminated) -> Wrong:
 
 @promise(at=h.PodDeleted, despite_faults=True)
 def budgets_get_their_time(truth: Truth, deleted: h.PodDeleted) -> Wrong:
-    """A budget gets half of a drain's time, and no pod is cut short for a saving."""
+    """A budget gets half of a drain's time, and no pod of a healthy node is cut short for a saving."""
     pod = truth.run.cluster.objects[PODS].get(deleted.pod)
     claim = truth.claims.get(pod["spec"].get("nodeName")) if pod else None
     if claim is None or not is_deleted(claim) or (deadline := deadline_of(claim)) is None:
         return
     began, ends = time_of(claim["metadata"]["deletionTimestamp"]), time_of(deadline.isoformat())
     is_early = truth.now + truth.run.world.record.skew.total_seconds() + 5 < (began + ends) / 2
-    if reason_of(claim) in SAVINGS:
+    if reason_of(claim) in SAVINGS and not truth.run.world.record.is_due_for_repair(pod["spec"]["nodeName"]):
         yield deleted.pod, f"pod {deleted.pod} is cut short for a saving"
     elif reason_of(claim) != "Interrupted" and is_early and truth.closed_budgets(pod):
         yield (

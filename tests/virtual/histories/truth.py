@@ -25,7 +25,7 @@ from tests.virtual.kubernetes import CLAIMS, EPOCH, NODES, PDBS, PODS, POOLS, Js
 from tests.virtual.land import amounts, is_ready, requests_of
 from tests.virtual.record import TOLERATED_SECONDS, reason_of
 from tests.virtual.work import FINAL
-from tests.virtual.workloads import NEVER_STARTS, NODE_POD, admits, has_ended
+from tests.virtual.workloads import CORDON, NEVER_STARTS, NODE_POD, admits, has_ended, tolerates
 
 SAVINGS = {"Empty", "Underutilized"}
 
@@ -215,12 +215,12 @@ class Truth:
         return any(self.fits(self.nodes[name], pod, self.on(name)) for pod in moving)
 
     def data_on(self, node: str) -> list[str]:
-        """Return the node's local volumes, the pods that are tied to it, and node pods that guard a last replica."""
+        """Return the node's local volumes, the pods that are tied to it, and budgets that guard a last replica."""
         volumes = [f"volume {claim}" for claim, (_, value) in self.run.controllers.ties.items() if value == node]
         tied = [pod for pod in self.tenants(node) if names.HOSTNAME in pod["spec"].get("nodeSelector", {})]
-        own = [pod for pod in self.on(node) if label(pod, NODE_POD)]
-        guarding = [pod for pod in own if any(not label(budget, OPENS) for budget in self.closed_budgets(pod))]
-        return [*volumes, *(f"pod {name_of(p)}" for p in tied), *(f"node pod {name_of(p)}" for p in guarding)]
+        own = (b for b in self.run.cluster.items(PDBS) if b["spec"]["selector"]["matchLabels"].get(NODE_POD) == node)
+        guarding = [budget for budget in own if not label(budget, OPENS) and not budget["status"]["disruptionsAllowed"]]
+        return [*volumes, *(f"pod {name_of(p)}" for p in tied), *(f"budget {name_of(b)}" for b in guarding)]
 
     def keepers(self, name: str, reason: str, overdue: float = 0) -> Iterator[str]:
         """Yield whatever may keep a node that has been due for ``overdue`` seconds."""
@@ -256,6 +256,11 @@ class Truth:
         is_protected = any(self.closed_budgets(pod) or annotation(pod, names.DO_NOT_DISRUPT) for pod in pods)
         is_protected = is_protected or any(annotation(pod, names.SAFE_TO_EVICT) == "false" for pod in pods)
         is_by_hand = node in self.run.by_hand
+        # Such pods come back to the cordoned node, and their budget forbids ending them all with the machine.
+        tolerant = [pod for pod in self.tenants(node) if tolerates(pod, CORDON)]
+        budgets = ((b, sum(guards(b, pod) for pod in tolerant)) for b in self.run.cluster.items(PDBS))
+        if any(guarded > budget["status"]["disruptionsAllowed"] for budget, guarded in budgets):
+            return True
         return (is_protected and is_by_hand) or bool(self.data_on(node)) or any(self._care_keepers(node))
 
     def _care_keepers(self, node: str) -> Iterator[str]:
