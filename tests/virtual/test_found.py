@@ -119,3 +119,12 @@ def test_a_replacement_that_expendable_pods_fill_is_not_bought_again():
 
 def test_a_budget_that_is_about_to_open_does_not_let_a_second_node_go():
     assert play(draw(700247), until="budget-kept").violations == []
+
+
+def test_a_failed_join_counts_for_the_successors_of_the_pods_that_it_was_for():
+    assert play(draw(800263), until="pauses-kept").violations == []
+
+
+def test_a_budget_that_keeps_a_node_until_its_maintenance_is_a_warning():
+    steps = [step(10, "guarded", rule={"maxUnavailable": 0}), step(300, "maintenance")]
+    assert violations(50 * 3600, *steps) == []

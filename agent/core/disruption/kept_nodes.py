@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Final
 
+from agent.core import backoffs
 from agent.core.cluster import ClusterState
 from agent.core.departures import REASONS, policy_of
 from agent.core.disruption.candidates import Candidate
@@ -22,6 +23,7 @@ _MEANT: Final = frozenset({HoldKind.CONSOLIDATE_AFTER, HoldKind.POOL_BUDGET})
 _FOR_GOOD: Final = frozenset({HoldKind.DATA, HoldKind.NO_CONTROLLER, HoldKind.TIED_REPLICAS, HoldKind.ANNOTATION})
 """The kinds of holds that only a person ends, and that deleting the NodeClaim overrides."""
 _URGENT: Final = _FOR_GOOD | {HoldKind.NO_PLACE}
+_BUDGETS: Final = frozenset({HoldKind.POD_BUDGET, HoldKind.NODE_POD_BUDGET})
 _DEAD_AFTER: Final = timedelta(minutes=3)
 """A node that is not ready for this long is not just rebooting."""
 
@@ -34,7 +36,7 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
     cluster = planning.cluster
     long_ago = cluster.snapshot.now - KEPT_TOO_LONG
     blocked = {(one.node, one.reason): one for one in reversed(planning.blocked)}
-    urgent = {b.node: b for b in planning.blocked if policy_of(b.reason).is_told_at_once and b.kind in _URGENT}
+    urgent = {b.node: b for b in planning.blocked if _is_urgent(cluster, b)}
     for c in planning.candidates:
         name = c.node.name
         if sentence := _why_dead_node_stays(planning, c) or _why_it_should_go(name, urgent.get(name)):
@@ -51,6 +53,18 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
         remove = f"To remove it anyway: kubectl delete nodeclaim {c.claim.name}. " * (found[0].kind in _FOR_GOOD)
         silence = f"To end only this warning: kubectl annotate node {name} {names.DO_NOT_DISRUPT}=true"
         yield kept_notice(cluster, c.claim, c.node, due, f"{found[0].message}. {remove}{silence}")
+
+
+def _is_urgent(cluster: ClusterState, blocked: Blocked) -> bool:
+    """Return whether a person should know at once what keeps the node.
+
+    That includes protections which EC2's deadline will override. A PodDisruptionBudget first gets its switchover.
+    """
+    policy = policy_of(blocked.reason)
+    claim = cluster.claim_of(blocked.node)
+    is_asked = claim is not None and backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, claim.name)
+    is_protected = blocked.kind == HoldKind.PROTECTED_POD or (blocked.kind in _BUDGETS and bool(is_asked))
+    return policy.is_told_at_once and (blocked.kind in _URGENT or (is_protected and policy.ends_at is not None))
 
 
 def _why_dead_node_stays(planning: Planning, c: Candidate) -> str:

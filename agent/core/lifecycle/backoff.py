@@ -255,10 +255,18 @@ def _needs(cluster: ClusterState, claim: NodeClaim, pods: Mapping[PodKey, Pod]) 
     if claim.is_trial:
         return {}
     keys = (*promised_pods(claim), *(pod.key for pod in _pods_of(cluster, claim)))
-    needs = {(BackoffKind.LAUNCH, need_of(pods[key]) if key in pods else str(key)): key for key in reversed(keys)}
+    needs = dict[_Need, PodKey]()
+    for key in keys:
+        pod = pods.get(key) or cluster.once(_unbound_by_stem).get(key.rpartition("-")[0])
+        needs.setdefault((BackoffKind.LAUNCH, need_of(pod) if pod is not None else str(key)), key)
     if claim.pool is not None and cluster.pool[claim.pool].replicas is not None:
         needs[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")
     return needs
+
+
+def _unbound_by_stem(cluster: ClusterState) -> dict[str, Pod]:
+    """Return an unbound pod of each controller, by its key without the suffix. It stands for a pod that is gone."""
+    return {pod.key.rpartition("-")[0]: pod for pod in cluster.unbound if pod.owner_uid}
 
 
 def _next_backoff(

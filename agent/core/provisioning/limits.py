@@ -363,9 +363,10 @@ class Usage(msgspec.Struct):
         if short is None:
             return None
         entry, there = short
+        caps = "spec.limits" if self.inputs.settings.max_price_nano_usd is None else "spec.limits or maxPricePerHour,"
         sentence = (
             f"NodePool {purchase.pool} wants {entry.min_values} values of {entry.key} (minValues) but its limits leave "
-            f"{there}; raise spec.limits or lower minValues"
+            f"{there}; raise {caps} or lower minValues"
         )
         return Reason("LimitExceeded", sentence)
 

@@ -78,7 +78,8 @@ def gangs_start(truth: Truth) -> Wrong:
 def static_pools_fill(truth: Truth) -> Wrong:
     for name, pool in truth.pools.items():
         is_short = len(truth.of_pool(pool)) < pool["spec"].get("replicas", 0) and not truth.is_closed(pool, 10 * MINUTE)
-        if is_short and any(truth.is_within_caps(pool, [(kind, how)]) for kind, _, how in truth.offerings(pool)):
+        kinds = {kind for kind, _, how in truth.offerings(pool) if truth.is_within_caps(pool, [(kind, how)])}
+        if is_short and len(kinds) >= truth.least_types(pool):
             yield name, f"static pool {name} has {len(truth.of_pool(pool))} of {pool['spec']['replicas']} nodes"
 
 
@@ -143,6 +144,7 @@ def drains_end(truth: Truth) -> Wrong:
         began, pods = time_of(claim["metadata"]["deletionTimestamp"]), truth.on(node)
         stop = max((float(annotation(pod, STOP_SECONDS) or 0) for pod in pods), default=0)
         grace = max((pod["spec"].get("terminationGracePeriodSeconds", 30) for pod in pods), default=0)
+        grace = truth.run.longest_grace[node] = max(grace, truth.run.longest_grace[node])
         allowed = HOUR + (grace if deadline_of(claim) else stop)
         if truth.run.changed_at < began < truth.now - allowed and not truth.has_obstacle(node):
             left = ", ".join(map(name_of, pods)) or "no pod"

@@ -169,10 +169,14 @@ class Truth:
                 for node, daemons in [self.new_node(pool, kind, zone)]
                 if self.fits(node, pod, daemons) and self.is_within_caps(pool, [(kind, capacity)] * count)
             }
-            is_strict = self.settings.min_values_policy == "Strict"
-            if len(found) >= (allowed_by(pool, names.INSTANCE_TYPE).get("minValues", 1) if is_strict else 1):
+            if len(found) >= self.least_types(pool):
                 return next(iter(found.values()))
         return ""
+
+    def least_types(self, pool: Json) -> int:
+        """Return how many instance types a launch of the pool must be able to choose from."""
+        is_strict = self.settings.min_values_policy == "Strict"
+        return allowed_by(pool, names.INSTANCE_TYPE).get("minValues", 1) if is_strict else 1
 
     # Nodes that should go, and what keeps them.
 
@@ -212,7 +216,8 @@ class Truth:
         """Return whether the node has room for a pod that is to move from a node that goes."""
         going = (node for node, claim in self.claims.items() if is_deleted(claim) or reason_of(claim))
         moving = (pod for node in going for pod in self.tenants(node) if not label(pod, FINAL))
-        return any(self.fits(self.nodes[name], pod, self.on(name)) for pod in moving)
+        staying = [pod for pod in self.on(name) if not self.is_expendable(pod)]
+        return any(self.fits(self.nodes[name], pod, staying) for pod in moving)
 
     def data_on(self, node: str) -> list[str]:
         """Return the node's local volumes, the pods that are tied to it, and budgets that guard a last replica."""
