@@ -190,8 +190,9 @@ class Recorder:
                 self.add(record)
             if about[0] == "POST nodeclaims" and names.ADOPT.encode() not in answer[1]:
                 self.add(h.Claimed(at=self.now, clock_steps=self.clock_steps))
-            if isinstance(record, h.Evicted):
-                self._evicted.setdefault(_owner(self._cluster.objects[PODS].get(record.pod)), []).append(self.now)
+            pod = self._cluster.objects[PODS].get(record.pod) if isinstance(record, h.Evicted) else None
+            if pod is not None and is_ready(self._cluster.objects[NODES].get(pod["spec"].get("nodeName"), pod)):
+                self._evicted.setdefault(_owner(pod), []).append(self.now)  # a dead node's pod is lost, not moved
 
     def terminating(self, name: str) -> None:
         """TerminateInstances was asked for."""

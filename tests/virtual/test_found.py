@@ -128,3 +128,7 @@ def test_a_failed_join_counts_for_the_successors_of_the_pods_that_it_was_for():
 def test_a_budget_that_keeps_a_node_until_its_maintenance_is_a_warning():
     steps = [step(10, "guarded", rule={"maxUnavailable": 0}), step(300, "maintenance")]
     assert violations(50 * 3600, *steps) == []
+
+
+def test_longhorn_is_asked_to_let_go_of_a_silent_node():
+    assert play(draw(801036), until="nodes-go").violations == []

@@ -232,11 +232,12 @@ class World:
         self.close()
 
     def _tries_later(self) -> bool:
-        """A pool in protected mode for which pods wait will have its trial, an orphan its end, and a bake too."""
+        """A pool in protected mode for which pods wait will have its trial, and an orphan, a join or a bake its end."""
         pool = self.cluster.get(f"/{POOLS}/{POOL}")
         held = pool is not None and names.PROTECTED in pool["metadata"].get("annotations", {})
         lost = any(self.record.ours(i) and not any(accounts(c, i) for c in self.claims()) for i in self.cloud.alive())
-        return lost or (held and bool(self.pending())) or bool(self._unfinished_baking())
+        joining = any(c.get("status", {}).get("providerID") and "nodeName" not in c["status"] for c in self.claims())
+        return lost or ((held or joining) and bool(self.pending())) or bool(self._unfinished_baking())
 
     def _unfinished_baking(self) -> list[str]:
         """Return what baking has left over, and the message of a bake that goes on or is to be repeated."""

@@ -262,11 +262,14 @@ def held_by_node_pod(cluster: ClusterState, candidate: Candidate) -> Hold | None
 def held_by_missing_node_pod(cluster: ClusterState, candidate: Candidate) -> Hold | None:
     """Return a hold if Longhorn's PodDisruptionBudget for the node is closed and its pod does not run, else None.
 
-    That is so after an outage of the node. No refused eviction protects the data then.
+    That is so after an outage of the node. No refused eviction protects the data then. During the outage, a pod that
+    is still listed is left to ``held_by_node_pod``, which lets Longhorn be asked.
     """
     name = candidate.node.name
+    is_down = candidate.node.ready != "True"
     for budget in cluster.once(_longhorn_budgets).get(name, ()):
-        running = (pod for pod in cluster.pods_on.get(name, ()) if is_active(pod) and pod.phase == "Running")
+        there = cluster.pods_on.get(name, ())
+        running = (pod for pod in there if pod.phase == "Running" and (is_down or is_active(pod)))
         if not budget.disruptions_allowed and not any(selects(budget, pod) for pod in running):
             blocker = f"PodDisruptionBudget {budget.meta.namespace}/{budget.meta.name}"
             sentence = (

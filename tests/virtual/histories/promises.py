@@ -214,7 +214,9 @@ def workloads_keep_a_ready_pod(truth: Truth, evicted: h.Evicted) -> Wrong:
     if site is not None and app == site.name:
         is_promised = site.replicas > 1 or (truth.settings.hand_over and site.quota > site.replicas == 1)
     else:
-        is_promised = app in truth.run.land.deployments and truth.run.land.deployments[app].replicas > 1
+        placeless = sum(label(one, "app") == app and not truth.purchase_for(one) for one in truth.pending)
+        wanted = truth.run.land.deployments[app].replicas if app in truth.run.land.deployments else 0
+        is_promised = wanted - placeless * (pod["spec"]["nodeName"] in truth.run.by_hand) > 1
     serving = (one for one in truth.run.controllers.pods_of(app) if is_ready(one) and not is_deleted(one))
     if is_promised and not any(serving) and not is_ordered(truth, pod):
         yield evicted.pod, f"{evicted.pod} is the last ready pod of its workload, and is evicted ({evicted.why})"
