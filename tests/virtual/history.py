@@ -28,7 +28,7 @@ class Claimed(Record, frozen=True):
     """The agent created a NodeClaim for a launch, not for an instance that had lost its claim."""
 
     clock_steps: int = 0
-    """How often its clock has jumped so far."""
+    """How often its clock has jumped forward so far."""
 
 
 class Launched(Record, frozen=True):

@@ -69,8 +69,12 @@ class Recorder:
         self.last_write = 0.0
         self.skew = timedelta(0)
         """How far ahead a daemon's clock may be, by which deadlines are counted."""
+        self.is_skewed = False
+        """Whether a daemon's clock has ever been set forward or back."""
         self.clock_steps = 0
-        """How often a daemon's clock has been set forward or back."""
+        """How often a daemon's clock has been set forward."""
+        self.cutoff = 0
+        """The priority below which a pod is expendable."""
         self._leaving = set[str]()
         self._noted = set[tuple[str, type[h.Record]]]()
         self._evicted: dict[str, list[float]] = {}
@@ -128,7 +132,7 @@ class Recorder:
                 ours=self.ours(i) or names.TAG_BAKE in i.tags,
                 needs=self._needs(claim) if claim is not None else (),
                 claimed=_seconds(claim["metadata"]["creationTimestamp"]) if claim is not None else self.now,
-                skewed=bool(self.clock_steps),
+                skewed=self.is_skewed,
             )
         )
         self.said("tags", repr(i.tags))
@@ -240,7 +244,9 @@ class Recorder:
         pod = self._cluster.objects[PODS].get(key, {"metadata": {}, "spec": {}})
         meta, node = pod["metadata"], pod["spec"].get("nodeName")
         claims = (claim for claim in self._cluster.items(CLAIMS) if claim.get("status", {}).get("nodeName") == node)
-        is_resting = key in self._moved and pod["spec"].get("priority", 0) >= 0  # expendable pods keep no node
+        is_resting = (
+            key in self._moved and pod["spec"].get("priority", 0) >= self.cutoff
+        )  # expendable pods keep no node
         return h.Evicted(
             at=self.now,
             pod=key,

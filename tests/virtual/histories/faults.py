@@ -378,11 +378,12 @@ def daemon_is_stopped(run, seconds):
 def clock_steps(run, by, seconds):
     record = run.world.record
     record.skew = max(record.skew, timedelta(seconds=by))
+    record.is_skewed = True
 
-    def count() -> None:
-        record.clock_steps += 1
+    def count(step: int) -> None:
+        record.clock_steps += step > 0
 
-    count()
-    run.later(seconds, count)
+    count(by)
+    run.later(seconds, lambda: count(-by))
     run.meanwhile(seconds, run.world.processes[-1], clock_offset=timedelta(seconds=by))
     run.excuse(seconds + abs(by))
