@@ -105,7 +105,7 @@ class ClusterState(msgspec.Struct, frozen=True):
     kept: frozenset[NodeName] = frozenset()
     """Nodes that stay for their data although their NodeClaim is deleted. They have no drain."""
     undeleted: frozenset[ClaimName] = frozenset()
-    """Claims that are marked as deleted here only because this plan asks for that. The request may be refused."""
+    """Claims whose deletion this plan asks for. The request may be refused."""
     _computed: dict[object, Any] = {}
     """Cache of the results of ``once``."""
     _types_by_class: dict[ClassName, dict[str, InstanceType]] = {}

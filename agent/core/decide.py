@@ -75,7 +75,7 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     after = parts.run("NodeClaims that are given up", cluster, holds.with_deletions, cluster, existing.actions)
     may_buy = not holds.is_unwritten(seen, existing.holds)
     provisioned, disrupted = _buy_and_disrupt(after, existing.pod_events, parts, buy=may_buy)
-    existing = _drain(cluster, existing, provisioned.result, parts)
+    existing = _drain(replace(cluster, undeleted=after.undeleted), existing, provisioned.result, parts)
     return _report(seen, after, existing, provisioned, disrupted, parts)
 
 

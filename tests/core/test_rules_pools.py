@@ -486,6 +486,12 @@ def test_min_values_keep_a_launch_flexible() -> None:
     assert "requires 3 values of node.kubernetes.io/instance-type (minValues)" in why(plan)
 
 
+def test_a_price_cap_that_leaves_too_few_types_is_named() -> None:
+    capped = DecisionSettings(max_price_nano_usd=110_000_000)
+    plan = decide(snapshot(pods=(pod(cpu="100m"),), pools=(pool(requirements=(diverse(3),)),), limits=capped))
+    assert "maxPricePerHour" in why(plan)
+
+
 def test_min_values_split_pods_that_together_would_leave_too_few_types() -> None:
     pods = tuple(pod(f"w{n}") for n in range(4))
     assert bought(decide(snapshot(pods=pods))) == ["t3.xlarge"]

@@ -336,6 +336,13 @@ def test_a_pod_waits_for_its_new_node_unless_a_person_has_ordered_an_end_and_non
     assert "pod default/a has no other place" in warnings(state("Drifted", **full))[0]
 
 
+def test_a_limit_that_a_claim_is_about_to_free_strands_no_pod():
+    never_joined = claim("workers-2", instance=OTHER, conditions=conditions("Launched", at=at(LONG_AGO)))
+    about = {"claims": (going(OLD, ""), never_joined), "nodes": (excluded(OLD),), "machines": (OLD, OTHER)}
+    found = world(web("a"), replicas=1, pools=(pool(limits={"nodes": 1}),), **about)
+    assert (len(done(found, a.DeleteClaim)), evicted(found)) == (1, [])
+
+
 def test_the_pod_with_the_fewest_places_leaves_first():
     def sized(name, cpu):
         return replace(web(name, owner_uid=name), requests=amounts(cpu, "10Mi"))

@@ -189,6 +189,8 @@ def test_protected_mode_is_told_with_the_time_of_the_next_trial() -> None:
     _, _, fleet = drawn(snapshot(pools=(stuck,)))
     assert fleet.trouble[0].code == "ProtectedMode"
     assert "next trial launch is at 12:07 UTC; joinery logs INSTANCE shows why" in fleet.pools[0].trouble
+    _, _, later = drawn(snapshot(pools=(stuck,), now=NOW + timedelta(minutes=8)))
+    assert "one node at a time is tried" in later.pools[0].trouble
 
 
 def test_a_plan_tells_of_nodes_that_something_holds_and_not_of_all_that_are_well_packed() -> None:

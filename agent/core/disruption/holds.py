@@ -273,8 +273,8 @@ def held_by_missing_node_pod(cluster: ClusterState, candidate: Candidate) -> Hol
         if not budget.disruptions_allowed and not any(selects(budget, pod) for pod in running):
             blocker = f"PodDisruptionBudget {budget.meta.namespace}/{budget.meta.name}"
             sentence = (
-                f"{blocker} may guard the only copy of a volume, and its pod does not run; uncordon the node so that "
-                "Longhorn starts it, or delete the budget if the data may be lost"
+                f"{blocker} may guard the only copy of a volume, and its pod does not run. Longhorn starts it only on "
+                "a node that is ready and not cordoned; delete the budget only if the data may be lost"
             )
             return Hold(blocker, sentence, kind=HoldKind.DATA)
     return None

@@ -40,10 +40,11 @@ class Places(msgspec.Struct, frozen=True):
             node.name: node for node in cluster.snapshot.nodes if node.ready == "True" and node.name not in starting
         }
         refusals = [refusal for refusal in scheduled.refusals if refusal.reasons]
+        passing = _PASSING | {"LimitExceeded"} if cluster.undeleted else _PASSING  # the deletion frees its share
         return cls(
             ready={one.pod: nodes[one.node] for one in scheduled.placements if one.node in nodes},
             refused={refusal.pod: refusal.reasons[0][1].message for refusal in refusals},
-            nowhere=frozenset(refusal.pod for refusal in refusals if not _has_code(refusal, _PASSING)),
+            nowhere=frozenset(refusal.pod for refusal in refusals if not _has_code(refusal, passing)),
             capped=frozenset(refusal.pod for refusal in refusals if _has_code(refusal, CAPS)),
         )
 

@@ -363,12 +363,16 @@ class Usage(msgspec.Struct):
         if short is None:
             return None
         entry, there = short
-        caps = "spec.limits" if self.inputs.settings.max_price_nano_usd is None else "spec.limits or maxPricePerHour,"
         sentence = (
             f"NodePool {purchase.pool} wants {entry.min_values} values of {entry.key} (minValues) but its limits leave "
-            f"{there}; raise {caps} or lower minValues"
+            f"{there}; raise {self.limit_names}, or lower minValues"
         )
         return Reason("LimitExceeded", sentence)
+
+    @property
+    def limit_names(self) -> str:
+        """The settings that can rule out larger instance types, for a message."""
+        return "spec.limits" if self.inputs.settings.max_price_nano_usd is None else "spec.limits or maxPricePerHour"
 
 
 def unmet_min_values(offerings: OfferingIndex, pool: NodePool, mask: int) -> tuple[Requirement, int] | None:

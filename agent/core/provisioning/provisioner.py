@@ -74,7 +74,7 @@ def _provision(cluster: ClusterState) -> Provisioned:
         return Provisioned((), SchedulingResult(next_at=next_change(cluster)), pool_notices)
     inputs = scheduling_input(cluster, pods, launch=may_launch(cluster.snapshot))
     # Pods that need a node anyway wait for one whose agents are starting. Only running pods are not moved there.
-    inputs = replace(inputs, closed=_silent_nodes(cluster.snapshot))
+    inputs = replace(inputs, closed=_unreachable_nodes(cluster.snapshot))
 
     # What is settled first: room on ready nodes for the requests that need it, the nodes of static pools, and the
     # room that expendable pods use.
@@ -185,7 +185,7 @@ def scheduling_input(
         launches=_launch_times(snapshot),
         reservations_at=snapshot.reservations_at,
         without=frozenset(without),
-        closed=frozenset(closed) | starting | _silent_nodes(snapshot),
+        closed=frozenset(closed) | starting | _unreachable_nodes(snapshot),
         undeleted=cluster.undeleted,
         protected=held,
         namespaces=snapshot.namespaces,
@@ -198,7 +198,7 @@ def scheduling_input(
     return with_bookings(cluster, inputs)
 
 
-def _silent_nodes(snapshot: Snapshot) -> frozenset[str]:
+def _unreachable_nodes(snapshot: Snapshot) -> frozenset[str]:
     """Return the nodes whose kubelet does not report. They would not start a pod that tolerates their taint either."""
     return frozenset(node.name for node in snapshot.nodes if node.has_taint("node.kubernetes.io/unreachable"))
 

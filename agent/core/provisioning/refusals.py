@@ -162,7 +162,7 @@ class Refusals(msgspec.Struct):
             return held or full or held  # type: ignore[return-value]
         for mask, code, advice in (
             (serving, "NoCompatibleInstanceTypes", "; lower minValues or allow more types"),
-            (within, "LimitExceeded", " within spec.limits; raise them or lower minValues"),
+            (within, "LimitExceeded", f" within the limits; raise {usage.limit_names}, or lower minValues"),
         ):
             short = unmet_min_values(offerings, pool, mask)
             if short is not None:

@@ -237,7 +237,7 @@ def place_on_ready_nodes(
         return SchedulingResult()
     ready, pods = ready_nodes(cluster), {pod.key: pod for pod in inputs.pods}
     starting = (pair for pair in inputs.nodes if ready.isdisjoint(pair.names) and not booked_for(pair.claim))
-    inputs = replace(inputs, launch=False, closed=frozenset(name for pair in starting for name in pair.names))
+    inputs = replace(inputs, launch=False, closed=inputs.closed.union(*(pair.names for pair in starting)))
 
     def placed_with(before: SchedulingResult, keys: Iterable[PodKey]) -> SchedulingResult:
         asked = tuple(pods[key] for key in (*(placement.pod for placement in before.placements), *keys))

@@ -92,8 +92,8 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     def limited(self) -> tuple[NodeClaim, ...]:
         """The claims that count against the pools' limits: staying nodes, planned launches and stray instances.
 
-        A node that is being removed does not count. Otherwise a full pool could never replace a node, and a blocked
-        drain would keep pods waiting. The cluster-wide limits still cover the cost of all nodes.
+        A node does not count once its removal is stored. Otherwise a full pool could never replace a node, and a
+        blocked drain would keep pods waiting. The cluster-wide limits still cover the cost of all nodes.
         """
         there = (node for node in self.nodes if self.without.isdisjoint(node.names))
         staying = (node for node in there if not _is_removed(node) or self.undeleted & node.names)
