@@ -7,17 +7,16 @@ end: for each pair of features, in how many histories both took effect.
 import csv
 import gc
 import itertools
-import os
 import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from benchmarks.report import machine
 from tests.virtual.histories import FEATURES, Played, draw, play, shrunk_test
 from tests.virtual.invariants import Violation
+from tests.virtual.pinned import pinned_pool
 
 
 def main(hours: str = "10000", first_seed: str = "1", table: str = "build/pairs.csv") -> int:
@@ -25,7 +24,7 @@ def main(hours: str = "10000", first_seed: str = "1", table: str = "build/pairs.
     played, busy, counts, pairs = 0.0, 0.0, Counter[str](), Counter[tuple[str, str]]()
     first: dict[str, tuple[int, Violation]] = {}
     gc.freeze()
-    with ProcessPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with pinned_pool() as pool:
         for seed, one, seconds in pool.map(_play, _seeds(int(first_seed), float(hours))):
             played, busy = played + one.hours, busy + seconds
             counts.update({"histories": 1, **one.counts, "histories that broke a promise": bool(one.violations)})
