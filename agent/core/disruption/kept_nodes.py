@@ -58,12 +58,15 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
 def _is_urgent(cluster: ClusterState, blocked: Blocked) -> bool:
     """Return whether a person should know at once what keeps the node.
 
-    That includes protections which EC2's deadline will override. A PodDisruptionBudget first gets its switchover.
+    That includes protections which EC2's deadline will override. A PodDisruptionBudget first gets its switchover, and
+    work has until the deadline is near.
     """
     policy = policy_of(blocked.reason)
     claim = cluster.claim_of(blocked.node)
     is_asked = claim is not None and backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, claim.name)
+    is_near = blocked.until is not None and blocked.until - cluster.snapshot.now < KEPT_TOO_LONG
     is_protected = blocked.kind == HoldKind.PROTECTED_POD or (blocked.kind in _BUDGETS and bool(is_asked))
+    is_protected |= blocked.kind == HoldKind.WORK and is_near
     return policy.is_told_at_once and (blocked.kind in _URGENT or (is_protected and policy.ends_at is not None))
 
 

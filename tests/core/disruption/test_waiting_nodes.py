@@ -126,6 +126,13 @@ def test_maintenance_is_like_drift_until_its_last_hour_and_forgotten_afterwards(
     assert gone(tied(one)) == {}
 
 
+@pytest.mark.parametrize(("days", "told"), [(14, []), (1, ["NodeKept"])])
+def test_work_that_maintenance_will_soon_end_is_a_warning(days, told):
+    start = {names.MAINTENANCE: (NOW + timedelta(days=days)).isoformat()}
+    one = own(1, small("train", owner_kind="EphemeralRunner", restart_policy="Never"), annotations=start)
+    assert [notice.reason.code for notice in decide(world(one)).notices if notice.warning] == told
+
+
 def test_a_deleted_pool_keeps_a_node_with_data_and_a_deleted_claim_does_not():
     one = draining(tied(own(1)))
     assert (evicted(world(one)), evicted(world(one, pools=()))) == (["files"], [])
