@@ -132,3 +132,11 @@ def test_a_budget_that_keeps_a_node_until_its_maintenance_is_a_warning():
 
 def test_longhorn_is_asked_to_let_go_of_a_silent_node():
     assert play(draw(801036), until="nodes-go").violations == []
+
+
+def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started():
+    assert play(draw(900149)._replace(seconds=4200), until="workloads-keep-a-ready-pod").violations == []
+
+
+def test_an_expired_node_goes_although_a_gang_would_use_up_the_cap():
+    assert play(draw(900270), until="nodes-go").violations == []

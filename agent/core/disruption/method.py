@@ -205,13 +205,10 @@ class Forced(Method):
         be launched. The other nodes of its gang then stay too.
         """
         going, sentences = self._affected_nodes(planning, candidates)
-        if not self.goes_at_once:
-            held = {c.claim.name: hold for c in going if (hold := self.hold(planning.cluster, c)) is not None}
-            going = self._without_waiting(planning, going, held)
-        simulation = self._simulate(planning, going)
-        while not self.goes_at_once and (stuck := {n: s.hold for n, s in simulation.stuck.items() if not s.is_final}):
-            going = self._without_waiting(planning, going, stuck)
+        if self.goes_at_once:
             simulation = self._simulate(planning, going)
+        else:
+            going, simulation = self._without_waiting(planning, going)
         sentences |= {name: f"{sentences[name]}; {stuck.hold.message}" for name, stuck in simulation.stuck.items()}
         planning.disrupt(going, self.reason, sentences, simulation, at_once=self.goes_at_once)
 
@@ -228,15 +225,40 @@ class Forced(Method):
         """Return where the pods of the ``going`` nodes would go."""
         return planning.simulate(going, self.reason, into_promised=True)
 
-    def _without_waiting(
-        self, planning: Planning, going: Sequence[Candidate], held: Mapping[ClaimName, Hold]
-    ) -> list[Candidate]:
-        """Return the ``going`` nodes that need not wait, and record why the ``held`` ones and their gangs do."""
-        waiting = with_gangs(planning.cluster, going, held)
-        for c in going:
+    def _without_waiting(self, planning: Planning, due: Sequence[Candidate]) -> tuple[list[Candidate], Simulation]:
+        """Return the ``due`` nodes that need not wait, with the simulation of their removal. Record why the others do.
+
+        Nodes that compete for what a limit leaves can all get stuck, so a few are then tried alone.
+        """
+        held = {c.claim.name: hold for c in due if (hold := self.hold(planning.cluster, c)) is not None}
+        going, simulation, waiting = self._without_stuck(planning, due, held)
+        free = [c for c in due if c.claim.name not in held]
+        rivals = [c for c in free if not c.gangs] if not going and len(free) > 1 else []
+        for rival in sorted(rivals, key=lambda c: c.disturbance)[:TRIED_ALONE]:
+            going, simulation, _ = self._without_stuck(planning, [rival], {})
+            if going:
+                del waiting[rival.claim.name]
+                break
+        for c in due:
             if c.claim.name in waiting:
                 planning.hold(c.node.name, waiting[c.claim.name], self.reason)
-        return [c for c in going if c.claim.name not in waiting]
+        return going, simulation
+
+    def _without_stuck(
+        self, planning: Planning, going: Sequence[Candidate], held: Mapping[ClaimName, Hold]
+    ) -> tuple[list[Candidate], Simulation, dict[ClaimName, Hold]]:
+        """Leave out the ``held`` nodes, those that cannot be replaced, and their gangs.
+
+        Returns (remaining nodes, simulation of their removal, holds of the others by claim name).
+        """
+        waiting = dict[ClaimName, Hold]()
+        while True:
+            waiting |= with_gangs(planning.cluster, going, held)
+            going = [c for c in going if c.claim.name not in waiting]
+            simulation = self._simulate(planning, going)
+            held = {name: stuck.hold for name, stuck in simulation.stuck.items() if not stuck.is_final}
+            if not held:
+                return going, simulation, waiting
 
     def _affected_nodes(
         self, planning: Planning, candidates: Sequence[Candidate]

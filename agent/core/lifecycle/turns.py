@@ -254,7 +254,8 @@ def _awaits_end_of(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
 def _given_up_at(cluster: ClusterState, drain: Drain, pod: Pod, since: datetime) -> datetime | None:
     """Return from when on a pod that is older than the drain and does not serve is not waited for, else None.
 
-    A StatefulSet's pod is waited for, unless the others would not be created again in any case.
+    A StatefulSet's pod is waited for, unless the others would not be created again in any case. A pod that has been
+    pending gets time to start on its new node.
     """
     created = pod.meta.created_at
     if not is_active(pod) or created is None or created >= since or available_at(cluster, pod, drain.node):
@@ -262,4 +263,6 @@ def _given_up_at(cluster: ClusterState, drain: Drain, pod: Pod, since: datetime)
     replicas = replicas_of(cluster, pod.owner_uid)
     if replicas.is_successor(pod) or (is_broken_member(pod) and not any(map(drain.goes_last, replicas.pods))):
         return None
-    return (pod.ready_since or created) + patience(cluster)
+    claim = cluster.claim_of(pod.node_name or "")
+    bought = claim.meta.created_at if claim is not None else None
+    return max(pod.ready_since or created, bought or created) + patience(cluster)
