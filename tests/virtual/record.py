@@ -337,8 +337,13 @@ class Recorder:
         there = (p for p in self._cluster.items(PODS) if p["spec"].get("nodeName") == node)
         left = [pod for pod in there if is_waited_for(pod, self._cluster.now() + self.skew)]
         has_node_port = any(one["spec"].get("type") == "NodePort" for one in self._cluster.items(SERVICES))
-        is_target = has_node_port or node in self.target_groups.registered | self.target_groups.deregistered
+        was_listed = node in self.target_groups.registered | self.target_groups.deregistered
+        is_target = has_node_port or was_listed or self.names_target_group()
         return (bool(left) or is_target) and all(map(self._stays, left))
+
+    def names_target_group(self) -> bool:
+        annotations = (one["metadata"].get("annotations", {}) for one in self._cluster.items(CLASSES))
+        return any(one.get(names.TARGET_GROUPS) for one in annotations)
 
     def _stays(self, pod: Json) -> bool:
         meta = pod["metadata"]
@@ -364,9 +369,10 @@ class Recorder:
     def _turned(self, claim: Json) -> None:
         """Note once that a claim's node takes pods, and that it goes."""
         name = claim.get("status", {}).get("providerID", "").rpartition("/")[2]
+        is_rebuilt = names.ADOPT in claim["metadata"].get("annotations", {})  # it no longer knows its pods
         for kind, so in (
             (h.Ready, is_true(claim, "Initialized")),
-            (h.GivenUp, "deletionTimestamp" in claim["metadata"]),
+            (h.GivenUp, "deletionTimestamp" in claim["metadata"] and not is_rebuilt),
         ):
             if so and name and (name, kind) not in self._noted:
                 self._noted.add((name, kind))

@@ -19,7 +19,7 @@ from tests.virtual.histories.controllers import annotation, has_taint, is_delete
 from tests.virtual.histories.pods import RESIZED
 from tests.virtual.histories.steps import DAY, HOUR, MINUTE
 from tests.virtual.histories.truth import SAVINGS, Truth, is_in_gang, time_of
-from tests.virtual.kubernetes import CLASSES, PODS, Json
+from tests.virtual.kubernetes import PODS, Json
 from tests.virtual.land import is_ready, requests_of
 from tests.virtual.record import accounts, deadline_of, reason_of
 from tests.virtual.work import FINAL
@@ -226,8 +226,7 @@ def workloads_keep_a_ready_pod(truth: Truth, evicted: h.Evicted) -> Wrong:
 def target_groups_let_go_first(truth: Truth, ended: h.Terminated) -> Wrong:
     record = truth.run.world.record
     state = record.target_groups.states().get(ended.instance)
-    is_named = any(annotation(one, "joinery.sh/target-groups") for one in truth.run.cluster.items(CLASSES))
-    is_asked = is_named and truth.settings.load_balancer_seconds > 0
+    is_asked = record.names_target_group() and truth.settings.load_balancer_seconds > 0
     if state and is_asked and ended.has_claim and not record.is_hurried(ended.instance):
         yield ended.instance, f"{ended.instance} is terminated while it is a {state} target"
 

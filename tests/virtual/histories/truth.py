@@ -246,6 +246,8 @@ class Truth:
             yield from ["do-not-repair"] if annotation(node, names.DO_NOT_REPAIR) else []
             return
         yield from self._care_keepers(name)
+        if any(map(self._may_move_out_of_reach, tenants)):
+            yield "a Local pod that could move to a node outside the target group"
         if reason != "Expired" and (annotation(node, names.DO_NOT_DISRUPT) or any(not owner_of(p) for p in tenants)):
             yield "do-not-disrupt, or a pod without a controller"
         if any(map(is_in_gang, tenants)) or annotation(self.claims[name], names.BOOKED_FOR):
@@ -254,6 +256,15 @@ class Truth:
             yield "a pod that is still ending"
         if reason in SAVINGS or overdue < seconds_of(self.claims[name]["spec"].get("terminationGracePeriod")):
             yield from (why for pod in self.on(name) for why in self._pod_keepers(pod, name, reason))
+
+    def _may_move_out_of_reach(self, pod: Json) -> bool:
+        site = self.run.website
+        is_local = site is not None and label(pod, "app") == site.name and "externalTrafficPolicy" in site.service
+        if not (is_local and self.run.world.record.target_groups.registered):
+            return False
+        others = {one["spec"].get("nodeName") for one in site.pods() if name_of(one) != name_of(pod)}
+        fixed = (name for name in self.nodes if name not in self.claims)
+        return any(others == {name} or self.fits(self.nodes[name], pod, self.on(name)) for name in fixed)
 
     def has_obstacle(self, node: str) -> bool:
         """Return whether the drain of a node waits for something that only a person can bring about."""
