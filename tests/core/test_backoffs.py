@@ -5,6 +5,12 @@ from datetime import timedelta
 import pytest
 
 from agent.core.backoffs import BackoffKind, doubled
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.plan import Approvals, Backoff, StoredState
+from agent.model.reasons import Reason
+from tests.build import NOW, conditions
+from tests.core.rules_disruption_helpers import READY, own, small, world
 
 
 @pytest.mark.parametrize("kind", BackoffKind)
@@ -15,3 +21,12 @@ def test_a_delay_doubles_up_to_its_longest_however_often_it_has_failed(kind):
 
 def test_no_failure_counts_as_the_first():
     assert doubled(timedelta(seconds=1), timedelta(minutes=1), 0) == timedelta(seconds=1)
+
+
+@pytest.mark.parametrize("is_rebuilt", [False, True])
+def test_a_new_node_ends_a_back_off_and_a_rebuilt_claim_does_not(is_rebuilt):
+    failed = Backoff(5, NOW - timedelta(minutes=1), NOW + timedelta(minutes=1), Reason("InstanceGone", "it ended"))
+    annotations = {names.ADOPT: own(1).machine.id} if is_rebuilt else {}
+    one = own(1, small("web", owner_uid="web"), conditions=conditions(*READY, at=NOW), annotations=annotations)
+    plan = decide(world(one, approvals=Approvals(holds=StoredState(backoffs={"web": failed}))))
+    assert ("web" in plan.holds.backoffs) == is_rebuilt

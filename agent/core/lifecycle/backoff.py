@@ -29,6 +29,7 @@ from agent.core.backoffs import (
 from agent.core.cluster import ClusterState
 from agent.core.departures import REASONS, Urgency
 from agent.core.scheduling.pods import is_reschedulable, promised_pods
+from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.moved import keep_old_names
 from agent.model.names import PodKey, PoolName
@@ -225,7 +226,7 @@ def _served_needs(
     Only a node that became ready after the last failure counts. If that failure came after the old node was ready, the
     new node must first stay ready for ``STEADY``. If the old node could not take the pods, the new one must have one.
     """
-    ready = ready_since(claim)
+    ready = ready_since(claim) if names.ADOPT not in claim.meta.annotations else None  # its node may be an old one
     if (
         ready is None
         or _end_time(claim) is not None
