@@ -140,3 +140,7 @@ def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started
 
 def test_an_expired_node_goes_although_a_gang_would_use_up_the_cap():
     assert play(draw(900270), until="nodes-go").violations == []
+
+
+def test_an_operator_is_asked_for_an_expiry_although_the_brake_forbids_a_repair():
+    assert play(draw(900571)._replace(seconds=10_800), until="nodes-go").violations == []

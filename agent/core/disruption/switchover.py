@@ -5,7 +5,7 @@ pod whose eviction was refused. Nothing is bought meanwhile. If the budget opens
 it is uncordoned, and left alone for hours.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Final
@@ -77,18 +77,19 @@ def _cordoned_nodes(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Node, da
 
 def _nodes_to_cordon(planning: Planning) -> Iterator[tuple[Candidate, ReasonCode]]:
     """Yield the nodes that would go now if their pods' budgets opened, each with the reason."""
-    cluster, reasons = planning.cluster, {one.node: one.reason for one in reversed(planning.blocked)}
+    cluster = planning.cluster
+    reasons = defaultdict[str, list[ReasonCode]](list)
+    for one in planning.blocked:
+        reasons[one.node].append(one.reason)
     for c in planning.candidates:
-        why, is_cordoned = (
-            reasons.get(c.node.name),
-            c.node.unschedulable or names.CORDONED_AT in c.node.meta.annotations,
-        )
-        # Whether a node in use is worth its price is not even asked while something keeps it.
-        if why is None or (policy_of(why).is_saving and c.pods) or is_cordoned:
+        if c.node.unschedulable or names.CORDONED_AT in c.node.meta.annotations:
             continue
-        found = list(holds(cluster, c, why))
-        if found and all(opens_when_asked(cluster, c, hold, why) for hold in found):
-            yield c, why
+        for why in reasons[c.node.name]:
+            # Whether a node in use is worth its price is not even asked while something keeps it.
+            found = [] if policy_of(why).is_saving and c.pods else list(holds(cluster, c, why))
+            if found and all(opens_when_asked(cluster, c, hold, why) for hold in found):
+                yield c, why
+                break
 
 
 def _cordon(cluster: ClusterState, candidate: Candidate, why: ReasonCode) -> CordonNode:
