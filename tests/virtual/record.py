@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -50,6 +50,8 @@ TOLERATED_SECONDS = {
     ("KernelDeadlock", "True"): 1800.0,
 }
 """How long a node may have a condition, by its type and status, before it is due for repair."""
+LONGEST_DRAIN = {1800.0: 600.0, 600.0: 300.0}
+"""The seconds that a repair's drain may take, by those for which the fault is tolerated."""
 LAST_CALL = 420.0
 """So long before a deadline, besides its pods' grace period, a node must begin to leave its load balancers."""
 REPLACED_WITHIN = 60.0
@@ -274,10 +276,14 @@ class Recorder:
         )
 
     def is_due_for_repair(self, name: str | None) -> bool:
-        conditions = self._cluster.objects[NODES].get(name, {}).get("status", {}).get("conditions", ())
-        faults = (c for c in conditions if (c["type"], c["status"]) in TOLERATED_SECONDS and "lastTransitionTime" in c)
-        ends = (_seconds(c["lastTransitionTime"]) + TOLERATED_SECONDS[c["type"], c["status"]] for c in faults)
-        return any(end <= self.now + self.skew.total_seconds() for end in ends)
+        return any(due <= self.now + self.skew.total_seconds() for _, due in self._repair_times(name))
+
+    def _repair_times(self, name: str | None) -> Iterator[tuple[float, float]]:
+        """Yield for each fault of the node how long it is tolerated, and when that ends."""
+        for one in self._cluster.objects[NODES].get(name, {}).get("status", {}).get("conditions", ()):
+            tolerated = TOLERATED_SECONDS.get((one["type"], one["status"]))
+            if tolerated is not None and "lastTransitionTime" in one:
+                yield tolerated, _seconds(one["lastTransitionTime"]) + tolerated
 
     def _created(self, pod: Json) -> None:
         """Note whether a new pod replaces an evicted one."""
@@ -303,12 +309,18 @@ class Recorder:
     def _deadline(self, node: str) -> datetime | None:
         for claim in self._cluster.items(CLAIMS):
             if claim.get("status", {}).get("providerID", "").endswith(f"/{node}") and node:
-                return deadline_of(claim)
+                return min(filter(None, (deadline_of(claim), *self._repair_deadlines(node, claim))), default=None)
         return None
+
+    def _repair_deadlines(self, node: str, claim: Json) -> Iterator[datetime]:
+        """Yield the end of the longest drain for each fault of a draining node, whatever the drain began for."""
+        began = claim["metadata"].get("deletionTimestamp")
+        for tolerated, due in self._repair_times(node) if began and self.is_due_for_repair(node) else ():
+            yield EPOCH + timedelta(seconds=max(due, _seconds(began)) + LONGEST_DRAIN[tolerated])
 
     def _undrained(self, instance: Instance, claim: Json | None) -> tuple[str, ...]:
         node = self._cluster.objects[NODES].get(instance.id)
-        deadline = deadline_of(claim) if claim is not None else None
+        deadline = self._deadline(instance.id)
         if (
             node is None
             or instance.state != "running"

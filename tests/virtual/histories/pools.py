@@ -219,6 +219,7 @@ def bake_again(run, why):
         baking.daemonset(world, f"flannel:{int(run.now)}")
     elif why == "plain image":
         world.resolver.images = (Image(f"ami-{int(run.now)}", "ubuntu"),)
+        run.image_changed_at = run.now
     elif why == "opted out":
         baking.edit_class(world, bake=False)
         run.later(300, lambda: baking.edit_class(world, bake=True))

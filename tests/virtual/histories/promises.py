@@ -261,6 +261,7 @@ def room_is_used_first(truth: Truth, launched: h.Launched) -> Wrong:
     for name in truth.settled:
         node, there = without_finishing(truth.nodes[name]), truth.on(name)
         is_spare = has_taint(truth.nodes[name], names.FINISHING_TAINT) and not any(truth.due(name))
+        is_spare = is_spare and time_of(node["metadata"]["creationTimestamp"]) > truth.run.image_changed_at
         if is_spare and all(truth.fits(node, pod, there + pods[:number]) for number, pod in enumerate(pods)):
             yield name, f"{launched.instance} is bought for {', '.join(keys)}, although {name} has the room"
 

@@ -40,6 +40,8 @@ class Run:
         """When somebody other than Joinery last changed something."""
         self.calm_at = 0.0
         """From when on no fault excuses a delay."""
+        self.image_changed_at = 0.0
+        """When the class got another plain image. Older nodes have drifted."""
         self.by_hand: set[str] = set()
         """The instances whose removal somebody has caused by hand."""
         self.broken_zones: set[str] = set()
