@@ -383,6 +383,20 @@ def held_by_tied_replicas(cluster: ClusterState, candidate: Candidate) -> Hold |
     return None
 
 
+def held_by_returning_pods(cluster: ClusterState, candidate: Candidate) -> Hold | None:
+    """Return a hold if pods would come back to the draining node and keep it for good, else None.
+
+    Pods that tolerate its taints end with the machine, but only if their PodDisruptionBudget lets all go at once.
+    """
+    tolerant = [pod for pod in candidate.pods if stays(pod)]
+    for pod in tolerant:
+        for budget in budgets_of(cluster, pod):
+            if sum(budget in budgets_of(cluster, other) for other in tolerant) > budget.disruptions_allowed:
+                sentence = f"pod {pod.key} and its replicas would come back during a drain; limit their tolerations"
+                return Hold(f"Pod {pod.key}", sentence, kind=HoldKind.TIED_REPLICAS)
+    return None
+
+
 def held_by_place_out_of_reach(cluster: ClusterState, candidate: Candidate) -> Hold | None:
     """Return a hold if a pod's load balancer might reach no replica after its move, else None.
 
@@ -582,6 +596,7 @@ RULES: Final = (
     Rule(held_by_node_pod, Urgency.DATA_ONLY),
     Rule(held_by_missing_node_pod, Urgency.DATA_ONLY),
     Rule(held_by_tied_replicas, Urgency.CHANGE, ends_at_deadline=True, yields_to_order=True),
+    Rule(held_by_returning_pods, Urgency.SAVING),
     Rule(held_by_place_out_of_reach, Urgency.DUE, ends_at_deadline=True, yields_to_order=True),
     Rule(held_by_starting_successor, Urgency.DUE, lowest=Urgency.CHANGE, ends_at_deadline=True, yields_to_order=True),
     Rule(held_by_replicas, Urgency.DUE, yields_to_order=True),

@@ -252,6 +252,8 @@ class Truth:
             yield "do-not-disrupt, or a pod without a controller"
         if any(map(is_in_gang, tenants)) or annotation(self.claims[name], names.BOOKED_FOR):
             yield "a gang"
+        if reason in SAVINGS and self._has_returning_pods(name):
+            yield "pods that would come back"
         if reason in SAVINGS and any(map(is_deleted, self.on(name))):
             yield "a pod that is still ending"
         if reason in SAVINGS or overdue < seconds_of(self.claims[name]["spec"].get("terminationGracePeriod")):
@@ -272,12 +274,15 @@ class Truth:
         is_protected = any(self.closed_budgets(pod) or annotation(pod, names.DO_NOT_DISRUPT) for pod in pods)
         is_protected = is_protected or any(annotation(pod, names.SAFE_TO_EVICT) == "false" for pod in pods)
         is_by_hand = node in self.run.by_hand
-        # Such pods come back to the cordoned node, and their budget forbids ending them all with the machine.
-        tolerant = [pod for pod in self.tenants(node) if tolerates(pod, CORDON)]
-        budgets = ((b, sum(guards(b, pod) for pod in tolerant)) for b in self.run.cluster.items(PDBS))
-        if any(guarded > budget["status"]["disruptionsAllowed"] for budget, guarded in budgets):
+        if self._has_returning_pods(node):
             return True
         return (is_protected and is_by_hand) or bool(self.data_on(node)) or any(self._care_keepers(node))
+
+    def _has_returning_pods(self, node: str) -> bool:
+        """Return whether pods come back to the cordoned node, and their budget forbids ending them all with it."""
+        tolerant = [pod for pod in self.tenants(node) if tolerates(pod, CORDON)]
+        budgets = ((b, sum(guards(b, pod) for pod in tolerant)) for b in self.run.cluster.items(PDBS))
+        return any(guarded > budget["status"]["disruptionsAllowed"] for budget, guarded in budgets)
 
     def _care_keepers(self, node: str) -> Iterator[str]:
         """Yield why requests would fail without the node."""
