@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.virtual.cloud import ZONES
 from tests.virtual.histories import History, draw, play, step
 
 
@@ -144,3 +145,16 @@ def test_an_expired_node_goes_although_a_gang_would_use_up_the_cap():
 
 def test_an_operator_is_asked_for_an_expiry_although_the_brake_forbids_a_repair():
     assert play(draw(900571)._replace(seconds=10_800), until="nodes-go").violations == []
+
+
+def test_no_saving_begins_a_drain_that_returning_replicas_would_never_end():
+    assert play(draw(900878)._replace(seconds=9000), until="moves-once").violations == []
+
+
+@pytest.mark.parametrize("event", [step(900, "drift"), step(900, "node_is_silent"), step(900, "instance_dies")])
+def test_a_static_pool_replaces_a_node_in_the_zone_of_its_volumes(event):
+    elsewhere = step(0, "capacity_runs_out", zone=ZONES[0], seconds=400)
+    steps = [step(0, "static_pool", spare=1), elsewhere, step(200, "ebs_volume"), event]
+    daemons = []
+    played = play(History(1, 4200, steps), until="nodes-go", prepare=daemons.append)
+    assert (played.violations, played.counts["launches"], daemons[0].world.pending()) == ([], 2, ())

@@ -9,11 +9,13 @@ import msgspec
 from agent.core.provisioning.limits import NODES, Usage
 from agent.core.provisioning.node_claims import ClaimWriter, written
 from agent.core.provisioning.node_templates import node_template, why_unready
-from agent.core.provisioning.offerings import BASE_RESOURCES, OfferingIndex
+from agent.core.provisioning.offerings import BASE_RESOURCES, OfferingIndex, union
 from agent.core.provisioning.packing import NewNode
+from agent.core.provisioning.pool_fit import may_run_in
 from agent.core.provisioning.refusals import explain_no_types
 from agent.core.scheduling.daemonsets import daemon_pods
 from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.offerings import avoidances
 from agent.core.scheduling.requirements import Requirements
 from agent.model import names
@@ -76,8 +78,10 @@ def _replica_launches(
     if not usable:
         sentence = f"{keeps}, but none can be bought: {explain_no_types(offerings, pool.name)}"
         return [], Reason("InsufficientCapacity" if offerings.every else "NoCompatibleInstanceTypes", sentence)
-    empty = NewNode(usable, usable, (0,) * len(BASE_RESOURCES))
-    purchases, writer = usage.choose(offerings, [empty] * lacking), ClaimWriter(inputs)
+    near_volumes = [mask & usable for mask in _near_volumes(inputs, pool, offerings) if mask & usable]
+    wanted = (*near_volumes, *[usable] * lacking)[:lacking]
+    purchases = usage.choose(offerings, [NewNode(mask, mask, (0,) * len(BASE_RESOURCES)) for mask in wanted])
+    writer = ClaimWriter(inputs)
     for purchase in purchases:
         usage.add_fallbacks(offerings, purchase)
     reason = Reason("Static", f"{keeps} and needs {lacking} more")
@@ -88,6 +92,20 @@ def _replica_launches(
     if len(purchases) == lacking:
         return launches, None
     return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, usable)
+
+
+def _near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: OfferingIndex) -> list[int]:
+    """Return masks of the offerings that can reach the volumes of pods which need a node.
+
+    The pods of one node share a mask, as do equal pending ones. Nodes that this plan removes come first.
+    """
+    masks = dict[str | int, int]()
+    tied = (pod for pod in inputs.pods if pod.volume_terms and may_run_in(pod, pool))
+    for pod in sorted(tied, key=lambda pod: pod.node_name not in inputs.without):
+        mask = union(map(offerings.select, alternatives(pod)))
+        key = pod.node_name or mask
+        masks[key] = masks.get(key, mask) & mask
+    return list(masks.values())
 
 
 def as_written(launch: Launch, pool: NodePool) -> Launch:
