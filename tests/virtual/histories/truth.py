@@ -273,10 +273,12 @@ class Truth:
         pods = self.on(node)
         is_protected = any(self.closed_budgets(pod) or annotation(pod, names.DO_NOT_DISRUPT) for pod in pods)
         is_protected = is_protected or any(annotation(pod, names.SAFE_TO_EVICT) == "false" for pod in pods)
-        is_by_hand = node in self.run.by_hand
+        # For maintenance, all of terminationGracePeriod belongs to the drain, which begins whatever protects the pods.
+        has_grace = "terminationGracePeriod" in self.claims[node]["spec"]
+        began_anyway = node in self.run.by_hand or (has_grace and reason_of(self.claims[node]) == "Maintenance")
         if self._has_returning_pods(node):
             return True
-        return (is_protected and is_by_hand) or bool(self.data_on(node)) or any(self._care_keepers(node))
+        return (is_protected and began_anyway) or bool(self.data_on(node)) or any(self._care_keepers(node))
 
     def _has_returning_pods(self, node: str) -> bool:
         """Return whether pods come back to the cordoned node, and their budget forbids ending them all with it."""
