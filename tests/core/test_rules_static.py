@@ -15,7 +15,7 @@ from agent.model.kubernetes import Budget, Condition, DaemonSet, Meta, Node, Nod
 from agent.model.names import PoolName
 from agent.model.plan import DecisionSettings, Plan, Snapshot
 from agent.model.resources import ZERO, Resources
-from tests.build import NOW, claim, conditions, machine, meta, node, pod, pool, snapshot
+from tests.build import NOW, ZONE_C, claim, conditions, machine, meta, node, pod, pool, snapshot
 
 FREE = (Budget("100%"),)
 READY = ("Launched", "Registered", "Initialized")
@@ -257,3 +257,11 @@ def test_a_launch_of_a_static_pool_counts_against_the_room_of_its_least_type() -
     plan = decide(snapshot(pods=(big,), pools=(wide, pool("dynamic"))))
     assert [(x.draft.pool, len(x.pods)) for x in plan.launches] == [("fixed", 0), ("dynamic", 1)]
     assert Resources(memory_bytes=6 << 30).fits_in(plan.launches[1].allocatable)
+
+
+@pytest.mark.parametrize("least_zones", [None, 2])
+def test_a_replica_goes_where_a_volume_is_unless_min_values_forbid_that(least_zones: int | None) -> None:
+    zones = Requirement(names.ZONE, "Exists", min_values=least_zones)
+    tied = pod(volume_terms=((Requirement(names.ZONE, "In", (ZONE_C,)),),))
+    (launch,) = decide(world(static(1, requirements=(zones,)), pods=(tied,))).launches
+    assert bool(launch.pods) == (least_zones is None)

@@ -79,8 +79,8 @@ def _replica_launches(
         sentence = f"{keeps}, but none can be bought: {explain_no_types(offerings, pool.name)}"
         return [], Reason("InsufficientCapacity" if offerings.every else "NoCompatibleInstanceTypes", sentence)
     near_volumes = [mask & usable for mask in _near_volumes(inputs, pool, offerings) if mask & usable]
-    wanted = (*near_volumes, *[usable] * lacking)[:lacking]
-    purchases = usage.choose(offerings, [NewNode(mask, mask, (0,) * len(BASE_RESOURCES)) for mask in wanted])
+    purchases = usage.choose(offerings, map(_empty_node, near_volumes[:lacking]))
+    purchases += usage.choose(offerings, [_empty_node(usable)] * (lacking - len(purchases)))
     writer = ClaimWriter(inputs)
     for purchase in purchases:
         usage.add_fallbacks(offerings, purchase)
@@ -92,6 +92,10 @@ def _replica_launches(
     if len(purchases) == lacking:
         return launches, None
     return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, usable)
+
+
+def _empty_node(mask: int) -> NewNode:
+    return NewNode(mask, mask, (0,) * len(BASE_RESOURCES))
 
 
 def _near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: OfferingIndex) -> list[int]:
