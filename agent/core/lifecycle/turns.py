@@ -264,5 +264,5 @@ def _given_up_at(cluster: ClusterState, drain: Drain, pod: Pod, since: datetime)
     if replicas.is_successor(pod) or (is_broken_member(pod) and not any(map(drain.goes_last, replicas.pods))):
         return None
     claim = cluster.claim_of(pod.node_name or "")
-    bought = claim.meta.created_at if claim is not None else None
-    return max(pod.ready_since or created, bought or created) + patience(cluster)
+    joined = claim.changed_at("Registered") if claim is not None else None
+    return max(pod.ready_since or created, joined or created) + patience(cluster)
