@@ -246,9 +246,8 @@ class Recorder:
         pod = self._cluster.objects[PODS].get(key, {"metadata": {}, "spec": {}})
         meta, node = pod["metadata"], pod["spec"].get("nodeName")
         claims = (claim for claim in self._cluster.items(CLAIMS) if claim.get("status", {}).get("nodeName") == node)
-        is_resting = (
-            key in self._moved and pod["spec"].get("priority", 0) >= self.cutoff
-        )  # expendable pods keep no node
+        is_expendable = pod["spec"].get("priority", 0) < self.cutoff
+        is_resting = key in self._moved and not is_expendable
         return h.Evicted(
             at=self.now,
             pod=key,
