@@ -336,11 +336,14 @@ def test_a_pod_waits_for_its_new_node_unless_a_person_has_ordered_an_end_and_non
     assert "pod default/a has no other place" in warnings(state("Drifted", **full))[0]
 
 
-def test_a_limit_that_a_claim_is_about_to_free_strands_no_pod():
-    never_joined = claim("workers-2", instance=OTHER, conditions=conditions("Launched", at=at(LONG_AGO)))
+@pytest.mark.parametrize(("of_pool", "leaving"), [("workers", []), ("other", ["a"])])
+def test_a_pod_waits_for_a_limit_only_if_a_claim_of_that_pool_is_about_to_free_it(of_pool, leaving):
+    launched = conditions("Launched", at=at(LONG_AGO))
+    never_joined = claim("workers-2", pool=of_pool, instance=OTHER, conditions=launched)
+    pools = (pool(limits={"nodes": int(of_pool == "workers")}), pool("other", taints=(Taint("other", "NoSchedule"),)))
     about = {"claims": (going(OLD, ""), never_joined), "nodes": (excluded(OLD),), "machines": (OLD, OTHER)}
-    found = world(web("a"), replicas=1, pools=(pool(limits={"nodes": 1}),), **about)
-    assert (len(done(found, a.DeleteClaim)), evicted(found)) == (1, [])
+    found = world(web("a"), replicas=1, pools=pools, **about)
+    assert (len(done(found, a.DeleteClaim)), evicted(found)) == (1, leaving)
 
 
 def test_the_pod_with_the_fewest_places_leaves_first():

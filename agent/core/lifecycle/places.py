@@ -1,6 +1,6 @@
 """Says of each pod on a draining node whether another node can take it now, later or never."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -40,12 +40,12 @@ class Places(msgspec.Struct, frozen=True):
             node.name: node for node in cluster.snapshot.nodes if node.ready == "True" and node.name not in starting
         }
         refusals = [refusal for refusal in scheduled.refusals if refusal.reasons]
-        passing = _PASSING | {"LimitExceeded"} if cluster.undeleted else _PASSING  # the deletion frees its share
+        freed = {cluster.claim[name].pool for name in cluster.undeleted}
         return cls(
             ready={one.pod: nodes[one.node] for one in scheduled.placements if one.node in nodes},
             refused={refusal.pod: refusal.reasons[0][1].message for refusal in refusals},
-            nowhere=frozenset(refusal.pod for refusal in refusals if not _has_code(refusal, passing)),
-            capped=frozenset(refusal.pod for refusal in refusals if _has_code(refusal, CAPS)),
+            nowhere=frozenset(refusal.pod for refusal in refusals if not _passes(refusal, freed)),
+            capped=frozenset(refusal.pod for refusal in refusals if _is_capped(refusal)),
         )
 
     def with_fewest_places(self, cluster: ClusterState, pods: Sequence[Pod]) -> list[Pod]:
@@ -62,9 +62,18 @@ class Places(msgspec.Struct, frozen=True):
         return [pod for pod in pods if counts[pod.key] == fewest]
 
 
-def _has_code(refusal: Refusal, codes: frozenset[str]) -> bool:
-    """Return whether a pool refuses for one of these codes. Pools that are not meant for the pod do not count."""
-    return any(why.code in codes and why.mismatch not in {"labels", "taints"} for _, why in refusal.reasons)
+def _passes(refusal: Refusal, freed: Collection[str | None]) -> bool:
+    """Return whether a place may still come. The pools in ``freed`` are about to lose a claim, which frees limits."""
+    return any(code in _PASSING or (code == "LimitExceeded" and pool in freed) for pool, code in _codes(refusal))
+
+
+def _is_capped(refusal: Refusal) -> bool:
+    return any(code in CAPS for _, code in _codes(refusal))
+
+
+def _codes(refusal: Refusal) -> list[tuple[str, str]]:
+    """Return (pool, code) for each pool that refuses. Pools that are not meant for the pod are left out."""
+    return [(pool, why.code) for pool, why in refusal.reasons if why.mismatch not in {"labels", "taints"}]
 
 
 def room_of(cluster: ClusterState, node: Node) -> Resources:
