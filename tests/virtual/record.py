@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from agent.model import names
+from agent.settings import Settings
 from tests.kube.apiserver import Where
 from tests.virtual import history as h
 from tests.virtual.cloud import TYPES, Cloud, Instance, is_ours, nano_usd
@@ -61,7 +62,9 @@ REPLACED_WITHIN = 60.0
 class Recorder:
     """Knows the truth and the names by which our things are known."""
 
-    def __init__(self, fibers: Fibers, cluster: Cluster, cloud: Cloud, identity: tuple[str, str]) -> None:
+    def __init__(
+        self, fibers: Fibers, cluster: Cluster, cloud: Cloud, identity: tuple[str, str], settings: Settings
+    ) -> None:
         self.history: list[h.Record] = []
         self.listeners: list[Callable[[h.Record], None]] = []
         self._fibers = fibers
@@ -75,8 +78,7 @@ class Recorder:
         """Whether a daemon's clock has ever been set forward or back."""
         self.clock_steps = 0
         """How often a daemon's clock has been set forward."""
-        self.cutoff = 0
-        """The priority below which a pod is expendable."""
+        self._settings = settings
         self._leaving = set[str]()
         self._noted = set[tuple[str, type[h.Record]]]()
         self._evicted: dict[str, list[float]] = {}
@@ -246,7 +248,7 @@ class Recorder:
         pod = self._cluster.objects[PODS].get(key, {"metadata": {}, "spec": {}})
         meta, node = pod["metadata"], pod["spec"].get("nodeName")
         claims = (claim for claim in self._cluster.items(CLAIMS) if claim.get("status", {}).get("nodeName") == node)
-        is_expendable = pod["spec"].get("priority", 0) < self.cutoff
+        is_expendable = pod["spec"].get("priority", 0) < self._settings.expendable_pods_priority_cutoff
         is_resting = key in self._moved and not is_expendable
         return h.Evicted(
             at=self.now,
@@ -278,10 +280,14 @@ class Recorder:
         return any(due <= self.now + self.skew.total_seconds() for _, due in self._repair_times(name))
 
     def _repair_times(self, name: str | None) -> Iterator[tuple[float, float]]:
-        """Yield for each fault of the node how long it is tolerated, and when that ends."""
-        for one in self._cluster.objects[NODES].get(name, {}).get("status", {}).get("conditions", ()):
+        """Yield for each fault of the node that may be repaired how long it is tolerated, and when that ends."""
+        node = self._cluster.objects[NODES].get(name)
+        if node is None or not self._settings.repair or names.DO_NOT_REPAIR in node["metadata"].get("annotations", {}):
+            return
+        for one in node.get("status", {}).get("conditions", ()):
             tolerated = TOLERATED_SECONDS.get((one["type"], one["status"]))
-            if tolerated is not None and "lastTransitionTime" in one:
+            is_ignored = one["type"] in self._settings.repair_ignored_conditions
+            if tolerated is not None and "lastTransitionTime" in one and not is_ignored:
                 yield tolerated, _seconds(one["lastTransitionTime"]) + tolerated
 
     def _created(self, pod: Json) -> None:

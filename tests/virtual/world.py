@@ -169,8 +169,8 @@ class World:
         self.processes: list[Process] = []
         self._prepare()
         self.land = Land(self.fibers, self.cluster, self.cloud, self.settings.token_parameter, self.types)
-        self.record = Recorder(self.fibers, self.cluster, self.cloud, (self.identity.name, self.identity.uid))
-        self.record.cutoff = self.settings.expendable_pods_priority_cutoff
+        identity = (self.identity.name, self.identity.uid)
+        self.record = Recorder(self.fibers, self.cluster, self.cloud, identity, self.settings)
         self.images = self.record.images
         self.foreign = self._fixed()
 

@@ -246,7 +246,7 @@ class Truth:
             yield from ["do-not-repair"] if annotation(node, names.DO_NOT_REPAIR) else []
             return
         yield from self._care_keepers(name)
-        if any(map(self._may_move_out_of_reach, tenants)):
+        if reason not in {"Closed", "Static"} and any(map(self._may_move_out_of_reach, tenants)):
             yield "a Local pod that could move to a node outside the target group"
         if reason != "Expired" and (annotation(node, names.DO_NOT_DISRUPT) or any(not owner_of(p) for p in tenants)):
             yield "do-not-disrupt, or a pod without a controller"
