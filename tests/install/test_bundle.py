@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,8 +30,8 @@ def bundled(tmp_path: Path, *arguments: str) -> set[str]:
     )
     assert done.returncode == 0, done.stderr
     assert "dist/joinery-1.2.3.tar.gz" in done.stdout
-    with tarfile.open(tmp_path / "dist/joinery-1.2.3.tar.gz") as archive:
-        archive.extractall(tmp_path / "unpacked", filter="data")
+    (tmp_path / "unpacked").mkdir()
+    subprocess.run(["tar", "-xzf", "../dist/joinery-1.2.3.tar.gz"], cwd=tmp_path / "unpacked", check=True)
     made = tmp_path / "unpacked/joinery-1.2.3"
     return {str(path.relative_to(made)) for path in made.rglob("*") if path.is_file()}
 

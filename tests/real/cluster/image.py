@@ -18,6 +18,7 @@ import json
 import shlex
 import shutil
 import sys
+import sysconfig
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -53,11 +54,11 @@ ABSENT_FILES = (
     "/etc/apt/keyrings",
 )
 COMMAND = """\
-#!{python} -IB
+#!{python} -IBS
 import runpy
 import sys
 
-sys.path.insert(0, "/run/stand-ins/lib")
+sys.path += ["/run/stand-ins/lib", {packages!r}]
 runpy.run_module("tests.real.cluster.stand_ins.{module}", run_name="__main__")
 """
 RUN_USER_DATA = """\
@@ -142,7 +143,9 @@ def _packages(folder: Path) -> None:
 
 
 def _command(path: Path, module: str) -> None:
-    _put(path, COMMAND.format(python=sys.executable, module=module))
+    # The virtual environment may link to /usr/bin/python3, which some images lack.
+    python = Path(sys.executable).resolve()
+    _put(path, COMMAND.format(python=python, packages=sysconfig.get_path("platlib"), module=module))
     path.chmod(0o755)
 
 
