@@ -17,7 +17,8 @@ DISRUPTED = "karpenter.sh/disrupted"
 
 @pytest.fixture(scope="module")
 def stack(control_plane: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
-    with Stack(tmp_path_factory.mktemp("disruption"), control_plane) as running:
+    # If one node opens before the others, kube-scheduler fills it otherwise than planned, and pods move twice.
+    with Stack(tmp_path_factory.mktemp("disruption"), control_plane, moveAgainAfterSeconds=0) as running:
         running.apply(*_manifests())
         running.start_daemon()
         yield running
