@@ -68,7 +68,7 @@ test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's too
 	$(PYTEST) tests/real/system_tools
 
 test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about ten minutes)
-	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 tests/virtual
+	$(PYTEST) -n logical --dist worksteal --durations 15 tests/virtual
 
 test-systemd: $(STAMP)  ## Run the units under a real systemd (needs root and cgroup v2)
 	$(PYTEST) tests/real/systemd

@@ -2,14 +2,13 @@
 
 import argparse
 import gc
-import os
 import sys
 import traceback
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
 
 from tests.virtual.departures.cases import VALUES, Case, covering, each_alone
 from tests.virtual.departures.playing import Played, play
+from tests.virtual.pinned import pinned_pool
 
 
 def _play(case: Case) -> Played:
@@ -27,7 +26,6 @@ def main() -> int:
     parser.add_argument("--meet", type=int, default=2, help="how many values meet: 2 for all pairs, 3 for all triples")
     parser.add_argument("--alone", action="store_true", help="give each meeting a case without further values")
     parser.add_argument("--only", default="", help="play only the cases that have all these values, with commas")
-    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)), help="how many processes play")
     asked = parser.parse_args()
     wanted = set(filter(None, asked.only.split(",")))
     table = each_alone if asked.alone else covering
@@ -35,7 +33,7 @@ def main() -> int:
     failed = 0
     outcomes = Counter[str]()
     gc.freeze()
-    with ProcessPoolExecutor(min(asked.jobs, len(cases) or 1)) as pool:
+    with pinned_pool() as pool:
         for played in pool.map(_play, cases):
             failed += bool(played.faults)
             outcomes.update({outcome for outcome, _ in played.faults})
