@@ -14,7 +14,7 @@ from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
 from agent.model.ec2 import CapacityError
-from agent.model.kubernetes import Condition, DaemonSet, Node, Pod, Taint
+from agent.model.kubernetes import Condition, DaemonSet, Node, Pod, Taint, Toleration
 from agent.model.plan import Approvals, DecisionSettings, Memory, Plan
 from agent.model.reasons import Reason
 from agent.model.requests import ACCEPTED, BOOKING, CHECK_CAPACITY, PodSet, ProvisioningRequest, request_of
@@ -204,6 +204,15 @@ def test_a_node_that_is_lost_after_provisioning_is_replaced_and_no_condition_cha
     asked = provisioned()
     plan = decide(replace(asked, claims=asked.claims[1:], nodes=asked.nodes[1:]))
     assert (len(plan.launches), written(plan)) == (1, {})
+
+
+def test_a_booked_node_that_is_unreachable_is_no_room_even_for_pods_that_tolerate_everything() -> None:
+    asked = provisioned(pods=its_pods(4, tolerations=(Toleration(operator="Exists"),)))
+    taints = (UNSCHEDULABLE, Taint("node.kubernetes.io/unreachable", "NoSchedule"))
+    silent = replace(asked.nodes[0], ready="Unknown", ready_since=NOW, taints=taints)
+    plan = decide(replace(asked, nodes=(silent, *asked.nodes[1:])))
+    assert silent.name not in {placement.node for placement in plan.placements}
+    assert len(plan.launches) == 1
 
 
 def test_a_request_fails_when_its_own_time_is_over_and_says_what_was_missing() -> None:

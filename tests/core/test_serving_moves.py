@@ -17,7 +17,8 @@ from agent.model import actions as a
 from agent.model import names
 from agent.model.constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, PodDisruptionBudget, Service, Taint, Workload
-from agent.model.plan import Approvals, DecisionSettings, StoredState
+from agent.model.plan import Approvals, Backoff, DecisionSettings, StoredState
+from agent.model.reasons import Reason
 from agent.model.target_groups import TargetGroup
 from agent.report.explain import node_text
 from agent.report.summary import summary
@@ -344,6 +345,16 @@ def test_a_pod_waits_for_a_limit_only_if_a_claim_of_that_pool_is_about_to_free_i
     about = {"claims": (going(OLD, ""), never_joined), "nodes": (excluded(OLD),), "machines": (OLD, OTHER)}
     found = world(web("a"), replicas=1, pools=pools, **about)
     assert (len(done(found, a.DeleteClaim)), evicted(found)) == (1, leaving)
+
+
+def test_a_claim_counts_against_the_limit_until_its_deletion_is_stored_also_while_the_scheduler_refuses_a_pod():
+    never_joined = claim("workers-2", instance=OTHER, conditions=conditions("Launched", at=at(LONG_AGO)))
+    refused = pod("refused")
+    backoff = Backoff(1, NOW, at(3600), Reason("SchedulerRefuses", "no node suits it"), refused.key)
+    stored = Approvals(holds=StoredState(backoffs={refused.meta.uid: backoff}))
+    about = {"claims": (never_joined,), "machines": (OTHER,), "approvals": stored}
+    found = snapshot(pods=(refused, pod("other", owner_uid="other")), pools=(pool(limits={"nodes": 1}),), **about)
+    assert (len(done(found, a.DeleteClaim)), decide(found).launches) == (1, ())
 
 
 def test_the_pod_with_the_fewest_places_leaves_first():
