@@ -13,8 +13,6 @@ from pathlib import Path
 
 PATIENCE = 300.0
 """Seconds after which what is waited for will not come any more; a machine that is busy with other work is no fault."""
-POLL_SECONDS = 0.25
-"""The pause between two looks. Each costs the API server a TLS handshake and a list."""
 
 
 class ClusterError(Exception):
@@ -79,4 +77,4 @@ def wait_until(
         if time.monotonic() > deadline:
             tail = f":\n{process.log_tail()}" if process is not None else ""
             raise ClusterError(f"no {what} within {timeout} s{tail}")
-        time.sleep(POLL_SECONDS)
+        time.sleep(0.05)
