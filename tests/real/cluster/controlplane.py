@@ -182,7 +182,7 @@ class ControlPlane:
     @property
     def _environment(self) -> dict[str, str]:
         # kubectl caches in HOME; a proxy of the caller's is not for loopback.
-        # GOGC lets Go collect garbage less often, which saves a tenth of the tests' processor time.
+        # GOGC lets Go collect garbage less often, which saves processor time.
         return {"PATH": os.defpath, "HOME": str(self.work_dir), "TMPDIR": str(self.work_dir), "GOGC": "400"}
 
     def _kubeadm(self, *arguments: str) -> None:
