@@ -60,7 +60,7 @@ def continue_disruptions(cluster: ClusterState) -> Continued:
             what = _why_failed(cluster, missing[0]) if missing else "it has no replacement"
             actions.append(_undisrupt(claim, node, f"stays: {what}"))
             # A replacement that was never created has not failed: the process that planned it died.
-            if any(name in cluster.claim for name in missing):
+            if any(name in cluster.claim and not _is_older_and_leaving(cluster.claim[name], claim) for name in missing):
                 failed[claim.name] = _replacement_backoff(cluster, claim, node)
             if _is_half_replaced(cluster, claim):
                 half_replaced.append(node)
@@ -74,6 +74,16 @@ def continue_disruptions(cluster: ClusterState) -> Continued:
     return Continued(
         tuple(actions), backoffs.keyed(BackoffKind.REPLACEMENT, failed) | _gang_backoffs(cluster, half_replaced)
     )
+
+
+def _is_older_and_leaving(replacement: NodeClaim, old: NodeClaim) -> bool:
+    """Return whether the replacement is older than the disruption, has become a node, and is now being removed.
+
+    That happens to a node that was still starting when its pool was edited. No purchase has failed.
+    """
+    created, began = replacement.meta.created_at, old.changed_at("DisruptionReason")
+    is_older = created is not None and began is not None and created < began
+    return is_older and replacement.is_true("Initialized") and replacement.meta.deleted_at is not None
 
 
 def _replacement_backoff(cluster: ClusterState, claim: NodeClaim, node: Node) -> Backoff:
@@ -124,8 +134,11 @@ def _last_look(
 
 def _why_failed(cluster: ClusterState, name: ClaimName) -> str:
     claim = cluster.claim.get(name)
-    is_node = claim is not None and claim.is_true("Initialized") and claim.meta.deleted_at is None
-    return f"NodeClaim {name} did not {'join its target groups' if is_node else 'become a node'}"
+    if claim is None or not claim.is_true("Initialized"):
+        return f"NodeClaim {name} did not become a node"
+    if claim.meta.deleted_at is not None:
+        return f"NodeClaim {name} is being deleted"
+    return f"NodeClaim {name} did not join its target groups"
 
 
 def _is_half_replaced(cluster: ClusterState, claim: NodeClaim) -> bool:

@@ -12,7 +12,7 @@ from agent.model import names
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Budget, Closed, Condition, Headroom, Service
 from agent.report.fleet import needs_attention
 from agent.report.summary import summary
-from tests.build import NOW, after_failed_replacement, amounts, meta, pod
+from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
 from tests.core.disruption.repair_helpers import unready
 from tests.core.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world
 
@@ -110,6 +110,19 @@ def test_the_pause_after_a_failed_replacement_grows():
     old = old._replace(claim=annotated(marked, **{names.REPLACED_BY: '["workers-2"]'}))
     plan = decide(world(old, draining(new), approvals=after_failed_replacement(old.claim)))
     assert plan.holds.backoffs["replacement/workers-1"].until == NOW + timedelta(minutes=20)
+
+
+@pytest.mark.parametrize(("age", "backs_off"), [(30, False), (10, True)], ids=["older", "bought for it"])
+def test_a_node_that_goes_causes_a_pause_only_if_it_was_bought_as_the_replacement(age, backs_off):
+    old, new = own(1, running("web")), draining(own(2))
+    [mark] = conditions("DisruptionReason", at=NOW - timedelta(seconds=10))
+    marked = replace(old.claim, conditions=(*old.claim.conditions, replace(mark, reason="Drifted")))
+    old = old._replace(claim=annotated(marked, **{names.REPLACED_BY: '["workers-2"]'}))
+    created = replace(new.claim.meta, created_at=NOW - timedelta(seconds=age))
+    plan = decide(world(old, new._replace(claim=replace(new.claim, meta=created))))
+    [undone] = (action for action in plan.actions if isinstance(action, a.UndisruptNode))
+    assert undone.reason.message == f"node {old.node.name} stays: NodeClaim workers-2 is being deleted"
+    assert ("replacement/workers-1" in plan.holds.backoffs) == backs_off
 
 
 def test_the_pods_of_a_closed_pool_need_nobody():
