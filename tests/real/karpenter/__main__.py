@@ -28,8 +28,10 @@ from tests.real.karpenter.cluster import NODE_CLASS, cluster
 ROOT = Path(__file__).resolve().parents[3]
 SLOW = re.compile(r"never (registers|initialized)|registration timeout|Repair")
 """Specs that take many minutes, and therefore begin first."""
-IN_TURN = ("Chaos", "Performance")
-"""Groups whose specs run one after the other: the first listen on the same port, the second need the processors."""
+IN_TURN = "Chaos"
+"""The group whose specs run one after the other, because they listen on the same port."""
+ALONE = "Performance"
+"""The group that runs last, with nothing beside it. It gives the daemon five seconds to mark drifted nodes."""
 
 
 def node_pool(spec: str) -> dict[str, Any]:
@@ -95,6 +97,18 @@ def work(given: argparse.Namespace, waiting: Any) -> None:
                 stack = None
 
 
+def run(given: argparse.Namespace, batches: list[list[tuple[int, str]]], clusters: int) -> None:
+    """Run batches of numbered specs on so many clusters side by side, and wait until all have ended."""
+    waiting: Any = multiprocessing.SimpleQueue()
+    workers = [multiprocessing.Process(target=work, args=(given, waiting)) for _ in range(clusters)]
+    for worker in workers:
+        worker.start()
+    for batch in (*batches, *(None for _ in workers)):
+        waiting.put(batch)
+    for worker in workers:
+        worker.join()
+
+
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("karpenter", type=Path, help="the folder that holds regression.test")
@@ -122,18 +136,13 @@ def main() -> int:
     differing = {spec for _, spec in named if any(words in spec for words in quoted)}
     chosen = [(n, spec) for n, spec in named if given.all or spec not in differing]
     print(f"Running {len(chosen)} specs; results and logs are in {given.out}", flush=True)
-    batches = [[one for one in chosen if one[1].startswith(group)] for group in IN_TURN]
-    others = sorted((one for one in chosen if not one[1].startswith(IN_TURN)), key=lambda one: not SLOW.search(one[1]))
+    in_turn = [one for one in chosen if one[1].startswith(IN_TURN)]
+    alone = [one for one in chosen if one[1].startswith(ALONE)]
+    others = sorted((one for one in chosen if one not in in_turn + alone), key=lambda one: not SLOW.search(one[1]))
     # Control planes have sessions of their own, so a worker that is told to end must stop them.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    waiting: Any = multiprocessing.SimpleQueue()
-    workers = [multiprocessing.Process(target=work, args=(given, waiting)) for _ in range(given.clusters)]
-    for worker in workers:
-        worker.start()
-    for batch in (*batches, *([one] for one in others), *(None for _ in workers)):
-        waiting.put(batch)
-    for worker in workers:
-        worker.join()
+    run(given, [in_turn, *([one] for one in others)], given.clusters)
+    run(given, [alone], clusters=1)
     results = given.out / "results.tsv"
     lines = [line.split("\t") for line in results.read_text().splitlines()] if results.exists() else []
     passed = {line[3] for line in lines if line[0] == "passed"}
