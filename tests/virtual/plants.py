@@ -338,6 +338,9 @@ PLANTS: dict[str, Plant] = {
     "one_replica_too_many": Plant(
         one_replica_too_many, "workloads-keep-a-ready-pod", (step(30, "web", replicas=2), DRIFT)
     ),
+    "one_critical_pod_too_many": Plant(
+        one_replica_too_many, "critical-pods-go-one-by-one", (step(30, "coredns", prefers_apart=False), DRIFT)
+    ),
     "search_crashes": Plant(search_crashes, "nothing-failed", (step(0, "consolidation"), WEB)),
 }
 IN_DEPARTURES: dict[str, tuple[Callable[[Process], object], str, str]] = {

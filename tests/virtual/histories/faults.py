@@ -255,9 +255,16 @@ def new_nodes_report_a_fault(run, fault, nodes, seconds):
             seen.add(name_of(node))
             run.world.fibers.after(0, lambda: report(run, name_of(node), *FAULTS[fault]))
 
+    def recover() -> None:
+        run.cluster.watchers.remove(watch)
+        if watch in run.faulty_until:
+            run.faulty_until[watch] = run.now
+
     old = set(run.cluster.objects[NODES])
     run.cluster.watchers.append(watch)
-    run.later(seconds, lambda: run.cluster.watchers.remove(watch))
+    if nodes > 1:
+        run.faulty_until[watch] = run.now + seconds
+    run.later(seconds, recover)
 
 
 @feature(0.04, node=NODE, seconds=(HOUR, 300))

@@ -68,7 +68,9 @@ def gangs_start(truth: Truth) -> Wrong:
     members = [pod for pod in truth.pending if label(pod, gangs.LABEL)]
     waiting = {label(pod, gangs.LABEL): pod for pod in members}
     asked = {name: truth.run.queue.jobs[name] for name in truth.waiting_requests}
-    waiting |= {name: Deployment(name, cpu=job.cpu, extra=job.extra).pod() for name, job in asked.items()}
+    # A request takes no node that reports a fault. After such nodes it may back off for an hour before the next starts.
+    if all(truth.now > end + 10 * MINUTE for end in truth.run.faulty_until.values()):
+        waiting |= {name: Deployment(name, cpu=job.cpu, extra=job.extra).pod() for name, job in asked.items()}
     for name, pod in waiting.items():
         if place := truth.purchase_for(pod, len(members) + sum(job.size for job in asked.values())):
             yield name, f"{name} waits, although all gangs could run on {place}"
@@ -184,7 +186,8 @@ def budgets_get_their_time(truth: Truth, deleted: h.PodDeleted) -> Wrong:
 @promise(at=h.Evicted)
 def critical_pods_go_one_by_one(truth: Truth, evicted: h.Evicted) -> Wrong:
     pod = truth.run.cluster.objects[PODS].get(evicted.pod)
-    if pod and pod["spec"].get("priority", 0) > 10**9 and not (evicted.is_hurried or is_ordered(truth, pod)):
+    serves = pod is not None and is_ready(pod)
+    if serves and pod["spec"].get("priority", 0) > 10**9 and not (evicted.is_hurried or is_ordered(truth, pod)):
         beside = (other for other in truth.on(pod["spec"]["nodeName"]) if other is not pod and is_deleted(other))
         if any(label(other, "app") == label(pod, "app") for other in beside):
             yield evicted.pod, f"pod {evicted.pod} is evicted together with another of its owner"

@@ -28,6 +28,8 @@ from tests.virtual.work import FINAL
 from tests.virtual.workloads import CORDON, NEVER_STARTS, NODE_POD, admits, has_ended, tolerates
 
 SAVINGS = {"Empty", "Underutilized"}
+DRAINED_AT_ONCE = {"Maintenance", "Rebalance", "Closed", "Static"}
+"""For these reasons, all of terminationGracePeriod belongs to the drain, which begins whatever protects the pods."""
 
 
 def seconds_of(duration: str | None) -> float:
@@ -273,9 +275,8 @@ class Truth:
         pods = self.on(node)
         is_protected = any(self.closed_budgets(pod) or annotation(pod, names.DO_NOT_DISRUPT) for pod in pods)
         is_protected = is_protected or any(annotation(pod, names.SAFE_TO_EVICT) == "false" for pod in pods)
-        # For maintenance, all of terminationGracePeriod belongs to the drain, which begins whatever protects the pods.
         has_grace = "terminationGracePeriod" in self.claims[node]["spec"]
-        began_anyway = node in self.run.by_hand or (has_grace and reason_of(self.claims[node]) == "Maintenance")
+        began_anyway = node in self.run.by_hand or (has_grace and reason_of(self.claims[node]) in DRAINED_AT_ONCE)
         if self._has_returning_pods(node):
             return True
         return (is_protected and began_anyway) or bool(self.data_on(node)) or any(self._care_keepers(node))
