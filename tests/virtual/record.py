@@ -57,6 +57,8 @@ LAST_CALL = 420.0
 """So long before a deadline, besides its pods' grace period, a node must begin to leave its load balancers."""
 REPLACED_WITHIN = 60.0
 """A pod that its controller creates later than this after an eviction is not the evicted one's successor."""
+IN_FLIGHT_SECONDS = 2.0
+"""A call that arrives so soon after a change may have been sent before it."""
 
 
 class Recorder:
@@ -78,6 +80,8 @@ class Recorder:
         """Whether a daemon's clock has ever been set forward or back."""
         self.clock_steps = 0
         """How often a daemon's clock has been set forward."""
+        self.vanished: list[tuple[float, Json]] = []
+        """The claims that somebody else has removed while they were being deleted, each with the time."""
         self._settings = settings
         self._leaving = set[str]()
         self._noted = set[tuple[str, type[h.Record]]]()
@@ -207,7 +211,8 @@ class Recorder:
         found = self._cloud.instances.get(name)
         if found is None or found in self.images.builders:
             return
-        claims = self._cluster.items(CLAIMS)
+        just_gone = [claim for at, claim in self.vanished if self.now - at < IN_FLIGHT_SECONDS]
+        claims = [*self._cluster.items(CLAIMS), *just_gone]
         self.add(
             h.Terminated(
                 at=self.now,

@@ -303,6 +303,8 @@ def claims_vanish(run, which, seconds):
 
     def remove(claims: list[Json]) -> None:
         for claim in claims:
+            if is_deleted(latest := run.cluster.objects[CLAIMS].get(name_of(claim), claim)):
+                run.world.record.vanished.append((run.now, latest))
             run.cluster.remove(path_of(CLAIMS, claim))
         run.later(seconds, lambda: adopt(run))
         run.excuse(seconds, backs_off=True)
