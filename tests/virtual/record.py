@@ -377,6 +377,9 @@ class Recorder:
         claim = self._cluster.objects[CLAIMS].get(name)
         if claim is None or not _is_voluntary(claim) or not is_true(claim, "Initialized"):
             return None
+        node = self._cluster.objects[NODES].get(claim["status"].get("nodeName"))
+        if reason_of(claim) == "Static" and node is not None and not is_ready(node):
+            return None  # a surplus node that is not ready counts as gone already
         pool = claim["metadata"]["labels"].get(names.NODEPOOL, "")
         mine = [c for c in self._cluster.items(CLAIMS) if c["metadata"]["labels"].get(names.NODEPOOL) == pool]
         counted = [c for c in mine if is_true(c, "Initialized") and not is_true(c, "InstanceTerminating")]
