@@ -262,7 +262,7 @@ def new_nodes_report_a_fault(run, fault, nodes, seconds):
 
     old = set(run.cluster.objects[NODES])
     run.cluster.watchers.append(watch)
-    if nodes > 1:
+    if nodes > 1 and FAULTS[fault][0] not in run.world.settings.repair_ignored_conditions:
         run.faulty_until[watch] = run.now + seconds
     run.later(seconds, recover)
 

@@ -47,7 +47,7 @@ class Run:
         self.broken_zones: set[str] = set()
         """Machines there do not join."""
         self.faulty_until: dict[object, float] = {}
-        """For each fault that all new nodes report, when it ends."""
+        """For each fault that all new nodes report and the settings do not ignore, when it ends."""
         self.mishaps: list[Callable[[Call], Mishap | None]] = []
         """Each says what becomes of a call of the daemon; None lets it pass."""
         self.busy_at = 0.0
