@@ -30,8 +30,9 @@ SLOW = re.compile(r"never (registers|initialized)|registration timeout|Repair")
 """Specs that take many minutes, and therefore begin first."""
 IN_TURN = "Chaos"
 """The group whose specs run one after the other, because they listen on the same port."""
-ALONE = "Performance"
-"""The group that runs last, with nothing beside it. It gives the daemon five seconds to mark drifted nodes."""
+ALONE = ("Integration Utilization", "Performance")
+"""The groups that run last, with nothing beside them. The first boots a hundred machines, which keeps two cores busy.
+The second gives the daemon five seconds to mark drifted nodes."""
 
 
 def node_pool(spec: str) -> dict[str, Any]:
