@@ -78,12 +78,11 @@ def the_bill_jumped(night: Night) -> None:
     night.is_well(5)
     # The daemon begins its record some seconds after its start; nobody is woken so soon.
     wait_until("the record begins", history_path(load(str(night.sandbox.settings))).exists)
-    told = _until(lambda: night.asks("the bill jumped"), " bought ")
-    # The first entry may have only one of the nodes, and that node only one pod.
-    assert re.search(r"for \d pending pods?: default/scan-worker-", told), told
+    # The first entry may have only the node for a single pod, so wait for the one with several.
+    assert " bought " in _until(lambda: night.asks("the bill jumped"), "pending pods: default/scan-worker-")
     night.scales(0)
     wait_until("the nodes are gone", lambda: not claims(night.api))
-    assert "it cost $0.0" in _until(lambda: night.asks("the bill jumped"), " removed ")
+    assert "it cost $0.00" in _until(lambda: night.asks("the bill jumped"), " removed ")
 
 
 def the_control_plane_machine_died(night: Night) -> None:
