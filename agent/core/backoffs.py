@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState, generations
-from agent.model.kubernetes import NodePool
+from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import ClaimName, PodKey, PoolName
 from agent.model.plan import Backoff, Snapshot
 from agent.model.reasons import Reason
@@ -116,6 +116,14 @@ def doubled(first: timedelta, longest: timedelta, failures: int) -> timedelta:
 def next_end(now: datetime, kind: BackoffKind, before: Backoff | None) -> datetime:
     """Return when the back-off for a failure at ``now`` ends. ``before`` is the subject's last one, if any."""
     return now + doubled(kind.first, kind.longest, _next_try(before))
+
+
+def is_new_failure(before: Backoff | None, claim: NodeClaim, ended: datetime | None) -> bool:
+    """Return whether the claim's end is one more failure than ``before`` counts. Claims bought together count once.
+
+    A rebuilt claim can be younger than its instance's notice, so both times must be after the last failure.
+    """
+    return before is None or all(at > before.ended_at for at in (claim.meta.created_at, ended) if at is not None)
 
 
 def after_failure(

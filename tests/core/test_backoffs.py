@@ -3,13 +3,14 @@
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from agent.core.backoffs import BackoffKind, doubled
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.plan import Approvals, Backoff, StoredState
 from agent.model.reasons import Reason
-from tests.build import NOW, conditions
+from tests.build import NOW, claim, conditions, machine, node, pod, snapshot
 from tests.core.rules_disruption_helpers import READY, own, small, world
 
 
@@ -30,3 +31,17 @@ def test_a_new_node_ends_a_back_off_and_a_rebuilt_claim_does_not(is_rebuilt):
     one = own(1, small("web", owner_uid="web"), conditions=conditions(*READY, at=NOW), annotations=annotations)
     plan = decide(world(one, approvals=Approvals(holds=StoredState(backoffs={"web": failed}))))
     assert ("web" in plan.holds.backoffs) == is_rebuilt
+
+
+def test_notices_that_are_older_than_their_rebuilt_claims_are_counted_in_one_cycle_only():
+    machines, claims = (machine(1), machine(2)), []
+    for number, instance in enumerate(machines):
+        one = claim(f"workers-{number + 1}", instance=instance, interruption=NOW - timedelta(seconds=30 - number))
+        labels = one.meta.labels | {names.CAPACITY_TYPE: "spot"}
+        claims.append(replace(one, meta=replace(one.meta, created_at=NOW, labels=labels)))
+    nodes = tuple(node(instance) for instance in machines)
+    pods = tuple(pod(f"web-{instance.id}", node=instance.id, owner_uid="web") for instance in machines)
+    asked = snapshot(claims=tuple(claims), machines=machines, nodes=nodes, pods=pods)
+    first = decide(asked).holds
+    assert first.backoffs.keys() == {"web", "early/workers/spot//"}
+    assert decide(replace(asked, approvals=Approvals(holds=first))).holds == first

@@ -158,3 +158,9 @@ def test_a_static_pool_replaces_a_node_in_the_zone_of_its_volumes(event):
     daemons = []
     played = play(History(1, 4200, steps), until="nodes-go", prepare=daemons.append)
     assert (played.violations, played.counts["launches"], daemons[0].world.pending()) == ([], 2, ())
+
+
+def test_a_spot_notice_from_before_a_claim_was_rebuilt_counts_once():
+    steps = [step(0, "spot", fallback=False), step(0, "quick_cycles"), step(10, "web", replicas=5, cpu="1500m")]
+    steps += [step(200, "claims_vanish", which="all", seconds=120)]
+    assert violations(900, *steps, step(295, "spot_notice", node=0, notice="interruption")) == []

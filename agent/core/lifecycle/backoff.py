@@ -18,6 +18,7 @@ from agent.core.backoffs import (
     active,
     after_failure,
     doubled,
+    is_new_failure,
     keyed,
     kind_of,
     last,
@@ -75,7 +76,7 @@ def backoffs(cluster: ClusterState) -> Backoffs:
             if before is not None and before.claim == claim.name:
                 why = _why(cluster, claim, first=False) or before.reason
                 failed[need] = msgspec.structs.replace(before, reason=why, ended_at=_end_time(claim))
-            elif before is None or _creation_time(claim) > before.ended_at:
+            elif is_new_failure(before, claim, _end_time(claim)):
                 failed[need] = _next_backoff(cluster, need[0], claim, before, pod)
     # A failed claim may outlast the node that made up for it, as when its drain hangs. It must not count again.
     failed = _unserved(cluster, failed, pods) if ended else failed

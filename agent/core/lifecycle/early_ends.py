@@ -35,7 +35,7 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
             continue
         key = BackoffKind.EARLY_END.key(_subject(claim))
         before = updated.get(key)
-        if before is None or (claim.meta.created_at or ended) > before.ended_at:
+        if backoffs.is_new_failure(before, claim, ended):
             instance = (claim.provider_id or "").rpartition("/")[2]
             reason = Reason(BackoffKind.EARLY_END.code, f"EC2 keeps ending new instances, last {instance}")
             pool = cluster.pool[claim.pool or names.PoolName("")]

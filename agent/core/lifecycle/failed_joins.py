@@ -36,7 +36,7 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
             continue
         key = BackoffKind.FAILED_JOIN.key("/".join(_place(claim)))
         before = updated.get(key)
-        if before is None or (claim.meta.created_at or ended) > before.ended_at:
+        if backoffs.is_new_failure(before, claim, ended):
             instance = (claim.provider_id or "").rpartition("/")[2]
             what = "joined, but did not become ready" if claim.is_true("Registered") else "did not join"
             reason = Reason(BackoffKind.FAILED_JOIN.code, f"instance {instance} {what}")
