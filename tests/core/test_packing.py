@@ -12,6 +12,7 @@ from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.taints import untolerated
 from agent.model import names
 from agent.model.actions import Launch
+from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName, InstanceTypeName, ProviderId
@@ -222,3 +223,15 @@ def test_where_few_nodes_may_be_bought_they_are_large_rather_than_pods_without_a
     )
     assert not bound.refusals
     assert len(bound.launches) <= 4
+
+
+@settings(max_examples=75)
+@given(SIZES, st.integers(1, 4))
+def test_a_pool_with_min_values_buys_what_max_nodes_allows(sizes: list[tuple[int, int, int]], most: int) -> None:
+    pods = [(c, m << 20) for c, m, count in sizes for _ in range(count)]
+    named = tuple(pod(f"p{n}", requests=Resources(cpu, memory, 1)) for n, (cpu, memory) in enumerate(pods))
+    flexible = pool(requirements=(Requirement(names.INSTANCE_TYPE, "Exists", (), 2),))
+    asked = question(*named, pools=(flexible,), instance_types={ClassName("default"): SHELF})
+    served = schedule(asked).placements
+    capped = schedule(msgspec.structs.replace(asked, limits=DecisionSettings(max_nodes=most)))
+    assert len(capped.placements) == len(served) or len(capped.launches) == most

@@ -40,8 +40,8 @@ _Counts = tuple[int, ...]
 def cheapest_nodes(packing: Packing) -> list[NewNode]:
     """Pack the pods onto new nodes with several heuristics, and return the best result.
 
-    The best result stays within ``packing.most_nodes``, or comes closest to that. Ties go to the result that places
-    most pods, then to the cheapest, then to the one with fewest nodes.
+    The best result places most pods. Ties go to the result that stays within ``packing.most_nodes`` or comes closest to
+    that, then to the cheapest, then to the one with fewest nodes.
     """
     if not packing.demands:
         return []
@@ -55,12 +55,15 @@ def cheapest_nodes(packing: Packing) -> list[NewNode]:
     if few:
         alone = {packing.offerings.price(mask) for demand in packing.demands if (mask := packing.with_room_for(demand))}
         ways += [first_fit(packing, ceiling) for ceiling in sorted(alone)[:CEILINGS]]
+    # A heuristic may leave pods out, as when a ceiling leaves too few types for minValues.
+    placed = max(map(packing.placed, ways))
+    ways = [nodes for nodes in ways if packing.placed(nodes) == placed]
     price_of_each = min(map(packing.price, ways)) // max(most, 1)
     for times in (1, 2, 4):
         if 0 < most < min(map(len, ways)):
             ways.append(fill_nodes(packing, least=price_of_each * times))
     best = min(
-        ways, key=lambda nodes: (max(0, len(nodes) - most), -packing.placed(nodes), packing.price(nodes), len(nodes))
+        ways, key=lambda nodes: (-packing.placed(nodes), max(0, len(nodes) - most), packing.price(nodes), len(nodes))
     )
     return _merge_pairs(packing, best) if len(best) <= FEW_NODES else best
 
