@@ -10,7 +10,7 @@ from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import Machine
-from agent.model.plan import Approvals, Memory, Plan, Snapshot
+from agent.model.plan import Approvals, DecisionSettings, Memory, Plan, Snapshot
 from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
 
 LIVING = claim("workers-9", instance=machine(9, claim="workers-9"))
@@ -156,12 +156,22 @@ def test_nothing_is_bought_before_a_brake_is_written_down() -> None:
     assert decide(writing).launches == ()
 
 
-def test_a_node_that_has_lost_its_claim_and_its_instances_tags_is_told_of() -> None:
+@pytest.mark.parametrize(("ready", "launches"), [("True", 0), ("Unknown", 1)])
+def test_a_node_without_claim_and_tags_counts_against_max_nodes_while_it_is_ready(ready, launches) -> None:
+    instance = machine(1)
+    own = meta(instance.id, labels={names.NODEPOOL: "workers"}, finalizers=(names.TERMINATION_FINALIZER,))
+    lost = node(instance, meta=own, ready=ready)
+    plan = decide(snapshot(nodes=(lost,), pods=(pod("web"),), limits=DecisionSettings(max_nodes=1)))
+    assert len(plan.launches) == launches
+
+
+@pytest.mark.parametrize("ready", ["True", "Unknown"])
+def test_a_node_that_has_lost_its_claim_and_its_instances_tags_is_told_of(ready) -> None:
     instance = machine(1)
     own = meta(instance.id, labels={names.NODEPOOL: "workers"}, finalizers=(names.TERMINATION_FINALIZER,))
 
     def warnings(*machines: Machine) -> list[str]:
-        plan = decide(snapshot(nodes=(node(instance, meta=own, taints=()),), machines=machines))
+        plan = decide(snapshot(nodes=(node(instance, meta=own, taints=(), ready=ready),), machines=machines))
         return [notice.reason.code for notice in plan.notices if notice.kind == "Node"]
 
     assert (warnings(), warnings(instance)) == (["TagsLost"], [])

@@ -91,10 +91,13 @@ def _sorted_ids(held: Iterable[InstanceId], more: Iterable[Machine]) -> tuple[In
 
 
 def untagged_nodes(cluster: ClusterState) -> Iterator[Node]:
-    """Yield the ready nodes of Joinery's that have lost both their NodeClaim and their instance's tags."""
+    """Yield the nodes of Joinery's that have no NodeClaim, and no instance with its tags.
+
+    The instance of one that is not ready may have ended.
+    """
     for node in cluster.snapshot.nodes if cluster.snapshot.machines is not None else ():
         is_own = names.NODEPOOL in node.meta.labels and names.TERMINATION_FINALIZER in node.meta.finalizers
-        if not is_own or node.ready != "True" or cluster.claim_of(node.name) is not None:
+        if not is_own or cluster.claim_of(node.name) is not None:
             continue
         if (instance := cluster.instance_of(node.name)) is not None and instance not in cluster.machine:
             yield node
@@ -109,6 +112,8 @@ def stray_nodes(cluster: ClusterState) -> tuple[Notice, ...]:
             "Joinery's tags, so it is never given back; restore its tags joinery.sh/* as other nodes have them, or "
             "terminate it"
         )
+        if node.ready != "True":
+            sentence += f"; once it has ended, delete the Node and remove its finalizer {names.TERMINATION_FINALIZER}"
         found.append(Notice("Node", node.name, Reason("TagsLost", sentence), uid=node.meta.uid))
     return tuple(found)
 

@@ -281,7 +281,9 @@ def _strays(cluster: ClusterState) -> Iterator[NodeClaim]:
         labels = dict(zip(keys, map(str, (machine.instance_type, machine.zone, machine.capacity_type)), strict=True))
         yield _stand_in(machine.id, labels, machine.tags.get(names.TAG_CLASS, ""), machine.pool)
     for node in untagged_nodes(cluster):
-        if (pool := cluster.pool.get(PoolName(node.meta.labels[names.NODEPOOL]))) is not None:
+        pool = cluster.pool.get(PoolName(node.meta.labels[names.NODEPOOL]))
+        # A Node that has outlived its instance must not keep a replacement from being bought.
+        if pool is not None and node.ready == "True":
             labels = {key: value for key, value in node.meta.labels.items() if key in keys}
             yield _stand_in(node.name, labels, pool.node_class, pool.name)
 
