@@ -93,17 +93,23 @@ def renderer(settings: Settings) -> structlog.types.Processor:
 
 
 def log_to_stdout(settings: Settings) -> None:
-    """Configure logging to write one line for each event, with its fields, to standard output."""
+    """Configure logging to write one line for each event, with its fields, to standard output.
+
+    The warnings of libraries get the same format.
+    """
+    fields: list[structlog.types.Processor] = [
+        structlog.contextvars.merge_contextvars,
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
+        structlog.processors.format_exc_info,
+    ]
     structlog.configure(
-        processors=[
-            structlog.contextvars.merge_contextvars,
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
-            structlog.processors.format_exc_info,
-            renderer(settings),
-        ],
+        processors=[*fields, renderer(settings)],
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=structlog.PrintLoggerFactory(sys.stdout),
         cache_logger_on_first_use=True,
     )
-    logging.basicConfig(level=logging.WARNING, stream=sys.stdout, format="%(levelname)s %(name)s %(message)s")
+    named = [structlog.stdlib.add_logger_name, *fields]
+    handler = logging.StreamHandler(sys.stdout)
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer(settings), foreign_pre_chain=named))
+    logging.basicConfig(level=logging.WARNING, handlers=[handler])

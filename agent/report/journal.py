@@ -30,6 +30,7 @@ log = structlog.get_logger(__name__)
 LOGGED_AT_INFO = (
     a.Launch,
     a.DisruptNode,
+    a.UndisruptNode,
     a.SetFinishing,
     a.CordonNode,
     a.HandOverPod,

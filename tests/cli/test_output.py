@@ -1,5 +1,6 @@
 """Where answers go: a help that ends its sentences, and outputs that take no more."""
 
+import json
 import os
 import pty
 import subprocess
@@ -52,6 +53,17 @@ def test_the_daemons_log_is_coloured_on_a_terminal_unless_no_color(
         monkeypatch.setattr(sys, "stdout", terminal)
         line = renderer(defaults())(None, "info", {"event": "cycle"})
     assert ("\x1b[" in line) is coloured
+
+
+def test_the_warning_of_a_library_is_a_line_of_json_too() -> None:
+    program = (
+        "import logging; from agent.cli.run import log_to_stdout; from agent.settings import defaults; "
+        "log_to_stdout(defaults()); logging.getLogger('urllib3').warning('pool of %s is full', 'EC2')"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    line = json.loads(done.stdout)
+    assert line.pop("time").endswith("Z")
+    assert line == {"event": "pool of EC2 is full", "level": "warning", "logger": "urllib3"}
 
 
 @pytest.mark.parametrize("command", ["--version", "plan --help", "check -f examples/worker-scalable.yaml"])

@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 from agent.core.decide import decide
 from agent.core.disruption.holds import HoldKind
 from agent.model import names
+from agent.model.actions import Target, UndisruptNode
 from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Approvals, Cluster, Memory, Notice, Placement, Plan, Snapshot
 from agent.model.reasons import Blocked, Reason, Refusal
@@ -183,3 +184,13 @@ def test_a_pod_may_be_called_like_anything() -> None:
     strange = pod(meta=meta("nominated", namespace="blocked"))
     assert len(publish(journal, snapshot(pods=(strange,)))) == 1
     assert publish(journal, snapshot(pods=(strange,))) == []
+
+
+def test_the_log_says_why_a_disruption_is_called_off() -> None:
+    seen = snapshot()
+    undone = UndisruptNode(Reason("Cancelled", "its replacement is gone"), Target("i-1", "uid"), None)
+    with capture_logs() as said:
+        Journal(Events()).publish(seen, decide(seen), (undone,))
+    assert [(one["log_level"], one["why"]) for one in said if one["event"] == "action"] == [
+        ("info", "its replacement is gone")
+    ]
