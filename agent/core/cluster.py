@@ -246,7 +246,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         stated = self.nodes_of_provider.get(claim.provider_id, ())
         wanted: str | None = claim.node_name or claim.provider_id.rpartition("/")[2]
         if not claim.node_name and self.snapshot.settings.node_name != "instance-id":
-            machine = self.machine_of(claim)
+            machine = self.machine_of(claim) or self.untagged_machine_of(claim)
             wanted = machine.private_dns if machine else None
         right = next((n for n in stated if n.name == wanted), None)
         return right, tuple(n for n in stated if n.name != wanted)

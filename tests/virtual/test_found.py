@@ -164,3 +164,13 @@ def test_a_spot_notice_from_before_a_claim_was_rebuilt_counts_once():
     steps = [step(0, "spot", fallback=False), step(0, "quick_cycles"), step(10, "web", replicas=5, cpu="1500m")]
     steps += [step(200, "claims_vanish", which="all", seconds=120)]
     assert violations(900, *steps, step(295, "spot_notice", node=0, notice="interruption")) == []
+
+
+def test_a_node_that_loses_a_tag_while_it_starts_takes_its_pods():
+    steps = [step(0, "not_ready_at_first", seconds=200), step(10, "web")]
+    steps += [step(150, "tag_vanishes", node=0, tag="joinery.sh/cluster", seconds=3600)]
+    assert play(History(1, 3000, steps), until="pods-run").violations == []
+
+
+def test_failed_joins_that_are_over_an_hour_apart_are_not_in_a_row():
+    assert play(draw(1200698)._replace(seconds=11_000), until="pauses-kept").violations == []

@@ -5,6 +5,7 @@ import pytest
 from agent.model import names
 from tests.virtual.history import Launched
 from tests.virtual.kubernetes import NODES, PODS, POOLS, path_of, stamp
+from tests.virtual.land import Joining
 from tests.virtual.scenarios import budget, delete_claim, drift
 from tests.virtual.work import Work
 from tests.virtual.world import POOL, World
@@ -133,6 +134,20 @@ def test_an_instance_that_loses_a_tag_keeps_its_pods_and_is_reported(world, tag)
     world.land.deploy("web", 0)
     world.run(HOUR)
     assert (instance.alive, story.warnings()) == (False, {})
+
+
+def test_pods_get_another_node_if_an_instance_loses_a_tag_before_it_joins(world):
+    story = Story(world)
+    story.deploy("web", 0)
+    world.land.joining = lambda _: Joining(boot_seconds=600)
+    world.land.deploy("web", 1)
+    world.run(30)
+    (instance,) = (one for one in world.cloud.alive() if names.TAG_POOL in one.tags)
+    del instance.tags[names.TAG_CLUSTER]
+    world.run(HOUR)
+    assert (world.pending(), instance.alive) == ((), True)
+    assert story.node_of("web") != instance.id
+    assert instance.id in story.warnings()["TagsLost"]
 
 
 # Budgets of pods.

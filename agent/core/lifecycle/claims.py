@@ -69,19 +69,24 @@ def next_step(cluster: ClusterState, claim: NodeClaim) -> Step:
     """Return the next step of a claim that is not being deleted."""
     if claim.provider_id is None:
         return _launch_step(cluster, claim)
+    untagged = cluster.untagged_machine_of(claim)
+    if untagged is None:
+        return _launched_step(cluster, claim, cluster.machine_of(claim))
+    step = _launched_step(cluster, claim, untagged)
+    return msgspec.structs.replace(step, notices=(*step.notices, lost_tags_notice(cluster, claim, untagged)))
+
+
+def _launched_step(cluster: ClusterState, claim: NodeClaim, machine: Machine | None) -> Step:
+    """Return the next step of a claim that has a provider ID. ``machine`` is its instance, if EC2 lists it."""
     node = cluster.node_of(claim)
-    is_deleted = node is not None and node.meta.deleted_at is not None
-    if (untagged := cluster.untagged_machine_of(claim)) is not None and not is_deleted:
-        return Step(notices=(lost_tags_notice(cluster, claim, untagged),))
-    machine = cluster.machine_of(claim)
-    if untagged is None and _is_gone(cluster, claim, machine):
+    if _is_gone(cluster, claim, machine):
         return _give_up(claim, "InstanceGone", _gone_sentence(claim, machine))
     if claim.interruption is not None and not (claim.is_true("Initialized") and claim.pool in cluster.pool):
         # An initialized node of a pool is left to ``disruption``, which also launches its replacement.
         return _give_up(claim, INTERRUPTED, f"EC2 gave notice of {claim.provider_id} at {claim.interruption:%H:%M:%S}")
     if not claim.is_true("Registered"):
         return _registration_step(cluster, claim)
-    if node is None or is_deleted:
+    if node is None or node.meta.deleted_at is not None:
         return _give_up(claim, "NodeDeleted", f"node {claim.node_name or claim.provider_id} was deleted by hand")
     if names.STARTING in node.meta.annotations:
         return _opening_step(cluster, claim, node)
