@@ -13,7 +13,8 @@ from agent.model.constraints import Requirement
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import Budget, Condition, DaemonSet, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import PoolName
-from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.plan import Approvals, Backoff, DecisionSettings, Plan, Snapshot, StoredState
+from agent.model.reasons import Reason
 from agent.model.resources import ZERO, Resources
 from tests.build import NOW, ZONE_C, claim, conditions, machine, meta, node, pod, pool, snapshot
 
@@ -265,3 +266,13 @@ def test_a_replica_goes_where_a_volume_is_unless_min_values_forbid_that(least_zo
     tied = pod(volume_terms=((Requirement(names.ZONE, "In", (ZONE_C,)),),))
     (launch,) = decide(world(static(1, requirements=(zones,)), pods=(tied,))).launches
     assert bool(launch.pods) == (least_zones is None)
+
+
+@pytest.mark.parametrize(("min_values", "kind"), [(None, "t3.large"), (2, "t3.medium")])
+def test_an_avoided_type_is_bought_only_if_min_values_need_it(min_values, kind) -> None:
+    two = Requirement(names.INSTANCE_TYPE, "In", ("t3.medium", "t3.large"), min_values)
+    why, until = Reason("Avoided", "it did not join"), NOW + timedelta(hours=1)
+    failed = Backoff(3, NOW, until, why, pool=PoolName("fixed"), pool_generation=1, class_generation=1)
+    approvals = Approvals(holds=StoredState(backoffs={f"join/fixed/{ZONE_C}/t3.medium": failed}))
+    plan = decide(world(static(1, requirements=(two,)), approvals=approvals))
+    assert [launch.instance_type for launch in plan.launches] == [kind]

@@ -6,7 +6,7 @@ static pools too. As in Karpenter, nodes on their way out count against ``limits
 
 import msgspec
 
-from agent.core.provisioning.limits import NODES, Usage
+from agent.core.provisioning.limits import NODES, Purchase, Usage
 from agent.core.provisioning.node_claims import ClaimWriter, written
 from agent.core.provisioning.node_templates import node_template, why_unready
 from agent.core.provisioning.offerings import BASE_RESOURCES, OfferingIndex, union
@@ -73,14 +73,19 @@ def _replica_launches(
     template = node_template(pool, inputs.instance_types.get(pool.node_class, ()))
     offerings = OfferingIndex((template,), BASE_RESOURCES, daemon_pods(inputs.daemonsets, inputs.bound))
     keeps = f"NodePool {pool.name} keeps {pool.replicas} node{'' if pool.replicas == 1 else 's'}"
-    masks = (offerings.every & ~offerings.exhausted((*inputs.refusals, *more)) for more in avoidances(inputs.avoided))
-    usable = next(filter(None, masks), 0)
-    if not usable:
+    available = offerings.every & ~offerings.exhausted(inputs.refusals)
+    if not available:
         sentence = f"{keeps}, but none can be bought: {explain_no_types(offerings, pool.name)}"
         return [], Reason("InsufficientCapacity" if offerings.every else "NoCompatibleInstanceTypes", sentence)
-    near_volumes = [mask & usable for mask in _near_volumes(inputs, pool, offerings) if mask & usable]
-    purchases = usage.choose(offerings, map(_empty_node, near_volumes[:lacking]))
-    purchases += usage.choose(offerings, [_empty_node(usable)] * (lacking - len(purchases)))
+    usable = available & ~usage.reservations.closed(offerings)
+    purchases = list[Purchase]()
+    # What is avoided is bought only if the rest is not enough, for example for minValues.
+    for avoided in avoidances(inputs.avoided):
+        wanted = usable & ~offerings.exhausted(avoided)
+        near_volumes = [mask & wanted for mask in _near_volumes(inputs, pool, offerings) if mask & wanted]
+        if not purchases:
+            purchases += usage.choose(offerings, map(_empty_node, near_volumes[:lacking]))
+        purchases += usage.choose(offerings, [_empty_node(wanted)] * (lacking - len(purchases)))
     writer = ClaimWriter(inputs)
     for purchase in purchases:
         usage.add_fallbacks(offerings, purchase)
@@ -91,7 +96,7 @@ def _replica_launches(
     ]
     if len(purchases) == lacking:
         return launches, None
-    return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, usable)
+    return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, available)
 
 
 def _empty_node(mask: int) -> NewNode:
