@@ -20,8 +20,6 @@ TOKEN_SECONDS = 180.0
 """How long the published token may be dead before that is a fault: the daemon looks at it each minute."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 3600.0
 """Between purchases for the same pods: twice as long after each that was in vain."""
-FORGOTTEN = HOUR
-"""A failure that comes this long after the end of a pause counts as the first."""
 UNDER_WAY = 15.0
 """How long a write may take that was decided on before."""
 UNFENCED = ("events", "leases", "secrets", "selfsubjectreviews")
@@ -256,7 +254,8 @@ def pauses_kept(history: Sequence[h.Record], _: Bounds) -> Found:
             bought[record.instance] = record
             for need in record.needs:
                 tries, last = failed.get(need, (0, 0.0))
-                if last + UNDER_WAY < record.claimed < last + _pause(tries) - 1 and not record.skewed:
+                pause = min(FIRST_PAUSE * 2 ** (tries - 1), LONGEST_PAUSE) if tries else 0.0
+                if last + UNDER_WAY < record.claimed < last + pause - 1 and not record.skewed:
                     late = record.claimed - last
                     yield record.at, f"{record.instance} was bought for {need} {late:.0f} s after {tries} in vain"
         elif isinstance(record, h.Ready) and record.instance in bought:
@@ -267,12 +266,7 @@ def pauses_kept(history: Sequence[h.Record], _: Bounds) -> Found:
             for need in own.needs:
                 tries, last = failed.get(need, (0, 0.0))
                 if own.claimed > last:
-                    is_in_a_row = record.at < last + _pause(tries) + FORGOTTEN
-                    failed[need] = (tries + 1 if is_in_a_row else 1, record.at)
-
-
-def _pause(tries: int) -> float:
-    return min(FIRST_PAUSE * 2 ** (tries - 1), LONGEST_PAUSE) if tries else 0.0
+                    failed[need] = (tries + 1, record.at)
 
 
 def rest_at_last(history: Sequence[h.Record], _: Bounds) -> Found:

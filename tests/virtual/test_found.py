@@ -172,10 +172,6 @@ def test_a_node_that_loses_a_tag_while_it_starts_takes_its_pods():
     assert play(History(1, 3000, steps), until="pods-run").violations == []
 
 
-def test_failed_joins_that_are_over_an_hour_apart_are_not_in_a_row():
-    assert play(draw(1200698)._replace(seconds=11_000), until="pauses-kept").violations == []
-
-
 def test_a_static_pool_with_min_values_fills_beside_a_reservation():
     steps = [step(0, "min_values"), step(0, "reservation", kind="t3.xlarge", fallback=True), step(0, "static_pool")]
     played = play(History(1, 2400, steps), until="static-pools-fill")
