@@ -78,13 +78,14 @@ def _replica_launches(
         sentence = f"{keeps}, but none can be bought: {explain_no_types(offerings, pool.name)}"
         return [], Reason("InsufficientCapacity" if offerings.every else "NoCompatibleInstanceTypes", sentence)
     usable = available & ~usage.reservations.closed(offerings)
+    near_volumes = _near_volumes(inputs, pool, offerings)
     purchases = list[Purchase]()
     # What is avoided is bought only if the rest is not enough, for example for minValues.
     for avoided in avoidances(inputs.avoided):
         wanted = usable & ~offerings.exhausted(avoided)
-        near_volumes = [mask & wanted for mask in _near_volumes(inputs, pool, offerings) if mask & wanted]
         if not purchases:
-            purchases += usage.choose(offerings, map(_empty_node, near_volumes[:lacking]))
+            near = [_empty_node(mask & wanted) for mask in near_volumes if mask & wanted]
+            purchases += usage.choose(offerings, near[:lacking])
         purchases += usage.choose(offerings, [_empty_node(wanted)] * (lacking - len(purchases)))
     writer = ClaimWriter(inputs)
     for purchase in purchases:
