@@ -85,7 +85,7 @@ _TITLES: Final = {
     "MoveHalted": "the move of pod {name} and its replicas has halted",
     "TargetGroupUnreadable": "a target group of {kind} {name} cannot be read",
     "NodeKept": "node {name} cannot be removed",
-    "TagsLost": "the instance of {kind} {name} has lost tags",
+    "TagsLost": "{kind} {name} has no instance with all of Joinery's tags",
     "UpgradeFailed": "new nodes of {kind} {name} have an old kubelet",
     "NodeRepairBlocked": "unhealthy nodes of {kind} {name} are not replaced",
     "NodePoolNotReady": "{kind} {name} launches nothing",
