@@ -177,21 +177,24 @@ def remembered(cluster: ClusterState, backoffs: Mapping[str, Backoff]) -> Backof
     """Return the back-offs that are not forgotten yet.
 
     One is forgotten an hour after its end, or when its pool or class is edited. That of a pod which the scheduler
-    refused is also forgotten once the pod is bound or gone.
+    refused is also forgotten once the pod is bound or gone. A launch within that hour may still fail, so the hour does
+    not end before its node has joined.
     """
-    kept = {key: one for key, one in backoffs.items() if _is_recent(cluster, one)}
+    joining = (claim.meta.created_at for claim in cluster.snapshot.claims if not claim.is_true("Registered"))
+    earliest = min((cluster.snapshot.now, *filter(None, joining)))
+    kept = {key: one for key, one in backoffs.items() if _is_recent(cluster, one, earliest)}
     if refused := of_kind(kept, BackoffKind.SCHEDULER_REFUSES):
         settled = refused.keys() - {pod.meta.uid or pod.key for pod in cluster.unbound}
         kept = {key: one for key, one in kept.items() if key not in settled}
     return kept
 
 
-def _is_recent(cluster: ClusterState, backoff: Backoff) -> bool:
-    """Return whether the back-off has not ended long ago, and its pool and class are unchanged."""
+def _is_recent(cluster: ClusterState, backoff: Backoff, at: datetime) -> bool:
+    """Return whether the back-off has not ended long before ``at``, and its pool and class are unchanged."""
     pool = cluster.pool.get(backoff.pool)
     present = generations(cluster, pool) if pool is not None else (0, 0)
     is_unchanged = present == (backoff.pool_generation, backoff.class_generation)
-    return is_unchanged and cluster.snapshot.now < backoff.until + FORGOTTEN
+    return is_unchanged and at < backoff.until + FORGOTTEN
 
 
 def trimmed(backoffs: Mapping[str, Backoff]) -> Backoffs:

@@ -176,3 +176,7 @@ def test_a_static_pool_with_min_values_fills_beside_a_reservation():
     steps = [step(0, "min_values"), step(0, "reservation", kind="t3.xlarge", fallback=True), step(0, "static_pool")]
     played = play(History(1, 2400, steps), until="static-pools-fill")
     assert (played.violations, played.counts["launches"]) == ([], 1)
+
+
+def test_a_back_off_is_not_forgotten_while_its_failed_claim_cannot_be_deleted():
+    assert play(draw(1200698)._replace(seconds=11_000), until="pauses-kept").violations == []
