@@ -44,6 +44,8 @@ class Gangs:
         self.jobs: dict[str, Job] = {}
         self.spread: set[str] = set()
         """The pods that have run in a gang on more than one node."""
+        self.preempts = True
+        """Whether pods of a negative priority are deleted for a gang, as by kube-scheduler. Volcano leaves them."""
         world.land.objects_to = lambda pod: "waiting for the gang" if LABEL in pod["metadata"]["labels"] else ""
         world.cluster.watchers.append(self._changed)
 
@@ -76,6 +78,7 @@ class Gangs:
 
     def _tick(self) -> None:
         self._due = False
+        self._world.land.kept_for_gangs.clear()
         for job in self.jobs.values():
             pods = self.pods(job.name)
             if len(pods) == job.size:
@@ -90,9 +93,37 @@ class Gangs:
         waiting = [pod for pod in pods if "nodeName" not in pod["spec"]]
         if not waiting:
             return
+        needed = job.minimum - (len(pods) - len(waiting))
+        places = self._places(waiting, self._world.cluster.items(PODS))
+        if len(places) < needed:
+            self._preempt(waiting, needed)
+            return
+        job.starts += len(waiting) == len(pods)
+        if len({on for _, on in places}) > 1:
+            self.spread |= {f"default/{pod['metadata']['name']}" for pod, _ in places}
+        for pod, on in places:
+            self._world.land._bind(pod, on)
+
+    def _preempt(self, waiting: list[Json], needed: int) -> None:
+        """Delete the pods of a negative priority that are in the way, if ``needed`` of the waiting pods then fit."""
+        everyone = self._world.cluster.items(PODS)
+        low = [pod for pod in everyone if pod["spec"].get("priority", 0) < 0 and "nodeName" in pod["spec"]]
+        if not (low and self.preempts):
+            return
+        places = self._places(waiting, [pod for pod in everyone if pod["spec"].get("priority", 0) >= 0])
+        if len(places) < needed:
+            return
+        nodes = {on for _, on in places}
+        self._world.land.kept_for_gangs |= nodes
+        for victim in low:
+            if victim["spec"]["nodeName"] in nodes and "deletionTimestamp" not in victim["metadata"]:
+                self._world.cluster.answer("DELETE", path_of(PODS, victim), b"{}")
+
+    def _places(self, waiting: list[Json], beside: list[Json]) -> list[tuple[Json, str]]:
+        """Return each waiting pod that fits beside these pods, with its node."""
         nodes = {node["metadata"]["name"]: node for node in self._world.cluster.items(NODES)}
         free = {name: parse_resources(node["status"]["allocatable"]) for name, node in nodes.items()}
-        for pod in self._world.cluster.items(PODS):
+        for pod in beside:
             if (on := pod["spec"].get("nodeName")) in free:
                 free[on] -= requests_of(pod)
         places = []
@@ -101,13 +132,7 @@ class Gangs:
             if on := next((n for n in nodes if workloads.admits(nodes[n], pod) and need.fits_in(free[n])), None):
                 free[on] -= need
                 places.append((pod, on))
-        if len(pods) - len(waiting) + len(places) < job.minimum:
-            return
-        job.starts += len(waiting) == len(pods)
-        if len({on for _, on in places}) > 1:
-            self.spread |= {f"default/{pod['metadata']['name']}" for pod, _ in places}
-        for pod, on in places:
-            self._world.land._bind(pod, on)
+        return places
 
 
 class HalfSets:

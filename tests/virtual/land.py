@@ -61,6 +61,8 @@ class Land:
     """``namespace/name`` of pods that never end."""
     objects_to: Callable[[Json], str] = lambda _: ""
     """What the scheduler has against a pod on every node, although there is room; empty: nothing."""
+    kept_for_gangs: set[str] = field(default_factory=set)
+    """Nodes on which pods are being preempted for a gang. They take no pod of a negative priority."""
     suits: Callable[[Json, Json], bool] = lambda _node, _pod: True
     """Whether a node that admits a pod and has room also meets its other needs, such as those of its volumes."""
     controllers: list[Callable[[], None]] = field(default_factory=list)
@@ -288,6 +290,7 @@ class Land:
                 and workloads.admits(n, pod)
                 and self.suits(n, pod)
                 and not self.objects_to(pod)
+                and not (pod["spec"].get("priority", 0) < 0 and n["metadata"]["name"] in self.kept_for_gangs)
             )
             found = next(fits, None)
             if self.spreads and found is not None and found["metadata"]["name"] != _nomination(pod):

@@ -79,6 +79,25 @@ def test_half_a_set_is_given_back_within_minutes_and_tried_again_ever_later(cras
         assert (world.fleet().total(), world.violations()) == (4, [])
 
 
+@pytest.mark.parametrize("last_boot", [40.0, 400.0])
+@pytest.mark.parametrize("preempts", [True, False])
+def test_a_gang_at_its_limit_has_time_to_preempt_the_expendable_pods_that_took_its_nodes(preempts, last_boot) -> None:
+    with World(seed=1, idle_seconds=60.0) as world:
+        world.pool(limits={"nodes": 3})
+        boots = [last_boot, 40.0, 40.0]
+        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
+        world.land.deploy("filler", 2, cpu="1", extra={"priority": -100})
+        world.supervise("one")
+        world.run(20)
+        gangs = Gangs(world)
+        gangs.preempts = preempts
+        job = gangs.submit("train", 3)
+        world.run(last_boot + 4 * MINUTE)
+        assert (len(lifetimes(world)), job.starts, world.fleet().total()) == (3, preempts, 3 if preempts else 0)
+        is_named = "did not preempt pod default/filler-" in str(world.cluster.items("api/v1/configmaps"))
+        assert is_named != preempts
+
+
 def test_a_gang_keeps_its_nodes_while_one_that_did_not_join_is_bought_again() -> None:
     with World(seed=1, idle_seconds=60.0) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "0s"})

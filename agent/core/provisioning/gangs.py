@@ -7,7 +7,7 @@
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 import msgspec
@@ -26,6 +26,7 @@ from agent.core.scheduling.gangs import (
     pending_gangs,
 )
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.core.scheduling.pods import SLOW_VICTIM, is_expendable
 from agent.core.scheduling.preferences import node_constraints_key
 from agent.core.verification.gangs import check_whole_gangs
 from agent.model.kubernetes import Pod
@@ -72,7 +73,8 @@ def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[Sche
         if inputs.launch and _must_give_back(cluster, gang, reasons)
     }
     ends = (started.get(gang.name) or backoffs.active(snapshot, BackoffKind.GANG, gang.name) for gang in gangs)
-    times = (result.next_at, *(end.until for end in ends if end), *(kept_until(snapshot, gang) for gang in gangs))
+    times = [result.next_at, *(end.until for end in ends if end), *(kept_until(snapshot, gang) for gang in gangs)]
+    times += (_preemption_deadline(cluster, gang) for gang in incomplete)
     next_at = min((time for time in times if time is not None and time > snapshot.now), default=None)
     return msgspec.structs.replace(result, next_at=next_at), backoffs.keyed(BackoffKind.GANG, started)
 
@@ -268,7 +270,29 @@ def _must_give_back(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> boo
     # A claim that is being deleted counts against these two brakes only until its instance has ended.
     is_freeing = any(c.meta.deleted_at is not None and not waits_only_for_work(cluster, c) for c in snapshot.claims)
     temporary = _TEMPORARY | {"MaxNodes", "MaxPricePerHour"} if is_freeing else _TEMPORARY
-    return _is_overdue(snapshot, gang) or all(why.code not in temporary for _, why in reasons)
+    may_preempt = snapshot.now < (_preemption_deadline(cluster, gang) or snapshot.now)
+    is_temporary = may_preempt or any(why.code in temporary for _, why in reasons)
+    return _is_overdue(snapshot, gang) or not is_temporary
+
+
+def _preemption_deadline(cluster: ClusterState, gang: Gang) -> datetime | None:
+    """Return until when the gang's scheduler may preempt the expendable pods on its nodes, or None if there are none.
+
+    The time runs once all its nodes are ready, because a scheduler need not preempt for a gang that could not start.
+    """
+    if _victim(cluster, gang) is None:
+        return None
+    ready = (claim.changed_at("Initialized") if claim.is_true("Initialized") else None for claim in gang.claims)
+    return max(time or cluster.snapshot.now for time in ready) + SLOW_VICTIM
+
+
+def _victim(cluster: ClusterState, gang: Gang) -> Pod | None:
+    """Return an expendable pod that has taken room on a node which was bought for the gang, or None."""
+    for node in filter(None, map(cluster.node_of, gang.claims)):
+        for pod in cluster.pods_on.get(node.name, ()):
+            if is_expendable(cluster.snapshot, pod) and not (pod.goes_with_node or pod.is_finished):
+                return pod
+    return None
 
 
 def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backoff:
@@ -279,6 +303,8 @@ def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backo
     pools = {claim.pool for claim in gang.claims}
     own = [why for pool, why in reasons if pool in pools] or [why for _, why in reasons]
     causes = [why.brief or why.message for why in own]
+    if (victim := _victim(cluster, gang)) is not None:
+        causes.append(f"its scheduler did not preempt pod {victim.key}, which took room there")
     sentence = (
         f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
         f"is tried again at {until:%H:%M} UTC, or at once after `joinery resume`"
