@@ -181,6 +181,7 @@ class Loop:
     def _time_to_sleep(self, plan: Plan) -> timedelta:
         """Return the time until the plan, the batch window or the actor needs a cycle; at most ``LONGEST_SLEEP``."""
         now = self.clock()
-        rest = self.actor.next_at() if self.actor is not None else None
+        # A back-off may have ended during the cycle, after it held an action back.
+        rest = self.actor.next_at(plan.now) if self.actor is not None else None
         times = [t for t in (plan.next_at, self.batch.closes_at(), rest) if t is not None]
         return min([LONGEST_SLEEP, *(max(t - now, timedelta(0)) for t in times)])

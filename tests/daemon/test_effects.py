@@ -236,25 +236,41 @@ class Watching:
         return None
 
 
-def test_a_cycle_after_an_effect_that_ended_looks_at_its_object_again() -> None:
-    ended = threading.Event()
-    actor = Actor(cast("EffectContext", World()), ended.set, workers=2)
-    world = Watching(actor)
-    loop = Loop(
+def loop_for(world: Watching) -> Loop:
+    return Loop(
         observer=cast("Observer", world),
-        actor=actor,
+        actor=world.actor,
         machines=cast("Machines", world),
         batch=BatchWindow(timedelta(seconds=1), timedelta(seconds=10)),
-        consolidating=Consolidating(search, cast("Executor", None), lambda: NOW, ended.set),
+        consolidating=Consolidating(search, cast("Executor", None), lambda: NOW, lambda: None),
         publisher=cast("Publisher", world),
         leading=lambda: True,
         upkeep=lambda _: (),
-        clock=lambda: NOW,
+        clock=world.actor.context.clock,
         progress=lambda _: None,
         wakeup=Wakeup(),
         faults=Faults(Path("/dev/null/faults")),
         health=lambda: None,
     )
+
+
+def test_a_back_off_that_ends_during_a_cycle_begins_the_next_at_once() -> None:
+    world = World(outcome=raising(kube.Retryable("down")))
+    actor = actor_for(world)
+    run(world, actor)
+    slow = Watching(actor)
+    slow.publish = lambda *_: setattr(world, "now", NOW + timedelta(seconds=5))
+    loop = loop_for(slow)
+    assert loop.cycle() == timedelta(0)
+    assert loop.cycle() > timedelta(0)
+    actor.close()
+
+
+def test_a_cycle_after_an_effect_that_ended_looks_at_its_object_again() -> None:
+    ended = threading.Event()
+    actor = Actor(cast("EffectContext", World()), ended.set, workers=2)
+    world = Watching(actor)
+    loop = loop_for(world)
     actor.carry_out(Plan(now=NOW, actions=(a.DeleteTemplate(REASON, "lt-1"),)))
     assert ended.wait(5.0)
     loop.cycle()

@@ -184,9 +184,9 @@ class Actor:
         with self._lock:
             return tuple(self._drafts.values())
 
-    def next_at(self) -> datetime | None:
-        """Return when the next back-off ends, or None if nothing waits."""
-        now = self.context.clock()
+    def next_at(self, after: datetime | None = None) -> datetime | None:
+        """Return when the next back-off ends ``after`` a time, by default the present, or None if nothing waits."""
+        now = after or self.context.clock()
         with self._lock:
             times = [rest.until for rest in self._rests.values()]
         return min((time for time in times if time > now), default=None)
