@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.request_progress import GATHERING
+from agent.core.provisioning.request_progress import GATHERING, RETRYING
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
@@ -152,6 +152,40 @@ def test_pods_that_come_before_the_request_is_provisioned_wait_for_all_nodes() -
 
 def test_while_other_pods_are_pending_one_node_is_opened_at_a_time() -> None:
     assert len(opened(decide(provisioned(pods=(*its_pods(4), pod("rival", cpu="3")))))) == 1
+
+
+def test_beside_other_pending_pods_a_node_is_opened_after_the_retries_that_the_last_one_caused() -> None:
+    def tried(cordoned: int) -> Pod:
+        said = f"0/9 nodes are available: 8 Insufficient cpu, {cordoned} node(s) were unschedulable."
+        return pod("a", cpu="3", gang="train", unschedulable_message=said)
+
+    rival = pod("rival", cpu="3")
+    early = provisioned(count=1, pods=(tried(2), rival))
+    assert (opened(decide(early)), decide(early).next_at) == ([], NOW + RETRYING)
+    assert opened(decide(replace(early, now=NOW + RETRYING))) == [["a"]]
+    assert opened(decide(provisioned(count=1, pods=(tried(1), rival)))) == [["a"]]
+    assert opened(decide(provisioned(count=1, pods=(tried(2),)))) == [["a"]]
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_a_pod_that_is_not_bound_yet_keeps_the_node_that_was_opened_for_it(number: int) -> None:
+    asked = provisioned(count=3, pods=its_pods(3))
+    [opening] = (action for action in decide(asked).actions if isinstance(action, OpenNodes))
+    first = opening.nodes[number]
+    name = first.pods[0].name
+    promise = {names.PODS: f'["default/{name}"]'}
+    asked = replace(
+        asked,
+        claims=tuple(
+            replace(c, meta=replace(c.meta, annotations=promise)) if c.name == first.claim.name else c
+            for c in asked.claims
+        ),
+        nodes=tuple(
+            replace(n, unschedulable=False, taints=()) if n.name == first.node.name else n for n in asked.nodes
+        ),
+        pods=tuple(replace(p, nominated_node=first.node.name) if p.meta.name == name else p for p in asked.pods),
+    )
+    assert opened(decide(asked)) == [[one.meta.name] for one in asked.pods if one.meta.name != name]
 
 
 def test_an_opening_that_was_cut_short_is_finished() -> None:

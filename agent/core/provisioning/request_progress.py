@@ -5,6 +5,7 @@ other obstacle is the message of Provisioned=False, which Kueue shows on the Wor
 because Kueue would stop the job for good.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -26,6 +27,10 @@ from agent.model.requests import ACCEPTED, ATOMIC, BOOKING, ProvisioningRequest
 
 GATHERING: Final = timedelta(seconds=10)
 """How long a pod waits for the other pods of its node before the node is opened. Some jobs create pods in stages."""
+RETRYING: Final = timedelta(seconds=30)
+"""Up to this age, a pod's node is not opened while kube-scheduler is about to retry the pod and others are pending."""
+_CORDONED: Final = re.compile(r"\b([0-9]{1,9}) node\(s\) were unschedulable")
+"""Matches the number of cordoned nodes in kube-scheduler's message about a pod."""
 _STARTING: Final = "NodesStarting"
 State = Literal["Waiting", "Refused", "Provisioning", "Provisioned", "BookingExpired", "Failed", "Ignored"]
 """Refused: its nodes cannot be bought at present. Waiting: it waits for something that needs nobody's attention."""
@@ -178,6 +183,8 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
         on_node[placement.node].append(placement.pod)
     placed, ready = {placement.pod for placement in placements}, ready_nodes(cluster)
     complete = {key for key, one in active.items() if placed.issuperset(one.keys)}
+    contested = {key for key in active if any(gang_name(pod) != key for pod in waiting.values())}
+    cordoned = sum(node.unschedulable for node in cluster.snapshot.nodes)
     due, times = defaultdict[str, list[BookedNode]](list), list[datetime]()
     for claim, node in _booked_nodes(cluster):
         key = booked_for(claim)
@@ -187,16 +194,17 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
                 continue
             if not pods and (on_node[node.name] or key not in complete):
                 continue
-            if (until := _gathered_at(pods, len(on_node[node.name]))) is not None and now < until:
+            gathered = _gathered_at(pods, len(on_node[node.name]))
+            retried = _retried_at(pods, cordoned) if key in contested else None
+            if (until := max(gathered or now, retried or now)) > now:
                 times.append(until)
                 continue
         due[key].append(BookedNode(target(claim.meta), target(node.meta), tuple(target(pod.meta) for pod in pods)))
     actions = []
     for key, nodes in sorted(due.items()):
-        has_rivals = key in active and any(gang_name(pod) != key for pod in waiting.values())
         why = "its pods have come" if key in active else "it wants no more room"
         reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {key} are opened, because {why}")
-        actions.append(OpenNodes(reason, key, tuple(nodes[:1] if has_rivals else nodes)))
+        actions.append(OpenNodes(reason, key, tuple(nodes[:1] if key in contested else nodes)))
     return actions, times
 
 
@@ -217,3 +225,16 @@ def _gathered_at(pods: Sequence[Pod], planned: int) -> datetime | None:
     if sum(pod.unschedulable for pod in pods) == planned:
         return None
     return min((pod.meta.created_at + GATHERING for pod in pods if pod.meta.created_at is not None), default=None)
+
+
+def _retried_at(pods: Iterable[Pod], cordoned: int) -> datetime | None:
+    """Return until when a node waits for kube-scheduler to retry its pods, or None if no retry is due.
+
+    Each opened node causes a retry, which would remove a new nomination. It is still to come if the pod's last try
+    counted more than the ``cordoned`` nodes that there are now.
+    """
+    for pod in pods:
+        counted = _CORDONED.search(pod.unschedulable_message)
+        if counted and int(counted[1]) > cordoned and pod.meta.created_at is not None:
+            return pod.meta.created_at + RETRYING
+    return None

@@ -71,7 +71,7 @@ def active_requests(cluster: ClusterState) -> list[RequestPods]:
         if pod.gang and (pod.node_name is not None or pod.meta.deleted_at is None):
             real[gang_name(pod)].append(pod)
     waiting = {pod.key for pod in pending(cluster.snapshot)} if real else set()
-    promised = {key: c.name for c in cluster.snapshot.claims if booked_for(c) for key in promised_pods(c)}
+    promised = {key: c.name for c in cluster.snapshot.claims for key in promised_pods(c)}
     active.sort(key=lambda request: (request.meta.created_at or now, request.key))
     return [_request_pods(request, real[request.key], waiting, promised) for request in active]
 
@@ -114,7 +114,7 @@ def _request_pods(
         request: The request.
         real: The pods that name the request.
         waiting: The keys of all pods that need a node.
-        promised: The name of the booked NodeClaim that was bought for each pod or placeholder.
+        promised: The name of the NodeClaim that was bought or opened for each pod or placeholder.
     """
     # The placeholders of one node stay together, so that its pods are complete as early as possible.
     left = sorted(_placeholders(request), key=lambda pod: (promised.get(pod.key, ""), pod.key))
