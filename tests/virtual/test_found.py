@@ -180,3 +180,7 @@ def test_a_static_pool_with_min_values_fills_beside_a_reservation():
 
 def test_a_back_off_is_not_forgotten_while_its_failed_claim_cannot_be_deleted():
     assert play(draw(1200698)._replace(seconds=11_000), until="pauses-kept").violations == []
+
+
+def test_the_unnamed_pods_of_a_merged_pod_set_do_not_go_to_an_earlier_request():
+    assert play(draw(1400116)._replace(seconds=900), until="requests-are-bought-once").violations == []

@@ -8,6 +8,7 @@ would never be ready.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -80,20 +81,23 @@ def with_merged_pod_sets(snapshot: Snapshot) -> Snapshot:
     """Return the snapshot in which the pods of provisioned requests all name their request.
 
     Kueue can merge equal pod sets, and then only the pods of the first name it. So a request that still lacks pods
-    takes those of its namespace that have come since it was provisioned, are in no gang, and are like its own.
+    takes those of its namespace that have come since it was provisioned, are in no gang, and are like its own. The
+    request that was provisioned last chooses first, because the pods of an earlier one may never come.
     """
-    taken = dict[PodKey, str]()
+    provisioned = list[tuple[datetime, ProvisioningRequest]]()
     for request in snapshot.requests:
-        since = request.condition("Provisioned") if request.is_true("Provisioned") else None
-        if since is None or since.last_transition is None or request.is_finished or not request.provisioning_class:
-            continue
+        found = request.condition("Provisioned") if request.is_true("Provisioned") else None
+        if found and found.last_transition and request.provisioning_class and not request.is_finished:
+            provisioned.append((found.last_transition, request))
+    taken = dict[PodKey, str]()
+    for since, request in sorted(provisioned, key=lambda pair: pair[0], reverse=True):
         alike = {_LIKENESS[0](pod_set.pod) for pod_set in request.pod_sets if pod_set.pod is not None}
         near = [pod for pod in snapshot.pods if pod.meta.namespace == request.meta.namespace]
         unnamed = (
             pod
             for pod in near
             if not (pod.gang or pod.is_daemon or pod.key in taken) and is_active(pod) and _LIKENESS[0](pod) in alike
-            if pod.meta.created_at is not None and pod.meta.created_at >= since.last_transition
+            if pod.meta.created_at is not None and pod.meta.created_at >= since
         )
         lacking = max(0, request.count - sum(pod.gang == request.meta.name for pod in near))
         taken |= {pod.key: request.meta.name for pod in sorted(unnamed, key=_age)[:lacking]}
