@@ -1,5 +1,6 @@
 """The disruption plan under construction. Each reason is decided as if the earlier decisions were carried out."""
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 
@@ -151,9 +152,14 @@ class Planning:
         bought = sum(launch.price_nano_usd for launch in launches)
         # A static pool replaces each of its nodes, whatever is on it.
         static = [launch for launch in launches if self.cluster.pool[launch.draft.pool].replicas is not None]
+        # A pod that this plan had sent to one of these nodes needs its replacement as much as one that runs there.
+        expected = defaultdict[str | None, list[PodKey]](list)
+        for placement in self.result.placements:
+            expected[placement.node].append(placement.pod)
         actions = dict[ClaimName, DisruptNode]()
         for c in candidates:
-            moved = [places[key] for key in (*(pod.key for pod in c.pods), *c.headroom) if key in places]
+            keys = (*(pod.key for pod in c.pods), *expected[c.node.name])
+            moved = [places[key] for key in keys if key in places]
             replacements = {p.launch for p in moved if p.launch in by_id and p.launch is not None}
             if (same := next((launch for launch in static if launch.draft.pool == c.pool.name), None)) is not None:
                 static.remove(same)

@@ -181,3 +181,16 @@ def test_a_drain_that_an_earlier_release_began_goes_on_with_care(one):
     if of_kind(found, a.BeginTermination):
         found = world(draining(one, excluded=NOW), own(2))
     assert (evicted(found), of_kind(found, a.DeletePod)) == (["a"], [])
+
+
+def test_an_empty_node_that_was_to_take_a_moving_pod_waits_for_its_own_replacement():
+    drifted = own(2, annotations={names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"})
+    pools = (replace(ANY, consolidate_after_seconds=None),)
+    plan = decide(world(own(1, small("web"), expire_after_seconds=3600), drifted, pools=pools))
+    [launch] = plan.launches
+    [_, second] = (action for action in plan.actions if isinstance(action, a.DisruptNode))
+    assert (second.reason.code, second.replacements, second.waits_for) == (
+        "Drifted",
+        (launch.id,),
+        (launch.draft.name,),
+    )
