@@ -57,6 +57,8 @@ def silence(run: Run, node: str, seconds: float) -> None:
                 run.cluster.change(path_of(PODS, pod), {"status": {"conditions": conditions}})
             elif status == "True" and not is_deleted(pod):
                 run.land._bind(pod, node)
+            elif status == "True":
+                run.land._finish(pod)
 
     def evict() -> None:
         for pod in list(run.controllers.pods_on(node)) if node in run.land.silent else ():
