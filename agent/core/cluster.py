@@ -365,6 +365,16 @@ def _instances_by_node(cluster: ClusterState) -> dict[str | None, str]:
     return found
 
 
+def hashes(pool: NodePool | None, node_class: NodeClass | None) -> dict[str, str]:
+    """Return the annotations by which a new claim notices later edits of its pool and class, and drifts."""
+    found = dict[str, str]()
+    if pool is not None and pool.hash:
+        found |= {names.NODEPOOL_HASH: pool.hash, names.NODEPOOL_HASH_VERSION: pool.hash_version}
+    if node_class is not None and node_class.hash:
+        found |= {names.NODECLASS_HASH: node_class.hash, names.NODECLASS_HASH_VERSION: node_class.hash_version}
+    return found
+
+
 def generations(cluster: ClusterState, pool: NodePool) -> tuple[int, int]:
     """Return ``metadata.generation`` of the pool and of its EC2NodeClass; 0 for a missing class.
 

@@ -41,6 +41,14 @@ def test_an_instance_with_a_node_is_adopted() -> None:
     assert terminated(plan) == []
 
 
+@pytest.mark.parametrize(("noted", "wanted"), [({}, "1"), ({names.NODEPOOL_HASH: "0"}, "0")])
+def test_a_rebuilt_claim_has_the_hash_of_its_node_or_else_of_its_pool_so_that_it_can_drift(noted, wanted) -> None:
+    lost = machine(1)
+    joined = msgspec.structs.replace(node(lost), meta=msgspec.structs.replace(node(lost).meta, annotations=noted))
+    [adopted] = (x.draft for x in decide(world(lost, nodes=(joined,))).actions if isinstance(x, a.AdoptMachine))
+    assert adopted.annotations.get(names.NODEPOOL_HASH) == wanted
+
+
 def test_an_adopted_claim_records_its_instance_and_buys_none() -> None:
     lost = machine(1)
     adopted = claim("adopted", meta=msgspec.structs.replace(claim("adopted").meta, annotations={names.ADOPT: lost.id}))

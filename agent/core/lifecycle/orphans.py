@@ -11,7 +11,7 @@ from datetime import timedelta
 
 import msgspec
 
-from agent.core.cluster import ClusterState
+from agent.core.cluster import ClusterState, hashes
 from agent.model import names
 from agent.model.actions import Action, AdoptMachine, ClaimDraft, TerminateMachine
 from agent.model.constraints import Requirement
@@ -194,12 +194,13 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
     if _sweep_approved(cluster) and node is None:
         return None
     pool = cluster.pool.get(machine.pool or PoolName(""))
-    kind = cluster.kind(ClassName(machine.tags.get(names.TAG_CLASS, "")), machine.instance_type)
+    node_class = ClassName(machine.tags.get(names.TAG_CLASS, ""))
+    kind = cluster.kind(node_class, machine.instance_type)
     draft = ClaimDraft(
         name=_free_name(cluster, machine),
         pool=machine.pool or PoolName(""),
         pool_uid=pool.meta.uid if pool else "",
-        node_class=ClassName(machine.tags.get(names.TAG_CLASS, "")),
+        node_class=node_class,
         requirements=(
             Requirement(names.INSTANCE_TYPE, "In", (machine.instance_type,)),
             Requirement(names.ZONE, "In", (machine.zone,)),
@@ -207,7 +208,9 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
         ),
         requests=(kind.allocatable if kind else (node.allocatable if node else ZERO)).without(DEVICES, ALLOCATIONS),
         labels=(pool.labels if pool else {}) | _instance_labels(machine),
-        annotations={names.ADOPT: machine.id} | _hashes_at_launch(node),
+        annotations={names.ADOPT: machine.id}
+        | hashes(pool, cluster.node_class.get(node_class))
+        | _hashes_at_launch(node),
         taints=pool.taints if pool else (),
         startup_taints=(),
         expire_after_seconds=pool.expire_after_seconds if pool else None,
@@ -221,7 +224,10 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
 
 
 def _hashes_at_launch(node: Node | None) -> dict[str, str]:
-    """Return the node's hashes of its pool and class. With them, a rebuilt claim drifts as the lost one would have."""
+    """Return the node's hashes of its pool and class. With them, a rebuilt claim drifts as the lost one would have.
+
+    A node has none before it is registered.
+    """
     noted = node.meta.annotations if node is not None else {}
     return {key: noted[key] for key in names.HASHES if key in noted}
 

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from agent.core.cluster import hashes
 from agent.core.lifecycle.upgrades import wanted_version
 from agent.core.provisioning.node_templates import SIMULATED, NodeTemplate
 from agent.core.provisioning.offerings import OfferingIndex, lowest
@@ -129,15 +130,8 @@ class ClaimWriter(msgspec.Struct):
             annotations[MIN_VALUES_RELAXED] = "true" if relaxed else "false"
         if wanted := wanted_version(pool, self.inputs.join_version):
             annotations[names.KUBERNETES_VERSION] = wanted
-        if pool.hash:
-            annotations |= {names.NODEPOOL_HASH: pool.hash, names.NODEPOOL_HASH_VERSION: pool.hash_version}
         node_class = next((c for c in self.inputs.classes if c.name == pool.node_class), None)
-        if node_class is not None and node_class.hash:
-            annotations |= {
-                names.NODECLASS_HASH: node_class.hash,
-                names.NODECLASS_HASH_VERSION: node_class.hash_version,
-            }
-        return annotations
+        return annotations | hashes(pool, node_class)
 
 
 def _with_all_adapters(requests: Resources, kinds: Sequence[InstanceType]) -> Resources:
