@@ -141,12 +141,14 @@ def kept_nodes_are_named(truth: Truth) -> Wrong:
 def drains_end(truth: Truth) -> Wrong:
     """A drain has an hour and its pods' shutdown, unless something is in its way that only a person can remove."""
     for node, claim in truth.claims.items():
-        if not is_deleted(claim) or any(label(pod, FINAL) for pod in truth.on(node)):
-            continue
-        began, pods = time_of(claim["metadata"]["deletionTimestamp"]), truth.on(node)
-        stop = max((float(annotation(pod, STOP_SECONDS) or 0) for pod in pods), default=0)
+        pods = truth.on(node)
         grace = max((pod["spec"].get("terminationGracePeriodSeconds", 30) for pod in pods), default=0)
-        grace = truth.run.longest_grace[node] = max(grace, truth.run.longest_grace[node])
+        # The pod for whose shutdown the drain began early may be gone before the first look at the drain.
+        grace = truth.run.longest_grace[node] = max(grace, truth.run.longest_grace[node] if is_deleted(claim) else 0)
+        if not is_deleted(claim) or any(label(pod, FINAL) for pod in pods):
+            continue
+        began = time_of(claim["metadata"]["deletionTimestamp"])
+        stop = max((float(annotation(pod, STOP_SECONDS) or 0) for pod in pods), default=0)
         allowed = HOUR + (grace if deadline_of(claim) else stop)
         if truth.run.changed_at < began < truth.now - allowed and not truth.has_obstacle(node):
             left = ", ".join(map(name_of, pods)) or "no pod"

@@ -55,7 +55,7 @@ class Run:
         self.due_since: dict[tuple[str, str], float] = {}
         """For each node that should go and its reason, since when that is so."""
         self.longest_grace = Counter[str]()
-        """For each draining node, the longest grace period of any pod that it has had. Its drain began that early."""
+        """For each node, the longest grace period of a pod since just before its drain, which began that early."""
         self.repaired: set[str] = set()
         """The claims that were given up as unhealthy."""
         self.calls = Counter[tuple[str, str]]()
