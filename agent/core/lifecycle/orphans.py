@@ -196,6 +196,7 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
     pool = cluster.pool.get(machine.pool or PoolName(""))
     node_class = ClassName(machine.tags.get(names.TAG_CLASS, ""))
     kind = cluster.kind(node_class, machine.instance_type)
+    present_hashes = hashes(pool, cluster.node_class.get(node_class))
     draft = ClaimDraft(
         name=_free_name(cluster, machine),
         pool=machine.pool or PoolName(""),
@@ -208,9 +209,7 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
         ),
         requests=(kind.allocatable if kind else (node.allocatable if node else ZERO)).without(DEVICES, ALLOCATIONS),
         labels=(pool.labels if pool else {}) | _instance_labels(machine),
-        annotations={names.ADOPT: machine.id}
-        | hashes(pool, cluster.node_class.get(node_class))
-        | _hashes_at_launch(node),
+        annotations={names.ADOPT: machine.id} | present_hashes | _hashes_at_launch(node),
         taints=pool.taints if pool else (),
         startup_taints=(),
         expire_after_seconds=pool.expire_after_seconds if pool else None,

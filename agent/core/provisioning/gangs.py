@@ -304,7 +304,7 @@ def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backo
     own = [why for pool, why in reasons if pool in pools] or [why for _, why in reasons]
     causes = [why.brief or why.message for why in own]
     if (victim := _victim(cluster, gang)) is not None:
-        causes.append(f"its scheduler did not preempt pod {victim.key}, which took room there")
+        causes.append(f"expendable pod {victim.key} took room there, which the gang's scheduler has not freed")
     sentence = (
         f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
         f"is tried again at {until:%H:%M} UTC, or at once after `joinery resume`"
