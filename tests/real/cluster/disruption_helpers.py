@@ -55,6 +55,9 @@ def _running(stack: Stack, app: str) -> dict[str, str]:
 
 
 def _settled(stack: Stack, app: str, pods: int, nodes: int) -> bool:
-    """So many pods on so many nodes, and nothing else that costs anything."""
-    found = _running(stack, app)
-    return len(found) == pods and len(set(found.values())) == nodes == len(stack.ec2.alive()) == len(stack.claims())
+    """So many pods on so many initialized nodes, and nothing else that costs anything."""
+    found, claims = _running(stack, app), stack.claims()
+    conditions = (one for claim in claims for one in claim.get("status", {}).get("conditions", ()))
+    initialized = sum((one["type"], one["status"]) == ("Initialized", "True") for one in conditions)
+    used = len(set(found.values()))
+    return len(found) == pods and used == nodes == len(stack.ec2.alive()) == len(claims) == initialized
