@@ -183,7 +183,7 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
         on_node[placement.node].append(placement.pod)
     placed, ready = {placement.pod for placement in placements}, ready_nodes(cluster)
     complete = {key for key, one in active.items() if placed.issuperset(one.keys)}
-    contested = {key for key in active if any(gang_name(pod) != key for pod in waiting.values())}
+    with_rivals = {key for key in active if any(gang_name(pod) != key for pod in waiting.values())}
     cordoned = sum(node.unschedulable for node in cluster.snapshot.nodes)
     due, times = defaultdict[str, list[BookedNode]](list), list[datetime]()
     for claim, node in _booked_nodes(cluster):
@@ -195,7 +195,7 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
             if not pods and (on_node[node.name] or key not in complete):
                 continue
             gathered = _gathered_at(pods, len(on_node[node.name]))
-            retried = _retried_at(pods, cordoned) if key in contested else None
+            retried = _retried_at(pods, cordoned) if key in with_rivals else None
             if (until := max(gathered or now, retried or now)) > now:
                 times.append(until)
                 continue
@@ -204,7 +204,7 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
     for key, nodes in sorted(due.items()):
         why = "its pods have come" if key in active else "it wants no more room"
         reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {key} are opened, because {why}")
-        actions.append(OpenNodes(reason, key, tuple(nodes[:1] if key in contested else nodes)))
+        actions.append(OpenNodes(reason, key, tuple(nodes[:1] if key in with_rivals else nodes)))
     return actions, times
 
 
