@@ -1,5 +1,6 @@
 """Karpenter's rules of sections 20 to 24: which nodes may be disrupted, why, how many, and what comes first."""
 
+import json
 from datetime import timedelta
 from typing import Any
 
@@ -14,14 +15,16 @@ from agent.model.constraints import HostPort, Requirement
 from agent.model.ec2 import CapacityReservation, Offering, Subnet
 from agent.model.kubernetes import Budget, Condition, Pod, Taint
 from agent.model.names import ClaimName, ClassName, PoolName
-from agent.model.plan import DecisionSettings
+from agent.model.plan import DecisionSettings, LastAnswer, Memory
 from tests.build import (
     NOW,
     TYPES,
     ZONE_A,
     after_failed_replacement,
+    claim,
     conditions,
     instance_type,
+    machine,
     meta,
     node_class,
     pod,
@@ -33,6 +36,7 @@ from tests.core.rules_disruption_helpers import (
     KIND,
     OLD,
     OPEN,
+    READY,
     Own,
     going,
     gone,
@@ -355,6 +359,32 @@ def test_a_replacement_for_less_has_as_many_values_as_min_values_ask() -> None:
         wanted = Requirement(names.INSTANCE_TYPE, "In", tuple(KIND), min_values=least)
         pools = (msgspec.structs.replace(ANY, requirements=(wanted,)),)
         assert bool(gone(there, pools=pools)) == replaced
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "backs_off"),
+    [(["sold out"], False), (["sold out", "sold out"], False), (["denied"], True), (["sold out", "bought"], True)],
+)
+def test_a_node_does_not_back_off_if_all_its_replacements_were_sold_out(outcomes: list[str], backs_off: bool) -> None:
+    replacements, answers = [], {}
+    for number, outcome in enumerate(outcomes):
+        name = f"new-{number}"
+        if outcome == "bought":
+            replacements.append(claim(name, instance=machine(2, claim=name)))
+        else:
+            replacements.append(claim(name, meta=meta(name, labels={names.NODEPOOL: "workers"}, deleted_at=NOW)))
+        # The one that was bought has got its instance at the second attempt.
+        answers[replacements[-1].uid] = LastAnswer(1, "Refused", "", capacity=outcome != "denied", at=NOW)
+    old = own(
+        1,
+        running("a", cpu="1500m", memory="2Gi"),
+        annotations={names.REPLACED_BY: json.dumps([one.name for one in replacements])},
+        conditions=(*conditions(*READY, at=OLD), Condition("DisruptionReason", "True", "Expired", "", NOW)),
+        taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),),
+    )
+    plan = decide(world(old, claims=(old.claim, *replacements), memory=Memory(answers=answers)))
+    assert [a.claim.name for a in plan.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
+    assert ("replacement/workers-1" in plan.holds.backoffs) == backs_off
 
 
 def test_a_node_whose_replacement_failed_is_left_alone_for_a_while() -> None:

@@ -184,3 +184,7 @@ def test_a_back_off_is_not_forgotten_while_its_failed_claim_cannot_be_deleted():
 
 def test_the_unnamed_pods_of_a_merged_pod_set_do_not_go_to_an_earlier_request():
     assert play(draw(1400116)._replace(seconds=900), until="requests-are-bought-once").violations == []
+
+
+def test_an_expired_node_gets_another_type_if_the_only_one_under_the_cap_was_sold_out():
+    assert play(draw(1400692)._replace(seconds=33_000), until="nodes-go").violations == []

@@ -60,7 +60,8 @@ def continue_disruptions(cluster: ClusterState) -> Continued:
             what = _why_failed(cluster, missing[0]) if missing else "it has no replacement"
             actions.append(_undisrupt(claim, node, f"stays: {what}"))
             # A replacement that was never created has not failed: the process that planned it died.
-            if any(name in cluster.claim and not _is_older_and_leaving(cluster.claim[name], claim) for name in missing):
+            created = (cluster.claim[name] for name in missing if name in cluster.claim)
+            if any(not _is_older_and_leaving(one, claim) for one in created) and not _is_sold_out(cluster, claim):
                 failed[claim.name] = _replacement_backoff(cluster, claim, node)
             if _is_half_replaced(cluster, claim):
                 half_replaced.append(node)
@@ -84,6 +85,22 @@ def _is_older_and_leaving(replacement: NodeClaim, old: NodeClaim) -> bool:
     created, began = replacement.meta.created_at, old.changed_at("DisruptionReason")
     is_older = created is not None and began is not None and created < began
     return is_older and replacement.is_true("Initialized") and replacement.meta.deleted_at is not None
+
+
+def _is_sold_out(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether EC2 had no capacity for any of the claim's replacements.
+
+    The node needs no back-off then: nothing was bought, and the next plan avoids those offerings. After a back-off, it
+    would have forgotten that, and would choose them again.
+    """
+    for name in waits_for(claim):
+        replacement = cluster.claim.get(name)
+        if replacement is None or replacement.provider_id:
+            return False
+        answer = cluster.snapshot.memory.answers.get(replacement.uid)
+        if answer is None or not answer.capacity:
+            return False
+    return True
 
 
 def _replacement_backoff(cluster: ClusterState, claim: NodeClaim, node: Node) -> Backoff:
