@@ -284,6 +284,28 @@ def test_files_win_over_environment_lines_of_a_kubelet_drop_in(make_instance: Ma
     assert instance.log("probe") == "file drop-in drop-inx two words\n"
 
 
+def test_a_service_that_exits_is_restarted_until_it_is_stopped(make_instance: MakeInstance) -> None:
+    script = textwrap.dedent("""\
+        #!/bin/bash
+        cat > /usr/bin/probe <<'END'
+        #!/bin/bash
+        [ -e /tmp/failed ] || { touch /tmp/failed; echo failed; exit 1; }
+        trap 'echo stopped; exit' TERM
+        touch /tmp/running
+        while true; do sleep 0.1; done 2>/dev/null
+        END
+        chmod +x /usr/bin/probe
+        printf '[Service]\\nExecStart=/usr/bin/probe\\nRestart=always\\n' > /etc/systemd/system/probe.service
+        systemctl start probe
+        until [ -e /tmp/running ]; do sleep 0.1; done
+        systemctl stop probe
+        ! systemctl is-active probe
+        """)
+    instance = make_instance(InstanceFacts("i-0aaaaaaaaaaaaaa14"), script)
+    assert instance.wait_exit() == 0, instance.console
+    assert instance.log("probe") == "failed\nstopped\n"
+
+
 def test_facts_of_the_type_are_what_a_script_sees(make_instance: MakeInstance) -> None:
     facts = InstanceFacts("i-0aaaaaaaaaaaaaa13", vcpus=96, memory_bytes=384 * 2**30, private_ip="10.9.8.7")
     script = "#!/bin/bash\nnproc\ngrep -c ^processor /proc/cpuinfo\nhostname\ndpkg --print-architecture\nls /tmp\n"

@@ -29,6 +29,7 @@ from tests.real.cluster.conftest import MakeInstance
 from tests.real.cluster.controlplane import ControlPlane, own_address
 from tests.real.cluster.instance import Image, InstanceFacts
 from tests.real.cluster.join_families_helpers import asks_for
+from tests.real.cluster.processes import ClusterError
 
 APT, DNF = ("apt-get", "apt", "apt-mark", "dpkg", "dpkg-query"), ("dnf", "yum", "rpm")
 IMAGES = {
@@ -118,7 +119,11 @@ class Cell:
         for family, instance in booted.items():
             assert instance.wait_exit() == 0, f"{family}:\n{instance.console[-3000:]}"
             name = instance.facts.instance_id
-            nodes[family] = self.control_plane.wait_ready(name)
+            try:
+                nodes[family] = self.control_plane.wait_ready(name)
+            except ClusterError as error:
+                error.add_note(f"kubelet of {family}:\n{instance.log('kubelet')[-3000:]}")
+                raise
             config = yaml.safe_load(instance.path("/etc/kubernetes/kubelet.conf").read_text())
             self.kubelet_server[family] = config["clusters"][0]["cluster"]["server"]
             self.control_plane.kubectl("delete", "node", name)

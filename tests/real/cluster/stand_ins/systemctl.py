@@ -82,7 +82,7 @@ def run(unit: units.Unit) -> bool:
                 calls.add_line("active", unit.name)
             return True
         main = subprocess.Popen(
-            unit.commands("ExecStart")[0],
+            main_command(unit),
             cwd=directory,
             env=environment,
             stdin=subprocess.DEVNULL,
@@ -92,6 +92,18 @@ def run(unit: units.Unit) -> bool:
         )
     (calls.STATE / f"{unit.name}.pid").write_text(str(main.pid))
     return wait_ready(unit, main)
+
+
+def main_command(unit: units.Unit) -> list[str]:
+    """Return the service's command, in a loop if it has Restart=always. It then counts as active between two runs.
+
+    A kubelet exits at any trouble during its start, and relies on being restarted.
+    """
+    command = unit.commands("ExecStart")[0]
+    if unit.last("Restart") != "always":
+        return command
+    loop = 'trap exit TERM; while true; do "${@:2}"; sleep "$1"; done'
+    return ["bash", "-c", loop, unit.name, unit.last("RestartSec", "0.1"), *command]
 
 
 def wait_ready(unit: units.Unit, main: subprocess.Popen[bytes]) -> bool:
@@ -106,16 +118,16 @@ def wait_ready(unit: units.Unit, main: subprocess.Popen[bytes]) -> bool:
 
 
 def stop(name: str) -> int:
-    """Ends the service's process: SIGTERM, then SIGKILL."""
+    """Ends the service's processes: SIGTERM, then SIGKILL."""
     calls.remove_line("active", name)
     pid = pid_of(name)
     if pid is None:
         return 0
-    os.kill(pid, signal.SIGTERM)
+    os.killpg(pid, signal.SIGTERM)
     deadline = time.monotonic() + STOP_SECONDS
     while pid_of(name) is not None:
         if time.monotonic() > deadline:
-            os.kill(pid, signal.SIGKILL)
+            os.killpg(pid, signal.SIGKILL)
         time.sleep(0.02)
     return 0
 
