@@ -437,6 +437,8 @@ class OpenNodes(Act, frozen=True, gc=False, omit_defaults=True, tag="openNodes")
     request: str
     """``namespace/name`` of the ProvisioningRequest, which may be gone."""
     nodes: tuple[BookedNode, ...]
+    has_rivals: bool = False
+    """True if pods outside the request are pending, and could take its room."""
 
 
 class WriteClassStatus(Act, frozen=True, gc=False, omit_defaults=True, tag="writeClassStatus"):

@@ -323,6 +323,7 @@ class Process:
             fence=self.leadership.fence,
             learn=self._learn,
             bakery=self.bakery,
+            sleep=self._sleep,
             targets=self.targets,
             capacity_error_seconds=world.settings.capacity_error_seconds,
             checkpoint=self.line.at,

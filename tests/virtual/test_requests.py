@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
+
 from tests.virtual.cloud import Instance
 from tests.virtual.history import Ended, Launched
 from tests.virtual.job_queue import Queue
+from tests.virtual.line import Call, Mishap
 from tests.virtual.requests import cordoned
 from tests.virtual.world import World
 
@@ -27,6 +30,31 @@ def test_a_job_starts_on_its_nodes_and_none_stays_cordoned() -> None:
         assert queue.conditions("train")["BookingExpired"]["reason"] == "CapacityBookingConsumed"
         world.settle()
         assert (world.fleet().total(), world.violations()) == (4, [])
+
+
+@pytest.mark.parametrize("conflicts", [0, 3])
+def test_beside_other_pending_pods_the_scheduler_has_time_to_see_the_nominations(conflicts: int) -> None:
+    calls = []
+
+    def record(call: Call) -> Mishap | None:
+        if call.effect in {"nominate", "uncordon"} and call.write:
+            calls.append((call.effect, world.fibers.now))
+        is_refused = call.effect == "uncordon" and call.write and call.number <= conflicts
+        return Mishap("refuse", "409") if is_refused else None
+
+    with World(seed=1) as world:
+        world.start("one").line.mishap = record
+        world.land.deploy("rival", 1, cpu="1000")
+        world.run(20)
+        job = Queue(world).submit("train", 1)
+        world.until(lambda: job.is_admitted)
+        world.run(10)
+        assert (len(world.pending()), cordoned(world)) == (1, [])
+    # A conflict with kubelet's writes is retried in the same action, so no nomination is left on a cordoned node.
+    assert [effect for effect, _ in calls] == ["nominate"] * 2 + ["uncordon"] * (1 + conflicts)
+    first, second, *_, last = (at for _, at in calls)
+    assert second - first >= 0.5
+    assert last - second < 0.2
 
 
 def test_half_a_set_is_paid_for_minutes_and_tried_again_less_and_less_often() -> None:

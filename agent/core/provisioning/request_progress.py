@@ -204,7 +204,8 @@ def _openings(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[l
     for key, nodes in sorted(due.items()):
         why = "its pods have come" if key in active else "it wants no more room"
         reason = Reason("BookingEnded", f"nodes of ProvisioningRequest {key} are opened, because {why}")
-        actions.append(OpenNodes(reason, key, tuple(nodes[:1] if key in with_rivals else nodes)))
+        has_rivals = key in with_rivals
+        actions.append(OpenNodes(reason, key, tuple(nodes[:1] if has_rivals else nodes), has_rivals))
     return actions, times
 
 

@@ -1,6 +1,6 @@
 """Writes to nodes and their claims: registration, initialisation, disruption."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
 
@@ -37,7 +37,12 @@ CLAIMS = "nodeclaims"
 NODES = "nodes"
 UNREGISTERED = Taint(names.UNREGISTERED_TAINT, "NoExecute")
 TRIES = 5
-"""How often to try tainting a node that others, above all kubelet, write to at the same time."""
+"""How often to try changing a node that others, above all kubelet, write to at the same time."""
+NOMINATION_SECONDS = 0.5
+"""How long a booked node stays cordoned after its pods are nominated, if other pods are pending.
+
+kube-scheduler watches pods and nodes separately. Without a pause, it may see the open node before the nominations.
+"""
 
 
 @effect
@@ -86,18 +91,16 @@ def lift_unregistered_taint(context: EffectContext, node: Target, action: Regist
 
 
 @effect
-def uncordon(context: EffectContext, node: Target) -> None:
+def uncordon(context: EffectContext, node: Node) -> None:
     """Let the scheduler bind pods to a node that was cordoned for a booking, or while it started.
 
     The cordon's taint goes in the same write. Otherwise the scheduler could try the nominated pods before
     kube-controller-manager has removed it, and would drop their nominations.
     """
-    held = context.cache.get(NODES, node.name)
-    if isinstance(held, Node) and held.meta.uid == node.uid:
-        kept = tuple(taint for taint in held.taints if taint.key != UNSCHEDULABLE.key)
-        spec = {"unschedulable": None, "taints": wire.taints(kept)}
-        metadata = {"resourceVersion": held.meta.resource_version, "annotations": {names.STARTING: None}}
-        _patch_node(context, node.name, {"metadata": metadata, "spec": spec})
+    kept = tuple(taint for taint in node.taints if taint.key != UNSCHEDULABLE.key)
+    spec = {"unschedulable": None, "taints": wire.taints(kept)}
+    metadata = {"resourceVersion": node.meta.resource_version, "annotations": {names.STARTING: None}}
+    _patch_node(context, node.name, {"metadata": metadata, "spec": spec})
 
 
 @effect
@@ -188,13 +191,23 @@ def lacks_taint(node: Node, *, keeps_traffic: bool) -> bool:
 
 
 def keep_pods_off(context: EffectContext, node: Node, *, keeps_traffic: bool = False) -> None:
-    """Taint the node as disrupted, reading it again and retrying a few times on conflicts."""
+    """Taint the node as disrupted, unless it has the taint. Retries on conflicts."""
+
+    def taint(found: Node) -> None:
+        if lacks_taint(found, keeps_traffic=keeps_traffic):
+            taint_disrupted(context, found, keeps_traffic=keeps_traffic)
+
+    _retry_on_conflict(context, node, taint)
+
+
+def _retry_on_conflict(context: EffectContext, node: Node, write: Callable[[Node], None]) -> None:
+    """Call ``write`` with the node. After a conflict, read the node again and retry, up to ``TRIES`` times in all."""
     found = node
     for left in reversed(range(TRIES)):
-        if not lacks_taint(found, keeps_traffic=keeps_traffic) or found.meta.uid != node.meta.uid:
+        if found.meta.uid != node.meta.uid:
             return
         try:
-            taint_disrupted(context, found, keeps_traffic=keeps_traffic)
+            write(found)
         except kube.Conflict:
             if not left:
                 raise
@@ -274,17 +287,35 @@ def nominate_pods(context: EffectContext, action: OpenNode) -> None:
 
 def open_node(context: EffectContext, action: OpenNode) -> None:
     """Uncordon a node that has started, unless somebody has made the cordon their own by removing its annotation."""
-    node = context.cache.get(NODES, action.node.name)
-    if isinstance(node, Node) and names.STARTING in node.meta.annotations:
-        uncordon(context, action.node)
+    _lift_cordon(context, action.node, is_booked=False)
 
 
 def open_nodes(context: EffectContext, action: OpenNodes) -> None:
     """Open each booked node: nominate its pods, uncordon it, and end the booking on its claim."""
     for booked in action.nodes:
+        if action.has_rivals and booked.pods:
+            _nominate_all(context, booked.pods, booked.node)
+            context.sleep(NOMINATION_SECONDS)
+        # After a pause, this restores the nominations that kube-scheduler has dropped meanwhile.
         _nominate_all(context, booked.pods, booked.node)
-        uncordon(context, booked.node)
+        _lift_cordon(context, booked.node, is_booked=True)
         end_booking(context, booked)
+
+
+def _lift_cordon(context: EffectContext, target: Target, *, is_booked: bool) -> None:
+    """Uncordon a node that is booked, or still annotated as starting.
+
+    A conflict is retried at once, because its pods are nominated already. Left on a cordoned node, their nominations
+    would be dropped. Each drop makes kube-scheduler retry all pending pods, which drops those to the next node too.
+    """
+
+    def write(node: Node) -> None:
+        if is_booked or names.STARTING in node.meta.annotations:
+            uncordon(context, node)
+
+    held = context.cache.get(NODES, target.name)
+    if isinstance(held, Node) and held.meta.uid == target.uid:
+        _retry_on_conflict(context, held, write)
 
 
 def initialize(context: EffectContext, action: InitializeNode) -> None:

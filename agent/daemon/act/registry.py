@@ -4,6 +4,7 @@ An effect is one external request. Each effect first calls the fence, a check th
 must not write. It also calls a checkpoint hook before and after the request, where tests can simulate a crash.
 """
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -66,6 +67,7 @@ class EffectContext:
     capacity_error_seconds: int = 180
     checkpoint: Callable[[str, str], None] = field(default=lambda _name, _moment: None)
     random: Random = field(default_factory=Random)
+    sleep: Callable[[float], None] = time.sleep
     targets: Targets | None = None
     """None only together with snapshots that have no target groups."""
 
