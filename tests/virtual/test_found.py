@@ -4,6 +4,7 @@ import pytest
 
 from tests.virtual.cloud import ZONES
 from tests.virtual.histories import History, draw, play, step
+from tests.virtual.history import PodDeleted
 
 
 def violations(seconds, *steps):
@@ -188,3 +189,28 @@ def test_the_unnamed_pods_of_a_merged_pod_set_do_not_go_to_an_earlier_request():
 
 def test_an_expired_node_gets_another_type_if_the_only_one_under_the_cap_was_sold_out():
     assert play(draw(1400692)._replace(seconds=33_000), until="nodes-go").violations == []
+
+
+@pytest.mark.parametrize(
+    ("event", "due"),
+    [
+        (step(1500, "instance_dies", node=1, how="impaired"), 1620),
+        (step(1500, "spot_notice", node=1, notice="interruption"), 1590),
+    ],
+)
+def test_a_drain_for_a_saving_gets_a_deadline_when_its_machine_is_lost(event, due):
+    steps = [step(0, "spot", fallback=True), step(0, "spotToSpotConsolidation", value=True)]
+    steps += [step(0, "consolidation", policy="WhenEmptyOrUnderutilized", after="30s")]
+    steps += [step(10, "burst", replicas=6, cpu="1500m", seconds=600)]
+    steps += [step(10, "guarded", replicas=3, rule={"minAvailable": 1})]
+    steps += [step(300, "webhook_refuses_evictions", code=400, seconds=7200), event]
+    happened = []
+
+    def prepare(daemon):
+        daemon.world.stretch_seconds = 0
+        daemon.world.record.listeners.append(happened.append)
+
+    played = play(History(1, 1700, steps), until="budgets-get-their-time", prepare=prepare)
+    [deleted] = (one for one in happened if isinstance(one, PodDeleted))
+    assert played.violations == []
+    assert due <= deleted.at <= due + 35

@@ -176,7 +176,9 @@ def budgets_get_their_time(truth: Truth, deleted: h.PodDeleted) -> Wrong:
         return
     began, ends = time_of(claim["metadata"]["deletionTimestamp"]), time_of(deadline.isoformat())
     is_early = truth.now + truth.run.world.record.skew.total_seconds() + 5 < (began + ends) / 2
-    if reason_of(claim) in SAVINGS and not truth.run.world.record.is_due_for_repair(pod["spec"]["nodeName"]):
+    node = pod["spec"]["nodeName"]
+    is_healthy = not truth.run.world.record.is_due_for_repair(node) and not truth.is_lost(node)
+    if reason_of(claim) in SAVINGS and is_healthy:
         yield deleted.pod, f"pod {deleted.pod} is cut short for a saving"
     elif reason_of(claim) != "Interrupted" and is_early and truth.closed_budgets(pod):
         yield (

@@ -193,6 +193,11 @@ class Truth:
         found = (c for c in conditions if (c["type"], c["status"]) in TOLERATED_SECONDS and "lastTransitionTime" in c)
         return [one for one in found if one["type"] not in self.settings.repair_ignored_conditions]
 
+    def is_lost(self, node: str) -> bool:
+        """Return whether EC2 is taking the node's machine back, or reports it as dead while repair is on."""
+        instance = self.run.cloud.instances[node]
+        return instance.noticed_at is not None or (instance.impaired_at is not None and self.settings.repair)
+
     def due(self, name: str) -> Iterator[str]:
         """Yield the reasons for which a node should go, other than that its pods would be cheaper elsewhere."""
         node, claim, pool = self.nodes[name], self.claims[name], self.pool_of(name)
