@@ -195,7 +195,8 @@ class Truth:
 
     def is_lost(self, node: str) -> bool:
         """Return whether EC2 is taking the node's machine back, or reports it as dead while repair is on."""
-        instance = self.run.cloud.instances[node]
+        if (instance := self.run.cloud.instances.get(node)) is None:
+            return False
         return instance.noticed_at is not None or (instance.impaired_at is not None and self.settings.repair)
 
     def due(self, name: str) -> Iterator[str]:
