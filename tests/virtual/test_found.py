@@ -192,13 +192,13 @@ def test_an_expired_node_gets_another_type_if_the_only_one_under_the_cap_was_sol
 
 
 @pytest.mark.parametrize(
-    ("event", "due"),
+    ("event", "earliest", "latest"),
     [
-        (step(1500, "instance_dies", node=1, how="impaired"), 1620),
-        (step(1500, "spot_notice", node=1, notice="interruption"), 1590),
+        (step(1500, "instance_dies", node=1, how="impaired"), 1620, 1655),  # EC2 is polled every 30 s
+        (step(1500, "spot_notice", node=1, notice="interruption"), 1590, 1595),  # the instance ends at 1620
     ],
 )
-def test_a_drain_for_a_saving_gets_a_deadline_when_its_machine_is_lost(event, due):
+def test_a_drain_for_a_saving_gets_a_deadline_when_its_machine_is_lost(event, earliest, latest):
     steps = [step(0, "spot", fallback=True), step(0, "spotToSpotConsolidation", value=True)]
     steps += [step(0, "consolidation", policy="WhenEmptyOrUnderutilized", after="30s")]
     steps += [step(10, "burst", replicas=6, cpu="1500m", seconds=600)]
@@ -213,4 +213,4 @@ def test_a_drain_for_a_saving_gets_a_deadline_when_its_machine_is_lost(event, du
     played = play(History(1, 1700, steps), until="budgets-get-their-time", prepare=prepare)
     [deleted] = (one for one in happened if isinstance(one, PodDeleted))
     assert played.violations == []
-    assert due <= deleted.at <= due + 35
+    assert earliest <= deleted.at <= latest
