@@ -145,6 +145,26 @@ def test_a_brake_over_all_pools_holds_and_says_so(limits: DecisionSettings, code
     assert plan.refusals[0].reasons[0][1].code == code
 
 
+@pytest.mark.parametrize("brake", [{"max_nodes": 0}, {"launches_per_minute": 0}, {"max_price_nano_usd": 1}])
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ({"limits": {"cpu": 1000}}, "LimitExceeded"),
+        ({"requirements": (Requirement(names.INSTANCE_TYPE, "Exists", min_values=50),)}, "NoCompatibleInstanceTypes"),
+    ],
+)
+def test_a_brake_is_not_blamed_if_the_pool_would_refuse_the_pod_anyway(brake, fields, code) -> None:
+    [refusal] = decide(snapshot(pods=(pod(),), pools=(pool(**fields),), limits=DecisionSettings(**brake))).refusals
+    assert refusal.reasons[0][1].code == code
+
+
+def test_a_brake_is_blamed_if_min_values_are_only_a_wish() -> None:
+    wide = pool(requirements=(Requirement(names.INSTANCE_TYPE, "Exists", min_values=50),))
+    limits = DecisionSettings(max_nodes=0, min_values_policy="BestEffort")
+    [refusal] = decide(snapshot(pods=(pod(),), pools=(wide,), limits=limits)).refusals
+    assert refusal.reasons[0][1].code == "MaxNodes"
+
+
 def test_offerings_that_ec2_refused_lately_are_left_out_until_the_memory_of_it_ends() -> None:
     refused = CapacityError("on-demand", NOW + timedelta(seconds=1), "t3.medium", ZONE_A)
     elsewhere = decide(snapshot(pods=(pod(),), memory=Memory(capacity_errors=(refused,))))

@@ -223,6 +223,21 @@ def test_pods_that_only_a_reservation_serves_are_refused_once_it_is_full() -> No
         assert "cr-1" in reasons[0].message
 
 
+@pytest.mark.parametrize(
+    "limits", [DecisionSettings(max_nodes=0), DecisionSettings(launches_per_minute=0)], ids=["nodes", "rate"]
+)
+def test_a_brake_does_not_hide_a_full_reservation(limits: DecisionSettings) -> None:
+    wanting = (pod(node_selector={names.CAPACITY_TYPE: "reserved"}),)
+    [refusal] = decide(asked(reserved(MEDIUM, 0), pods=wanting, limits=limits)).refusals
+    assert refusal.reasons[0][1].code == "ReservationsFull"
+
+
+def test_a_full_reservation_does_not_hide_that_the_fallback_is_too_dear() -> None:
+    limits = DecisionSettings(max_price_nano_usd=1_000_000)
+    [refusal] = decide(asked(reserved(MEDIUM, 0), pods=1, limits=limits)).refusals
+    assert refusal.reasons[0][1].code == "MaxPricePerHour"
+
+
 def test_unlike_karpenter_pods_without_an_alternative_have_the_reservation_before_others() -> None:
     only = pod("zz-only", cpu="1200m", node_selector={names.RESERVATION: "cr-1"})
     others = tuple(pod(f"web-{n}", cpu="1200m", memory="2Gi") for n in range(3))

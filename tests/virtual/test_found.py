@@ -191,6 +191,12 @@ def test_an_expired_node_gets_another_type_if_the_only_one_under_the_cap_was_sol
     assert play(draw(1400692)._replace(seconds=33_000), until="nodes-go").violations == []
 
 
+def test_a_builder_keeps_the_last_place_if_the_waiting_pod_needs_a_full_reservation():
+    steps = [step(0, "maxNodes", value=2), step(0, "reservation", kind="t3.large", fallback=False)]
+    steps += [step(0, "baked_images"), step(401, "web", replicas=5, cpu="1")]
+    assert play(History(1500581, 41_460, steps)).violations == []
+
+
 @pytest.mark.parametrize(
     ("event", "earliest", "latest"),
     [

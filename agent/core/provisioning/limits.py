@@ -188,18 +188,18 @@ class Usage(msgspec.Struct):
     def why_forbidden(self, offerings: OfferingIndex, pool: PoolName, mask: int) -> Reason | None:
         """Return why the pool may not buy another node, or None if it may.
 
-        Only the offerings in the bit mask ``mask`` are considered. The reason can be protected mode, a brake, a full
-        placement group or a limit of the pool.
+        Only the offerings in the bit mask ``mask`` are considered. The reason can be protected mode, a full placement
+        group, a limit of the pool or a brake. Brakes come last, because machines are given up to make room under them.
         """
         if pool in self.tried:
             return Reason("ProtectedMode", f"NodePool {pool} is in protected mode: one trial launch at a time")
-        if (brake := self.brake()) is not None or not mask:
-            return brake
         if (full := self.groups.refusal(pool, offerings, mask)) is not None:
             return full
         first = self._cheapest_within_limits(offerings, pool, mask)
         if first < 0:
             return self._limit_reason(offerings, pool, mask)
+        if (brake := self.brake()) is not None:
+            return brake
         price = offerings.listed[first].price
         ceiling = self.inputs.settings.max_price_nano_usd
         if ceiling is not None and self.price + price > ceiling:

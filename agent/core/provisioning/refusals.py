@@ -141,37 +141,40 @@ class Refusals(msgspec.Struct):
     def _pool_refusal(self, pool: NodePool, group: PodGroup, others: str | None) -> Reason:
         """Return why the pool buys no node for the group, although the pool itself is ready.
 
-        Checks in order: no suitable offering, no capacity at EC2, rules about other pods, limits and brakes,
-        reservations, minValues. ``others`` describes the rule about other pods that blocks the group, if any.
+        Checks in order: no suitable offering, no capacity at EC2, reservations, rules about other pods,
+        minValues, limits and brakes. ``others`` describes the rule about other pods that blocks the group, if any.
         """
         offerings, usage = self._offerings_by_pool[pool.name], self.usage
         serving = _suitable_offerings(offerings, pool.name, group)
         if not serving:
             return _why_incompatible(offerings, pool, group)
-        refused = offerings.exhausted(self.inputs.refusals)
-        if not serving & ~refused:
+        available = serving & ~offerings.exhausted(self.inputs.refusals)
+        if not available:
             return usage.reservations.refusal(pool.name, offerings, serving) or self._refused_by_ec2(pool)
-        serving &= ~refused
+        launchable = available & ~usage.reservations.closed(offerings)
+        if not launchable and (full := usage.reservations.refusal(pool.name, offerings, available)):
+            return full
         # The limit that blocked earlier launches may still allow a smaller node, but explains why none was bought.
-        held, earlier = usage.why_forbidden(offerings, pool.name, serving), usage.held.get(pool.name)
+        held, earlier = usage.why_forbidden(offerings, pool.name, launchable), usage.held.get(pool.name)
         if others is not None:
             return Reason("FailedScheduling", f"{others}; {held or earlier}" if held or earlier else others)
-        within = serving & usage.within(offerings)
-        full = usage.reservations.refusal(pool.name, offerings, serving) if not within else None
-        if held is not None or full is not None:
-            return held or full or held  # type: ignore[return-value]
-        for mask, code, advice in (
-            (serving, "NoCompatibleInstanceTypes", "; lower minValues or allow more types"),
-            (within, "LimitExceeded", f" within the limits; raise {usage.limit_names}, or lower minValues"),
-        ):
-            short = unmet_min_values(offerings, pool, mask)
-            if short is not None:
-                entry, there = short
-                wanted = f"NodePool {pool.name} requires {entry.min_values} values of {entry.key} (minValues)"
-                sentence = f"{wanted} but the types that are large enough have {there}{advice}"
-                return Reason(code, sentence)
+        if few := self._too_few_values(pool, launchable):
+            return Reason("NoCompatibleInstanceTypes", f"{few}; lower minValues or allow more types")
+        if held is not None:
+            return held
+        if few := self._too_few_values(pool, launchable & usage.within(offerings)):
+            return Reason("LimitExceeded", f"{few} within the limits; raise {usage.limit_names}, or lower minValues")
         placed = f"NodePool {pool.name} has suitable nodes, but these pods cannot be placed together"
         return earlier or Reason("FailedScheduling", placed)
+
+    def _too_few_values(self, pool: NodePool, mask: int) -> str:
+        """Return a sentence on the strict minValues that the offerings in ``mask`` miss, or "" if there is none."""
+        short = unmet_min_values(self._offerings_by_pool[pool.name], pool, mask)
+        if short is None or self.inputs.settings.min_values_policy == "BestEffort":
+            return ""
+        entry, there = short
+        wanted = f"NodePool {pool.name} requires {entry.min_values} values of {entry.key} (minValues)"
+        return f"{wanted} but the types that are large enough have {there}"
 
     def _refused_by_ec2(self, pool: NodePool) -> Reason:
         """Return the reason that reports EC2's recent errors for the pool and the time of the next attempt."""
