@@ -259,9 +259,13 @@ def _run_round(scheduling: Scheduling) -> bool:
     Returns True if pods are still waiting and another round might place them.
     """
     before = (len(scheduling.bought), len(scheduling.closed), len(scheduling.placement.unavailable))
-    new = scheduling.placement.schedule(scheduling.domains())
+    new = [pods for pods in scheduling.placement.schedule(scheduling.domains()) if pods.keys]
+    if new and scheduling.usage.brake() is not None:
+        for pods in new:
+            scheduling.placement.give_back(pods, pods.keys)
+        return False
     packed = _pack(scheduling, new)
-    if packed and scheduling.usage.brake() is None and not _is_affordable(scheduling, packed):
+    if packed and not _is_affordable(scheduling, packed):
         packed = _pack_affordable(scheduling, new, packed)
     for part in packed:
         _buy_nodes(scheduling, part)
