@@ -4,7 +4,7 @@ import pytest
 
 from tests.virtual.cloud import ZONES
 from tests.virtual.histories import History, draw, play, step
-from tests.virtual.history import PodDeleted
+from tests.virtual.history import PodDeleted, Terminated
 
 
 def violations(seconds, *steps):
@@ -195,6 +195,19 @@ def test_a_builder_keeps_the_last_place_if_the_waiting_pod_needs_a_full_reservat
     steps = [step(0, "maxNodes", value=2), step(0, "reservation", kind="t3.large", fallback=False)]
     steps += [step(0, "baked_images"), step(401, "web", replicas=5, cpu="1")]
     assert play(History(1500581, 41_460, steps)).violations == []
+
+
+@pytest.mark.parametrize("goes_first", [True, False])
+def test_a_silent_node_in_a_full_reservation_goes_only_if_it_may_go_first(goes_first):
+    steps = [step(0, "terminateFirst", value=goes_first), step(0, "reservation", fallback=False)]
+    steps += [step(10, "ebs_volume"), step(700, "node_is_silent")]
+    happened = []
+
+    def prepare(daemon):
+        daemon.world.record.listeners.append(happened.append)
+
+    assert play(History(1600189, 6000, steps), until="nodes-go", prepare=prepare).violations == []
+    assert any(isinstance(one, Terminated) and one.at < 6000 for one in happened) == goes_first
 
 
 @pytest.mark.parametrize(

@@ -252,6 +252,10 @@ class Truth:
             yield "the budget of a node pod"
         if reason == "Unhealthy":
             yield from ["do-not-repair"] if annotation(node, names.DO_NOT_REPAIR) else []
+            # A StatefulSet creates the successor of a pod that cannot end only once the node has gone.
+            stuck = [pod for pod in self.on(name) if is_deleted(pod) and owner_of(pod) == "StatefulSet"]
+            if not self.settings.terminate_first and not all(self.purchase_for(pod, len(stuck)) for pod in stuck):
+                yield "a StatefulSet's pod without a place, and terminateFirst: false"
             return
         yield from self._care_keepers(name)
         if reason not in {"Closed", "Static"} and any(map(self._may_move_out_of_reach, tenants)):
