@@ -156,9 +156,25 @@ class PodPlacement(msgspec.Struct):
                 number = number_of[key]
                 level = len(self.groups[number].levels) - 1
                 if self._accepts(node, number, level) and node.times(self.groups[number], FREE, 1):
-                    self.waiting[number].remove(key)
-                    self.order[key] = None
-                    self._put(number, level, node, [key])
+                    self._put_waiting(number, level, node, key)
+
+    def keep_replacements(self, moving: Collection[PodKey]) -> None:
+        """Put each ``moving`` pod on the initialized node that was bought for it, if all its hard rules allow that."""
+        number_of = {key: number for number, keys in self.waiting.items() for key in keys if key in moving}
+        for node in self.nodes:
+            for key in (key for key in node.promised if key in number_of and key not in self.placed):
+                number = number_of[key]
+                group = self.groups[number]
+                level = len(group.levels) - 1
+                rules = self.rules(number, level)
+                has_room = self._accepts(node, number, level) and node.times(group, group.hosts[level], 1)
+                if has_room and rules.allows(tuple(map(node.value, rules.keys)), rules.leasts(), frozenset()):
+                    self._put_waiting(number, level, node, key)
+
+    def _put_waiting(self, number: int, level: int, node: ExistingNode, key: PodKey) -> None:
+        self.waiting[number].remove(key)
+        self.order[key] = None
+        self._put(number, level, node, [key])
 
     def _accepts(self, node: ExistingNode, number: int, level: int) -> bool:
         return node.accepts(self.groups[number].rules, self.groups[number].levels[level])
