@@ -57,7 +57,7 @@ class BackoffKind(Enum):
     REPAIR = "repair/", "Repaired", timedelta(days=1), timedelta(days=7)
     """A node was repaired. Delays repairs if its replacements have the same problem. Subject: ``pool/condition``."""
     MOVE = "move/", "MoveFailed", timedelta(days=7), timedelta(days=56)
-    """A pod's successor asked for more than the pod that was moved. Subject: the UID of their owner."""
+    """A moved pod's successor asked for more, or did not go to the node bought for it. Subject: their owner's UID."""
 
     def __init__(self, prefix: str, code: str, first: timedelta, longest: timedelta) -> None:
         self.prefix, self.code, self.first, self.longest = prefix, code, first, longest

@@ -16,7 +16,7 @@ from agent.core.departures import Urgency
 from agent.core.disruption import recommendations
 from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.holds import Hold, lasting_hold
-from agent.core.disruption.recent_moves import evicted_requests, failed_moves, recent_moves
+from agent.core.disruption.recent_moves import evicted_requests, failed_moves, moves_past_replacements, recent_moves
 from agent.core.lifecycle import backoff, claims, fixed_drains, holds, load_balancers, node_pools, orphans, termination
 from agent.core.lifecycle.certificate_requests import reviews
 from agent.core.lifecycle.memory import next_memory
@@ -207,6 +207,7 @@ def _report(
     evicted = parts.run("pods that were evicted", seen.memory.evicted, evicted_requests, cluster)
     started = provisioned.backoffs | disrupted.backoffs | unbound.refused
     started |= parts.run("moves that failed", Backoffs(), failed_moves, cluster, evicted)
+    started |= parts.run("replacements that stayed empty", Backoffs(), moves_past_replacements, cluster)
     held = replace(existing.holds, backoffs=existing.holds.backoffs | started)
     memory = replace(
         existing.memory,

@@ -4,16 +4,18 @@ A moved pod is really a new pod, created by its controller after an eviction. So
 controller, and pods created in that period count as moved. It is stored in the cluster to survive restarts.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import MAXYEAR, UTC, datetime, timedelta
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
-from agent.core.cluster import ClusterState
+from agent.core.cluster import ClusterState, waits_for
 from agent.core.lifecycle.replicas import replicas_of
-from agent.core.scheduling.pods import is_pending
-from agent.model.kubernetes import Pod
+from agent.core.scheduling.pods import is_pending, is_reschedulable, promised_pods
+from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 
@@ -81,6 +83,47 @@ def failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Re
                 cluster, BackoffKind.MOVE, before, Reason(BackoffKind.MOVE.code, sentence)
             )
     return backoffs.keyed(BackoffKind.MOVE, started)
+
+
+def moves_past_replacements(cluster: ClusterState) -> Backoffs:
+    """Return a back-off for each controller whose pods were moved for a saving, and left their new node empty.
+
+    The first back-off lasts only as long as moved pods stay anyway, because other room may just have become free.
+    """
+    snapshot, started = cluster.snapshot, {}
+    rest_ends = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
+    for replacement, pod in _missed_replacements(cluster):
+        before = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
+        is_held = backoffs.active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None
+        if is_held or not backoffs.is_new_failure(before, replacement, None):
+            continue
+        until = rest_ends if before is None else backoffs.next_end(snapshot.now, BackoffKind.MOVE, before)
+        sentence = (
+            f"when such a pod was last moved, kube-scheduler did not put its successor {pod.key} on its new node; "
+            f"such pods are not moved for a saving before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
+        )
+        reason = Reason(BackoffKind.MOVE.code, sentence)
+        backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, before, reason, claim=replacement.name)
+        started[pod.owner_uid] = replace(backoff, until=until)
+    return backoffs.keyed(BackoffKind.MOVE, started)
+
+
+def _missed_replacements(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
+    """Yield each replacement for a saving that is still empty after the drain, with each pod that went elsewhere."""
+    for departure, node in cluster.departures():
+        claim = departure.claim
+        if claim is None or claim.meta.deleted_at is None or not departure.policy.is_saving:
+            continue
+        for replacement in filter(None, map(cluster.claim.get, waits_for(claim))):
+            there = (*cluster.pods_on.get(node.name, ()), *cluster.pods_on.get(replacement.node_name or node.name, ()))
+            if any(map(is_reschedulable, there)):
+                continue
+            # A successor's name differs only in its last part.
+            stems = {key.rpartition("-")[0] for key in promised_pods(replacement)}
+            for pod in cluster.bound:
+                is_new = pod.meta.created_at is not None and pod.meta.created_at >= claim.meta.deleted_at
+                if is_new and pod.owner_uid and pod.key.rpartition("-")[0] in stems:
+                    yield replacement, pod
 
 
 def rests_until(cluster: ClusterState, pod: Pod) -> datetime | None:
