@@ -97,6 +97,7 @@ def blocked_repairs(planning: Planning) -> Iterator[Notice]:
     Also yields a notice for each Ready node that has a problem and is not disrupted by this plan.
     """
     yield from _stuck_pool_notices(planning)
+    yield from _unrepaired_pool_notices(planning)
     for c in planning.candidates:
         found = health.problems(c.node, planning.cluster.snapshot.settings)
         # That a node is not ready shows everywhere already; these problems show only in its conditions.
@@ -124,6 +125,25 @@ def _stuck_pool_notices(planning: Planning) -> Iterator[Notice]:
             told.add(c.pool.name)
             reason = Reason("NodeRepairBlocked", f"node {c.node.name} {problem}, but {held[c.node.name].message}")
             yield Notice("NodePool", c.pool.name, reason, uid=c.pool.meta.uid)
+
+
+def _unrepaired_pool_notices(planning: Planning) -> Iterator[Notice]:
+    """Yield a warning for each pool with nodes that have long been not ready, and that the settings keep from repair.
+
+    They are paid for, and the pods of StatefulSets on them start nowhere else.
+    """
+    cluster, snapshot = planning.cluster, planning.cluster.snapshot
+    dead = dict[PoolName, list[str]]()
+    for c in planning.candidates:
+        if c.node.ready == "True" or c.node.ready_since is None or health.problems(c.node, snapshot.settings):
+            continue
+        is_due = snapshot.now - c.node.ready_since >= health.USUAL.toleration and c.node.name not in planning.gone
+        if is_due and not health.is_exempt(c.claim, c.node) and lasting_hold(cluster, c.node) is None:
+            dead.setdefault(c.pool.name, []).append(c.node.name)
+    for pool, nodes in dead.items():
+        which = f"node {nodes[0]} is" if len(nodes) == 1 else f"nodes {', '.join(nodes)} are"
+        sentence = f"{which} not ready, and the settings turn repair off; to replace a node, delete its NodeClaim"
+        yield Notice("NodePool", pool, Reason("NodeRepairBlocked", sentence), uid=cluster.pool[pool].meta.uid)
 
 
 def _is_told_elsewhere(planning: Planning, candidate: Candidate, blocked: Blocked) -> bool:

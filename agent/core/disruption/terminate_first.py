@@ -65,7 +65,7 @@ class TerminateFirst(Method):
         tries = dict.fromkeys(cluster.pool, TRIES)
         for method in self._methods:
             for c in _blocked_nodes(planning, method):
-                place = _scarce_slot(cluster, c, method)
+                place = _scarce_slot(cluster, c)
                 if place is None or not tries[c.pool.name] or not _may_go(planning, c, method):
                     continue
                 tries[c.pool.name] -= 1
@@ -89,16 +89,16 @@ def _blocked_nodes(planning: Planning, method: Method) -> list[Candidate]:
     return [c for c in due_for_repair(planning.cluster, every) if c.pool.name not in braked]
 
 
-def _scarce_slot(cluster: ClusterState, candidate: Candidate, method: Method) -> str | None:
+def _scarce_slot(cluster: ClusterState, candidate: Candidate) -> str | None:
     """Return a phrase naming the limit that may block the node's replacement, or None if there is no such limit.
 
-    Normally that is a static pool's node limit or a full capacity reservation. If the node is being repaired and is not
-    ready, it can also be maxNodes or maxPricePerHour.
+    Normally that is a static pool's node limit or a full capacity reservation. If the node is not ready, it can also be
+    maxNodes or maxPricePerHour.
     """
     if slot := scarce_slot(candidate.claim, candidate.pool):
         return slot
     # The pods of a node that is not ready serve nobody, so they lose nothing by waiting.
-    if isinstance(method, Unhealthy) and candidate.node.ready != "True":
+    if candidate.node.ready != "True":
         is_full = len(cluster.snapshot.claims) >= cluster.snapshot.settings.max_nodes
         if is_full or cluster.snapshot.settings.max_price_nano_usd is not None:
             return f"{'maxNodes' if is_full else 'maxPricePerHour'} allows no further node"
