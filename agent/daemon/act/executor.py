@@ -139,6 +139,7 @@ class Actor:
         launched = list[tuple[int, Future[bool]]]()
         startable = self._startable_actions(plan)
         nominations = dict[int, list[Future[None]]]()
+        statuses = dict[str, list[Future[bool]]]()
         for action in startable:
             tier = _turn(action)[0]
             earlier: Sequence[Future[Any]] = [future for other, future in launched if other < tier] if tier else []
@@ -146,6 +147,8 @@ class Actor:
                 if action.wave not in nominations:
                     nominations[action.wave] = self._nominate(action.wave, startable)
                 earlier = nominations[action.wave]
+            elif isinstance(action, a.DisruptNode):
+                earlier = statuses.get(action.claim.name, [])
             is_review = isinstance(action, a.ReviewCertificate)
             key, first = object_of(action), marks[action.id] if isinstance(action, a.Launch) else []
             with self._lock:
@@ -157,6 +160,8 @@ class Actor:
                 future = self._pool_for(action).submit(self._run_action, action, first, earlier)
                 self._under_way[key] = future
             launched += [(tier, future)] if isinstance(action, a.Launch) else []
+            if isinstance(action, a.WriteClaimStatus):
+                statuses[action.claim.name] = [future]
             for launch in _awaited_replacements(action):
                 marks[launch].append(future)
             # Wake the loop only once the future is done. Any earlier, it would find the object still busy and go back
@@ -230,6 +235,7 @@ class Actor:
 
         A disruption and its replacement launches are returned together or not at all. Such disruptions come first in
         the list, and launches are in their turn. Nodes that have started come before other actions, wave by wave.
+        Only the condition Drifted precedes its claim's disruption, or it would queue behind the drain that it explains.
         """
         with self._lock:
             free = [x for x in plan.actions if self._backoff_end(backoff_key(x)) <= plan.now]
@@ -240,7 +246,9 @@ class Actor:
         started = {object_of(x) for x in marks}
         held = {launch for x in plan.actions if object_of(x) not in started for launch in _awaited_replacements(x)}
         others = sorted((x for x in free if not _awaited_replacements(x)), key=_turn)
-        return [*marks, *(x for x in others if not (isinstance(x, a.Launch) and x.id in held))]
+        ordered = [*marks, *(x for x in others if not (isinstance(x, a.Launch) and x.id in held))]
+        drifted = {x.claim.name for x in ordered if isinstance(x, a.DisruptNode) and x.reason.code == "Drifted"}
+        return sorted(ordered, key=lambda x: not (isinstance(x, a.WriteClaimStatus) and x.claim.name in drifted))
 
     def _backoff_end(self, key: str) -> datetime:
         rest = self._rests.get(key)
