@@ -339,15 +339,19 @@ class Recorder:
             return ()
         if claim is not None and names.REGISTERED not in node["metadata"].get("labels", {}):
             return ()
+        return tuple(f"{p['metadata']['namespace']}/{p['metadata']['name']}" for p in self._left(instance.id, claim))
+
+    def _left(self, node: str | None, claim: Json | None) -> list[Json]:
+        """Return the pods that the drain of a node has yet to remove."""
         began = (claim or {}).get("metadata", {}).get("deletionTimestamp", "never")
         closed = [budget for budget in self._cluster.items(PDBS) if not budget["status"]["disruptionsAllowed"]]
-        return tuple(
-            f"{p['metadata']['namespace']}/{p['metadata']['name']}"
+        return [
+            p
             for p in self._cluster.items(PODS)
-            if p["spec"].get("nodeName") == instance.id and is_waited_for(p, self._cluster.now() + self.skew)
+            if p["spec"].get("nodeName") == node and is_waited_for(p, self._cluster.now() + self.skew)
             # One that tolerates the taint and came during the drain would come again: only its budget counts.
             if p["metadata"]["creationTimestamp"] < began or (self._has_served(p) and any(guards(b, p) for b in closed))
-        )
+        ]
 
     def _has_served(self, pod: Json) -> bool:
         """Return whether the pod is ready, and did not come while the termination was under way."""
@@ -356,8 +360,7 @@ class Recorder:
     def _only_waits(self, claim: Json) -> bool:
         """Return whether a drain waits only for work, protected pods or load balancers. It then uses no budget."""
         node = claim["status"].get("nodeName")
-        there = (p for p in self._cluster.items(PODS) if p["spec"].get("nodeName") == node)
-        left = [pod for pod in there if is_waited_for(pod, self._cluster.now() + self.skew)]
+        left = self._left(node, claim)
         has_node_port = any(one["spec"].get("type") == "NodePort" for one in self._cluster.items(SERVICES))
         was_listed = node in self.target_groups.registered | self.target_groups.deregistered
         is_target = has_node_port or was_listed or self.names_target_group()

@@ -4,7 +4,9 @@ import pytest
 
 from tests.virtual.cloud import ZONES
 from tests.virtual.histories import History, draw, play, step
-from tests.virtual.history import PodDeleted, Terminated
+from tests.virtual.history import Evicted, Launched, PodDeleted, Terminated
+from tests.virtual.kubernetes import CLAIMS
+from tests.virtual.record import is_true, reason_of
 
 
 def violations(seconds, *steps):
@@ -233,3 +235,69 @@ def test_a_drain_for_a_saving_gets_a_deadline_when_its_machine_is_lost(event, ea
     [deleted] = (one for one in happened if isinstance(one, PodDeleted))
     assert played.violations == []
     assert earliest <= deleted.at <= latest
+
+
+def records_of(kind, history, until):
+    """Play the history, which must keep its promises, and return its records of one kind."""
+    happened = []
+    played = play(history, until=until, prepare=lambda daemon: daemon.world.record.listeners.append(happened.append))
+    assert played.violations == []
+    return [one for one in happened if isinstance(one, kind) and one.at < history.seconds]
+
+
+def spare_room_beside_a_spot_pool(*more):
+    steps = [*more, step(0, "consolidation", policy="WhenEmptyOrUnderutilized", after="5m")]
+    steps += [step(0, "second_pool", weight=0, capacity="spot"), step(0, "one_type", only="t3.large")]
+    return History(1700341, 9000, [*steps, step(0, "headroom", replicas=3), step(400, "web", replicas=5, cpu="1")])
+
+
+def test_moved_pods_take_their_replacement_and_not_the_spare_room():
+    history = spare_room_beside_a_spot_pool(step(0, "scheduler_spreads"))
+    happened = records_of((Launched, Evicted), history, "purchases-end")
+    assert sum(isinstance(one, Evicted) for one in happened) == 4
+    assert max(one.at for one in happened) < 1200
+
+
+def test_pods_that_twice_leave_their_replacement_empty_are_not_moved_a_third_time():
+    """This scheduler takes the first node that fits, whatever its soft taints."""
+    evicted = records_of(Evicted, spare_room_beside_a_spot_pool(), "purchases-end")
+    assert [int(one.at // 3600) for one in evicted] == [0, 0, 1, 1]
+
+
+def dead_node_without_repair(*more):
+    steps = [*more, step(0, "repair", value=False), step(420, "web", replicas=3, cpu="1500m"), step(464, "ebs_volume")]
+    return History(1700036, 5000, [*steps, step(1135, "instance_dies", how="impaired")])
+
+
+def test_status_names_a_dead_node_that_is_not_repaired():
+    daemons = []
+    assert play(dead_node_without_repair(), until="kept-nodes-are-named", prepare=daemons.append).violations == []
+    [trouble] = daemons[-1].world.processes[-1].status().trouble
+    assert trouble.code == "NodeRepairBlocked"
+    assert "node i-00000000000000006 is not ready, and the settings turn repair off" in trouble.message
+
+
+def test_a_dead_node_that_expires_at_the_price_cap_goes_first():
+    history = dead_node_without_repair(step(0, "maxPricePerHour", value=0.16), step(0, "expiry", after="1h"))
+    assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == ["i-00000000000000006"]
+
+
+def test_a_drain_whose_only_pod_came_back_and_may_be_spared_uses_no_budget():
+    steps = [step(0, "scheduler_spreads"), step(493, "website", service="NodePort"), step(1018, "typha", replicas=2)]
+    steps += [step(1115, "burst", replicas=3, cpu="1500m", seconds=7200), step(1263, "upgrade")]
+    assert play(History(1700153, 1800, steps), until="budget-kept").violations == []
+
+
+def test_a_claim_is_marked_as_drifted_before_it_is_disrupted():
+    is_marked = []
+
+    def prepare(daemon):
+        def look(_):
+            claims = daemon.world.cluster.items(CLAIMS)
+            is_marked.extend(is_true(claim, "Drifted") for claim in claims if reason_of(claim) == "Drifted")
+
+        daemon.world.record.listeners.append(look)
+
+    play(History(1, 600, [step(10, "web"), step(300, "drift")]), until="nodes-go", prepare=prepare)
+    assert is_marked
+    assert all(is_marked)
