@@ -86,6 +86,11 @@ def due_problems(node: Node, limits: DecisionSettings, now: datetime) -> list[Pr
     return [problem for problem in problems(node, limits) if problem.due_at <= now]
 
 
+def is_long_unready(node: Node, now: datetime) -> bool:
+    """Return whether the node has been not ready for longer than is tolerated, even if repair is turned off."""
+    return node.ready != "True" and node.ready_since is not None and now - node.ready_since >= USUAL.toleration
+
+
 def drain_limit(node: Node, limits: DecisionSettings, now: datetime) -> timedelta:
     """Return how long the drain of a node under repair may take.
 

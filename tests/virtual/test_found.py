@@ -282,6 +282,18 @@ def test_a_dead_node_that_expires_at_the_price_cap_goes_first():
     assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == ["i-00000000000000006"]
 
 
+def test_a_dead_node_that_is_not_repaired_goes_when_its_claim_is_deleted():
+    history = dead_node_without_repair(step(3200, "deleted_by_hand", what="nodeclaim"))
+    assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == ["i-00000000000000006"]
+
+
+@pytest.mark.parametrize("repair", [True, False])
+def test_an_expired_node_at_the_price_cap_outlasts_a_brief_silence(repair):
+    steps = [step(0, "repair", value=repair), step(0, "maxPricePerHour", value=0.16), step(0, "expiry", after="1h")]
+    steps += [step(420, "web", replicas=3, cpu="1500m"), step(4300, "node_is_silent", seconds=200)]
+    assert records_of((Evicted, Terminated), History(1700036, 5000, steps), "nodes-go") == []
+
+
 def test_a_drain_whose_only_pod_came_back_and_may_be_spared_uses_no_budget():
     steps = [step(0, "scheduler_spreads"), step(493, "website", service="NodePort"), step(1018, "typha", replicas=2)]
     steps += [step(1115, "burst", replicas=3, cpu="1500m", seconds=7200), step(1263, "upgrade")]

@@ -135,10 +135,11 @@ def _unrepaired_pool_notices(planning: Planning) -> Iterator[Notice]:
     cluster, snapshot = planning.cluster, planning.cluster.snapshot
     dead = dict[PoolName, list[str]]()
     for c in planning.candidates:
-        if c.node.ready == "True" or c.node.ready_since is None or health.problems(c.node, snapshot.settings):
+        if not health.is_long_unready(c.node, snapshot.now) or health.problems(c.node, snapshot.settings):
             continue
-        is_due = snapshot.now - c.node.ready_since >= health.USUAL.toleration and c.node.name not in planning.gone
-        if is_due and not health.is_exempt(c.claim, c.node) and lasting_hold(cluster, c.node) is None:
+        if c.node.name in planning.gone or health.is_exempt(c.claim, c.node):
+            continue
+        if lasting_hold(cluster, c.node) is None:
             dead.setdefault(c.pool.name, []).append(c.node.name)
     for pool, nodes in dead.items():
         which = f"node {nodes[0]} is" if len(nodes) == 1 else f"nodes {', '.join(nodes)} are"

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from agent.core import health
 from agent.core.cluster import ClusterState, target
 from agent.core.departures import scarce_slot
 from agent.core.disruption.candidates import Candidate
@@ -92,13 +93,14 @@ def _blocked_nodes(planning: Planning, method: Method) -> list[Candidate]:
 def _scarce_slot(cluster: ClusterState, candidate: Candidate) -> str | None:
     """Return a phrase naming the limit that may block the node's replacement, or None if there is no such limit.
 
-    Normally that is a static pool's node limit or a full capacity reservation. If the node is not ready, it can also be
-    maxNodes or maxPricePerHour.
+    Normally that is a static pool's node limit or a full capacity reservation. If the node is not ready, and either
+    due for repair or not ready for long, it can also be maxNodes or maxPricePerHour.
     """
     if slot := scarce_slot(candidate.claim, candidate.pool):
         return slot
-    # The pods of a node that is not ready serve nobody, so they lose nothing by waiting.
-    if candidate.node.ready != "True":
+    # Such a node's pods serve nobody, so they lose nothing by waiting. After a brief outage they would serve again.
+    node = candidate.node
+    if health.is_long_unready(node, cluster.snapshot.now) or (node.ready != "True" and node.name in cluster.unhealthy):
         is_full = len(cluster.snapshot.claims) >= cluster.snapshot.settings.max_nodes
         if is_full or cluster.snapshot.settings.max_price_nano_usd is not None:
             return f"{'maxNodes' if is_full else 'maxPricePerHour'} allows no further node"
