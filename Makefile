@@ -109,9 +109,9 @@ bench: $(STAMP)  ## Measure everything in benchmarks/README.md
 	$(BIN)/python tests/real/cluster/build.py
 	$(BIN)/python -m benchmarks
 
-hours: $(STAMP)  ## Play all triples of the table of departures, and 10,000 hours of clusters with failures from SEED on (an hour)
-	$(BIN)/python -m tests.virtual.departures --meet 3
+hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, and all triples of the table of departures (1 to 2 hours)
 	$(BIN)/python -m benchmarks.hours 10000 $(or $(SEED),1)
+	$(BIN)/python -m tests.virtual.departures --meet 3
 
 generate: $(STAMP)  ## Write the CRDs, their documentation and Terraform's scripts
 	$(BIN)/python -m agent.manifests --write
