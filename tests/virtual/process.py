@@ -17,6 +17,7 @@ from agent.aws.shipped import price_table
 from agent.aws.ssm import Ssm
 from agent.aws.target_groups import TargetGroups
 from agent.aws.templates import Templates
+from agent.core.lifecycle.claims import LOOKS_UNTIL_GONE
 from agent.daemon.act import Actor, EffectContext
 from agent.daemon.admitting import Admission
 from agent.daemon.bakery import Bakery
@@ -81,7 +82,7 @@ class VirtualWakeup(Wakeup):
 
     def wait(self, seconds: float) -> None:
         self.cycles += 1
-        if seconds >= LONGEST_SLEEP.total_seconds():
+        if seconds >= LONGEST_SLEEP.total_seconds() and not self._counts_lookups():
             last, now = self._process.journal.last(), self._process.clock()
             times = filter(None, (last and last[1].next_at, self._process.actor.next_at()))
             waits = (max((time - now).total_seconds(), self._world.stretch_seconds) for time in times)
@@ -92,6 +93,14 @@ class VirtualWakeup(Wakeup):
             self._fibers.sleep(seconds)
             self._waiting = None
         self._event.clear()
+
+    def _counts_lookups(self) -> bool:
+        """Return whether EC2 does not list a claim's instance, so that each further round counts toward its loss."""
+        if (last := self._process.journal.last()) is None:
+            return False
+        snapshot, plan = last
+        will_ask = snapshot.machines is not None and bool(snapshot.unasked)
+        return will_ask or any(n <= LOOKS_UNTIL_GONE for n in plan.memory.empty_lookups.values())
 
 
 class VirtualRecorder(EventRecorder):

@@ -313,3 +313,9 @@ def test_a_claim_is_marked_as_drifted_before_it_is_disrupted():
     play(History(1, 600, [step(10, "web"), step(300, "drift")]), until="nodes-go", prepare=prepare)
     assert is_marked
     assert all(is_marked)
+
+
+def test_a_restarted_daemon_removes_the_node_of_an_instance_that_ec2_has_forgotten():
+    steps = [step(0, "spot"), step(0, "static_pool"), step(94, "call_is_refused", action="PATCH nodes", seconds=14400)]
+    steps += [step(563, "call_is_refused", action="GET nodes", seconds=14400), step(866, "spot_notice")]
+    assert play(History(1810331, 14460, [*steps, step(7818, "daemon_is_killed")])).violations == []
