@@ -25,6 +25,7 @@ import yaml
 
 from agent.aws.classes import ResolvedClass
 from agent.aws.shipped import PriceTable, shipped_catalog
+from agent.core import backoffs
 from agent.core.provisioning.instance_types import Market as Offers
 from agent.core.provisioning.instance_types import instance_types
 from agent.join.facts import JoinFacts
@@ -221,8 +222,11 @@ class World:
     def settle(self, rest_seconds: float = 600.0) -> None:
         """Run to the fixed point, then on for a while in which nothing may be written, and close the history."""
         end = self.fibers.now + LONGEST_SETTLE * (3 if self.images.builders else 1)
-        began = self.fibers.now
-        while self.fibers.now - max(self.record.last_write, began) < CALM_SECONDS or self._tries_later():
+        changed = self.fibers.now
+        while True:
+            changed = max(changed, self.record.last_write, *self._avoidances_end(self.fibers.now + rest_seconds))
+            if self.fibers.now - changed >= CALM_SECONDS and not self._tries_later():
+                break
             if self.fibers.now > end:
                 last = [r for r in self.record.history[-400:] if type(r).__name__ == "Write"][-12:]
                 left = "".join(f"; left by baking: {one}" for one in self._unfinished_baking())
@@ -231,6 +235,13 @@ class World:
         self.record.add(Quiet(at=self.fibers.now))
         self.run(rest_seconds)
         self.close()
+
+    def _avoidances_end(self, before: float) -> list[float]:
+        """Return the times at which launches stop avoiding a type or zone. A cheaper node may be bought then."""
+        last = self.processes[-1].journal.last() if self.processes else None
+        stored = backoffs.stored(last[0]).values() if last is not None else ()
+        ends = ((one.until - EPOCH).total_seconds() for one in stored if one.reason.code == "Avoided")
+        return [end for end in ends if end <= before]
 
     def _tries_later(self) -> bool:
         """A pool in protected mode for which pods wait will have its trial, and an orphan, a join or a bake its end."""
