@@ -319,3 +319,14 @@ def test_a_restarted_daemon_removes_the_node_of_an_instance_that_ec2_has_forgott
     steps = [step(0, "spot"), step(0, "static_pool"), step(94, "call_is_refused", action="PATCH nodes", seconds=14400)]
     steps += [step(563, "call_is_refused", action="GET nodes", seconds=14400), step(866, "spot_notice")]
     assert play(History(1810331, 14460, [*steps, step(7818, "daemon_is_killed")])).violations == []
+
+
+def test_spare_room_keeps_no_expired_node_in_a_pool_that_is_over_its_limit():
+    steps = [step(0, "headroom", replicas=3), step(0, "expiry", after="1h"), step(0, "one_type", only="t3.medium")]
+    played = play(History(1820539, 7200, [*steps, step(600, "limits", cpu=2)]), until="nodes-go")
+    # The check of limits holds the launches of the first minute against the limit that was set later.
+    assert [(one.invariant, one.at < 600) for one in played.violations] == [("within-limits", True)]
+
+
+def test_a_dearer_type_may_be_replaced_when_the_cheaper_one_is_no_longer_avoided():
+    assert play(draw(1820163)).violations == []

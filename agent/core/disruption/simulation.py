@@ -134,8 +134,10 @@ def simulate(
 
 
 def _is_bought_afterwards(refusal: Refusal | None, code: ReasonCode) -> bool:
-    """Return whether spare room that a cap refuses can wait until the node is gone. For a saving it need not."""
-    return refusal is not None and not policy_of(code).is_saving and any(why.code in CAPS for _, why in refusal.reasons)
+    """Return whether spare room that a cap or a pool's limit refuses waits until the node is gone. Not for a saving."""
+    if refusal is None or policy_of(code).is_saving:
+        return False
+    return any(why.code in {*CAPS, "LimitExceeded"} for _, why in refusal.reasons)
 
 
 def _held_by_rival(cluster: ClusterState, c: Candidate, before: SchedulingResult, new: Sequence[Launch]) -> Hold | None:
