@@ -330,3 +330,11 @@ def test_spare_room_keeps_no_expired_node_in_a_pool_that_is_over_its_limit():
 
 def test_a_dearer_type_may_be_replaced_when_the_cheaper_one_is_no_longer_avoided():
     assert play(draw(1820163)).violations == []
+
+
+def test_a_replica_that_is_cut_off_and_has_no_place_holds_up_no_other_drain():
+    assert play(draw(1820768)._replace(seconds=20_400), until="drains-end").violations == []
+
+
+def test_a_trial_in_a_broken_zone_is_followed_by_one_in_another():
+    assert play(draw(1830028)).violations == []

@@ -261,7 +261,9 @@ def _given_up_at(cluster: ClusterState, drain: Drain, pod: Pod, since: datetime)
     if not is_active(pod) or created is None or created >= since or available_at(cluster, pod, drain.node):
         return None
     replicas = replicas_of(cluster, pod.owner_uid)
-    if replicas.is_successor(pod) or (is_broken_member(pod) and not any(map(drain.goes_last, replicas.pods))):
+    # A successor that its own node's drain has cut off from requests will not serve again, however long one waits.
+    is_awaited = replicas.is_successor(pod) and not is_cut_off(cluster, pod)
+    if is_awaited or (is_broken_member(pod) and not any(map(drain.goes_last, replicas.pods))):
         return None
     claim = cluster.claim_of(pod.node_name or "")
     joined = claim.changed_at("Registered") if claim is not None else None
