@@ -107,7 +107,7 @@ def simulate(
     stuck = _stuck_static_nodes(going, static, {n.name: n.reason.message for n in notices})
     tied = {pod.key for pod in inputs.pods if pod.key in refused and why_tied_to_node(pod, homes[pod.key].node.name)}
     for key in sorted(refused, key=tied.__contains__):
-        if key in homes[key].headroom and _is_bought_afterwards(refused[key], code):
+        if key in homes[key].headroom and _is_bought_afterwards(cluster, refused[key], code):
             continue
         found = _stuck_by_pod(homes[key], key, refused[key])
         stuck.setdefault(homes[key].claim.name, msgspec.structs.replace(found, is_final=key in tied))
@@ -133,11 +133,17 @@ def simulate(
     return Simulation(Replacement(result, new), stuck, refusals, frozenset(refused))
 
 
-def _is_bought_afterwards(refusal: Refusal | None, code: ReasonCode) -> bool:
-    """Return whether spare room that a cap or a pool's limit refuses waits until the node is gone. Not for a saving."""
+def _is_bought_afterwards(cluster: ClusterState, refusal: Refusal | None, code: ReasonCode) -> bool:
+    """Return whether spare room can wait until the node is gone, because the node counts against what refuses it.
+
+    For a saving it need not. A reservation's place is given up only with terminateFirst, because others may take it.
+    """
     if refusal is None or policy_of(code).is_saving:
         return False
-    return any(why.code in {*CAPS, "LimitExceeded"} for _, why in refusal.reasons)
+    codes = {why.code for _, why in refusal.reasons}
+    if "ReservationsFull" in codes and cluster.snapshot.settings.terminate_first:
+        return True
+    return not codes.isdisjoint({*CAPS, "LimitExceeded"})
 
 
 def _held_by_rival(cluster: ClusterState, c: Candidate, before: SchedulingResult, new: Sequence[Launch]) -> Hold | None:
