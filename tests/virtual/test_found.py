@@ -338,3 +338,17 @@ def test_a_replica_that_is_cut_off_and_has_no_place_holds_up_no_other_drain():
 
 def test_a_trial_in_a_broken_zone_is_followed_by_one_in_another():
     assert play(draw(1830028)).violations == []
+
+
+def test_spare_room_keeps_no_drifted_node_in_a_full_reservation():
+    steps = [step(0, "reservation", kind="t3.large", size=1, fallback=False), step(0, "headroom", replicas=3)]
+    history = History(1840125, 1800, [*steps, step(600, "drift")])
+    assert [one.at > 600 for one in records_of(Launched, history, "nodes-go")] == [False, True]
+
+
+def test_nodes_that_outlast_closing_time_and_fill_the_cap_go_one_after_the_other():
+    steps = [step(0, "maxNodes", value=2), step(0, "closing_time", hour=7, hours=1), step(0, "scheduler_spreads")]
+    steps += [step(0, "one_type", only="t3.medium"), step(0, "pool_budget", nodes="100%")]
+    steps += [step(100, "web", replicas=2, cpu="1500m"), step(600, "guarded", replicas=2, rule={"maxUnavailable": 1})]
+    first, second = records_of(Terminated, History(1840252, 9000, steps), "drains-end")
+    assert 6900 < first.at < second.at

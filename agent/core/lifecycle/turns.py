@@ -5,7 +5,7 @@ are given over all nodes that go. Their order is fixed, so a stale cache picks t
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -88,29 +88,57 @@ def stranding_nodes(cluster: ClusterState, drains: Sequence[Drain]) -> set[NodeN
     It needs a person's order, or a cap that only the node's end frees and workloads that serve elsewhere meanwhile.
     Budgets must let all such pods go at once, because they will not open again.
     """
-    placeless = dict[NodeName, list[Pod]]()
-    sizes = Counter[str]()
-    for drain in drains:
-        pods = placeless[drain.node.name] = [pod for pod in drain.moving if pod.key in drain.places.nowhere]
-        sizes.update(workload_of(cluster, pod.owner_uid) for pod in pods if is_replica(cluster, pod))
+    draining = {drain.node.name for drain in drains}
+    unhurried = [drain for drain in drains if not drain.departure.is_hurried]
+    sizes = _placeless_replicas(cluster, drains)
+    found = set[NodeName]()
+    for drain in unhurried:
+        is_wanted = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
+        if is_wanted and _budgets_allow(cluster, drain, sizes):
+            found.add(drain.node.name)
+    if found:
+        return found
+    # Nodes that were ordered to go may fill the cap together. One then makes room, while the replicas of others serve.
+    ending = {drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline}
+    for drain in unhurried:
+        is_wanted = drain.departure.is_ordered and _frees_cap(cluster, drain, {*ending, drain.node.name})
+        if is_wanted and _budgets_allow(cluster, drain, _placeless_replicas(cluster, [drain])):
+            return {drain.node.name}
+    return set()
 
-    def is_allowed(pod: Pod) -> bool:
+
+def _placeless(drain: Drain) -> list[Pod]:
+    return [pod for pod in drain.moving if pod.key in drain.places.nowhere]
+
+
+def _placeless_replicas(cluster: ClusterState, drains: Sequence[Drain]) -> Counter[str]:
+    """Return, by workload, how many replicas on these nodes have no other place."""
+    pods = (pod for drain in drains for pod in _placeless(drain))
+    return Counter(workload_of(cluster, pod.owner_uid) for pod in pods if is_replica(cluster, pod))
+
+
+def _budgets_allow(cluster: ClusterState, drain: Drain, sizes: Counter[str]) -> bool:
+    """Return whether the budgets of the node's replicas without a place let ``sizes`` of each workload be away."""
+    for pod in _placeless(drain):
         size = sizes[workload_of(cluster, pod.owner_uid)]
-        return all(size <= budget.disruptions_allowed for budget in budgets_of(cluster, pod))
+        if is_replica(cluster, pod) and any(size > one.disruptions_allowed for one in budgets_of(cluster, pod)):
+            return False
+    return True
 
-    def is_spared(drain: Drain, pod: Pod) -> bool:
-        others = (one for one in replicas_of(cluster, pod.owner_uid).pods if one.node_name not in placeless)
+
+def _frees_cap(cluster: ClusterState, drain: Drain, leaving: Collection[NodeName]) -> bool:
+    """Return whether the node's pods wait at a cap that it counts against, and all have a replica that serves.
+
+    Replicas on the ``leaving`` nodes do not count.
+    """
+
+    def is_spared(pod: Pod) -> bool:
+        others = (one for one in replicas_of(cluster, pod.owner_uid).pods if one.node_name not in leaving)
         return pod.key in drain.places.capped and any(available_at(cluster, one, drain.node) for one in others)
 
-    found = set[NodeName]()
-    for drain in drains:
-        pods = placeless[drain.node.name]
-        is_own = drain.departure.claim is not None and not any(pod.released_from for pod in drain.moving)
-        frees_cap = is_own and bool(pods) and not drain.work and all(is_spared(drain, pod) for pod in pods)
-        is_wanted = (drain.departure.is_ordered or frees_cap) and not drain.departure.is_hurried
-        if is_wanted and all(is_allowed(pod) for pod in pods if is_replica(cluster, pod)):
-            found.add(drain.node.name)
-    return found
+    pods = _placeless(drain)
+    is_own = drain.departure.claim is not None and not any(pod.released_from for pod in drain.moving)
+    return is_own and bool(pods) and not drain.work and all(map(is_spared, pods))
 
 
 def waits(cluster: ClusterState, due: Sequence[tuple[Drain, Pod]]) -> dict[PodKey, Wait]:
