@@ -352,3 +352,10 @@ def test_nodes_that_outlast_closing_time_and_fill_the_cap_go_one_after_the_other
     steps += [step(100, "web", replicas=2, cpu="1500m"), step(600, "guarded", replicas=2, rule={"maxUnavailable": 1})]
     first, second = records_of(Terminated, History(1840252, 9000, steps), "drains-end")
     assert 6900 < first.at < second.at
+
+
+def test_a_replica_on_a_terminated_machine_does_not_stand_in_for_the_last_one():
+    """Both replicas tolerate every taint, so their successors come to the nodes that go."""
+    history = draw(1840252)._replace(seconds=8400)
+    first, second = (one.at for one in records_of(Terminated, history, "drains-end") if one.at > 6900)
+    assert second - first > 60, "a new node takes a minute"

@@ -17,7 +17,7 @@ from agent.core.scheduling.pods import budgets_of, budgets_refusing_eviction, is
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.actions import Action, DeletePod, EvictPod
-from agent.model.kubernetes import DISRUPTED, Node, Pod, Taint
+from agent.model.kubernetes import DISRUPTED, Node, Pod, PodDisruptionBudget, Taint
 from agent.model.moved import keep_old_names
 from agent.model.names import ClaimName
 from agent.model.reasons import Reason
@@ -161,10 +161,27 @@ def waiting(
             return not departure.is_hurried
         if pod not in returning or budgets_refusing_eviction(cluster, pod):
             return True
+        if pod.ready and any(b.is_met and not _serves_elsewhere(cluster, b, node) for b in budgets_of(cluster, pod)):
+            return True
         ready = [other for other in returning if other.ready and other.meta.namespace == pod.meta.namespace]
         return any(sum(selects(b, other) for other in ready) > b.disruptions_allowed for b in budgets_of(cluster, pod))
 
     return [pod for pod in there if pod in work or must_leave(pod)]
+
+
+def _serves_elsewhere(cluster: ClusterState, budget: PodDisruptionBudget, node: Node) -> bool:
+    """Return whether a pod of the budget is ready on another node whose machine has not ended.
+
+    The budget's status goes on counting the pods of a terminated machine until Kubernetes notices.
+    """
+    for pod in cluster.bound:
+        is_other = pod.node_name != node.name and pod.meta.namespace == budget.meta.namespace
+        if is_other and pod.ready and is_active(pod) and selects(budget, pod):
+            claim = cluster.claim_of(pod.node_name or "")
+            machine = cluster.machine_of(claim) if claim is not None else None
+            if machine is None or machine.alive:
+                return True
+    return False
 
 
 def deletion_time(departure: Departure, pod: Pod) -> datetime | None:
