@@ -336,10 +336,6 @@ def test_a_replica_that_is_cut_off_and_has_no_place_holds_up_no_other_drain():
     assert play(draw(1820768)._replace(seconds=20_400), until="drains-end").violations == []
 
 
-def test_a_trial_in_a_broken_zone_is_followed_by_one_in_another():
-    assert play(draw(1830028)).violations == []
-
-
 def test_spare_room_keeps_no_drifted_node_in_a_full_reservation():
     steps = [step(0, "reservation", kind="t3.large", size=1, fallback=False), step(0, "headroom", replicas=3)]
     history = History(1840125, 1800, [*steps, step(600, "drift")])

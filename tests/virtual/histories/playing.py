@@ -10,7 +10,7 @@ from typing import NamedTuple
 from agent.model import names
 from agent.report.fleet import needs_attention
 from tests.virtual import history as h
-from tests.virtual.histories.controllers import annotation, is_deleted, name_of
+from tests.virtual.histories.controllers import is_deleted, name_of
 from tests.virtual.histories.faults import adopt
 from tests.virtual.histories.pods import deploy
 from tests.virtual.histories.promises import PROMISES, Promise, Wrong
@@ -49,7 +49,6 @@ class Judge:
         self._run = run
         self._wrong_since: dict[str, dict[str, float]] = {}
         self._work_ended = 0
-        self._protected_at = -HOUR
         self.broken: dict[tuple[str, str], Violation] = {}
         self.reasons: set[str] = set()
         self._at_records: dict[type, dict[str, Promise]] = {}
@@ -63,10 +62,6 @@ class Judge:
         self._note_changes(truth)
         # Until a machine has failed to join, nobody knows that its zone is broken.
         delay = 2 * run.world.settings.registration_timeout_seconds * len(run.broken_zones)
-        if any(annotation(pool, names.PROTECTED) for pool in truth.pools.values()):
-            self._protected_at = run.now
-        if run.now - self._protected_at < 10 * MINUTE:  # that machine is then a trial, and the next comes an hour later
-            delay += HOUR * len(run.broken_zones)
         for name, one in self._at_records[None].items():
             wrong = dict(one.find(truth)) if one.despite_faults or run.is_calm() else {}
             since = self._wrong_since[name] = {key: self._wrong_since.get(name, {}).get(key, run.now) for key in wrong}
