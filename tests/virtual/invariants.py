@@ -247,9 +247,11 @@ def pauses_kept(history: Sequence[h.Record], _: Bounds) -> Found:
     """Purchases for the same pods come ever more slowly when none of the machines becomes a node."""
     bought: dict[str, h.Launched] = {}
     failed: dict[str, tuple[int, float]] = {}
+    edited = 0.0
     for record in history:
         if isinstance(record, h.Edited):
             failed.clear()
+            edited = record.at
         elif isinstance(record, h.Launched):
             bought[record.instance] = record
             for need in record.needs:
@@ -263,9 +265,10 @@ def pauses_kept(history: Sequence[h.Record], _: Bounds) -> Found:
                 failed.pop(need, None)
         elif isinstance(record, h.GivenUp) and record.instance in bought:
             own = bought.pop(record.instance)
+            is_cancelled = own.claimed < edited <= record.at < edited + UNDER_WAY  # as by scaling a static pool down
             for need in own.needs:
                 tries, last = failed.get(need, (0, 0.0))
-                if own.claimed > last:
+                if own.claimed > last and not is_cancelled:
                     failed[need] = (tries + 1, record.at)
 
 

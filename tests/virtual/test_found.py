@@ -355,3 +355,7 @@ def test_a_replica_on_a_terminated_machine_does_not_stand_in_for_the_last_one():
     history = draw(1840252)._replace(seconds=8400)
     first, second = (one.at for one in records_of(Terminated, history, "drains-end") if one.at > 6900)
     assert second - first > 60, "a new node takes a minute"
+
+
+def test_a_machine_that_goes_because_its_static_pool_shrinks_is_no_failed_join():
+    assert play(draw(1901069), until="pauses-kept").violations == []

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.virtual import history as h
 from tests.virtual.departures import playing
 from tests.virtual.departures.cases import Case
 from tests.virtual.histories import History, play
+from tests.virtual.invariants import pauses_kept
 from tests.virtual.plants import IN_DEPARTURES, PLANTS
 
 
@@ -21,3 +23,13 @@ def test_a_planted_bug_is_found(name: str) -> None:
 def test_a_planted_bug_spoils_a_departure(name: str) -> None:
     lay, case, outcome = IN_DEPARTURES[name]
     assert outcome in dict(playing.play(Case.named(case), lay).faults)
+
+
+@pytest.mark.parametrize(("edited", "early"), [(0, [4500]), (1000, [4500]), (1779, [])])
+def test_a_purchase_during_a_pause_is_found_unless_an_edit_cancelled_the_first_launch(edited, early):
+    """Each machine is given up after 880 s, and the next is bought 20 s later. The fourth pause is 40 s."""
+    history = [h.Edited(at=edited)]
+    for at in range(900, 5400, 900):
+        history.append(h.Launched(f"i-{at}", "", "", 2, 0, 0, needs=("web",), claimed=at, at=at))
+        history.append(h.GivenUp(f"i-{at}", at=at + 880))
+    assert [at for at, _ in pauses_kept(sorted(history, key=lambda record: record.at), None)] == early
