@@ -203,8 +203,13 @@ class Recorder:
             if about[0] == "POST nodeclaims" and names.ADOPT.encode() not in answer[1]:
                 self.add(h.Claimed(at=self.now, clock_steps=self.clock_steps))
             pod = self._cluster.objects[PODS].get(record.pod) if isinstance(record, h.Evicted) else None
-            if pod is not None and is_ready(self._cluster.objects[NODES].get(pod["spec"].get("nodeName"), pod)):
-                self._evicted.setdefault(_owner(pod), []).append(self.now)  # a dead node's pod is lost, not moved
+            if pod is not None and self._is_move(record.pod, pod):
+                self._evicted.setdefault(_owner(pod), []).append(self.now)
+
+    def _is_move(self, key: str, pod: Json) -> bool:
+        """Return whether the eviction moves the pod. It does not on a dead node, or if the pod never ran."""
+        has_run = pod["status"]["phase"] != "Pending" or key in self._moved
+        return has_run and is_ready(self._cluster.objects[NODES].get(pod["spec"].get("nodeName"), pod))
 
     def terminating(self, name: str) -> None:
         """TerminateInstances was asked for."""

@@ -359,3 +359,7 @@ def test_a_replica_on_a_terminated_machine_does_not_stand_in_for_the_last_one():
 
 def test_a_machine_that_goes_because_its_static_pool_shrinks_is_no_failed_join():
     assert play(draw(1901069), until="pauses-kept").violations == []
+
+
+def test_the_eviction_of_a_pod_that_never_started_is_no_move():
+    assert play(draw(1910255)._replace(seconds=1200), until="moves-once").violations == []
