@@ -363,3 +363,11 @@ def test_a_machine_that_goes_because_its_static_pool_shrinks_is_no_failed_join()
 
 def test_the_eviction_of_a_pod_that_never_started_is_no_move():
     assert play(draw(1910255)._replace(seconds=1200), until="moves-once").violations == []
+
+
+def test_no_replica_is_evicted_while_the_other_ends_with_its_machine():
+    """Their budget lets one go, and the Eviction API does not know of the other."""
+    happened = records_of((Terminated, Evicted), draw(1920831), "drained-first")
+    ended = next(one.at for one in happened if getattr(one, "instance", "") == "i-0000000000000000d")
+    evicted = next(one.at for one in happened if getattr(one, "pod", "") == "default/typha-9")
+    assert evicted > ended + 20, "the machine shuts down for 20 s"

@@ -170,18 +170,10 @@ def waiting(
 
 
 def _serves_elsewhere(cluster: ClusterState, budget: PodDisruptionBudget, node: Node) -> bool:
-    """Return whether a pod of the budget is ready on another node whose machine has not ended.
-
-    The budget's status goes on counting the pods of a terminated machine until Kubernetes notices.
-    """
-    for pod in cluster.bound:
-        is_other = pod.node_name != node.name and pod.meta.namespace == budget.meta.namespace
-        if is_other and pod.ready and is_active(pod) and selects(budget, pod):
-            claim = cluster.claim_of(pod.node_name or "")
-            machine = cluster.machine_of(claim) if claim is not None else None
-            if machine is None or machine.alive:
-                return True
-    return False
+    """Return whether a pod of the budget is ready on another node. The budget's status may lag behind its pods."""
+    others = (pod for pod in cluster.bound if pod.node_name != node.name)
+    in_namespace = (pod for pod in others if pod.meta.namespace == budget.meta.namespace)
+    return any(pod.ready and is_active(pod) and selects(budget, pod) for pod in in_namespace)
 
 
 def deletion_time(departure: Departure, pod: Pod) -> datetime | None:

@@ -17,6 +17,7 @@ from agent.core.departures import SPOT_NOTICE, annotated_time, deadline_of
 from agent.core.lifecycle import delays, draining, hand_over, load_balancers, replicas, turns
 from agent.core.lifecycle.claims import LOOKS_UNTIL_GONE, Step, intent_of, lost_tags_notice
 from agent.core.lifecycle.draining import Drain, Wait
+from agent.core.lifecycle.ending_pods import EndingPods
 from agent.core.lifecycle.places import Places, room_of, suits
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.pods import budgets_refusing_eviction, is_active, needs_place, protected_until
@@ -71,6 +72,10 @@ class Drains:
         return {one.node.name: replace(one, may_strand=one.node.name in stranding) for one in drains}
 
     @cached_property
+    def _ending(self) -> EndingPods:
+        return EndingPods(self._cluster, self.by_node.values())
+
+    @cached_property
     def _turns(self) -> dict[PodKey, Wait]:
         """What the replicas wait for that may not leave yet."""
         cluster = self._cluster
@@ -89,7 +94,8 @@ class Drains:
         cluster = self._cluster
         now = cluster.snapshot.now
         balancers = load_balancers.wait_of(cluster, drain)
-        if not drain.waiting and balancers is None:
+        kept = self._ending.kept.get(drain.node.name)
+        if not drain.waiting and balancers is None and kept is None:
             return None
         due = list[Pod]()
         waits = list[Wait]()
@@ -97,6 +103,7 @@ class Drains:
             wait = hand_over.wait_of(cluster, drain, pod) if hand_over.is_released(pod) else self._turns.get(pod.key)
             wait = wait or turns.wait_of_unready(cluster, drain, pod)
             wait = wait or load_balancers.wait_of_pod(cluster, drain, pod)
+            wait = wait or self._ending.wait_of(drain, pod)
             if wait is None:
                 due.append(pod)
             else:
@@ -108,7 +115,7 @@ class Drains:
             *(hand_over.begin(cluster, drain, pod) for pod in handed),
             *(wait.action for wait in waits if wait.action is not None),
         )
-        waits = [*delays.waits_for_pods(cluster, drain, due), *waits, *filter(None, [balancers])]
+        waits = [*delays.waits_for_pods(cluster, drain, due), *waits, *filter(None, [balancers, kept])]
         deadline = drain.departure.deadline
         times = (
             *draining.check_times(drain.departure, drain.waiting, now),

@@ -1,0 +1,92 @@
+"""Charges PodDisruptionBudgets for pods that end with their machine, without an eviction.
+
+A budget's status goes on counting such a pod until Kubernetes notices. Its allowance would be spent twice meanwhile.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection
+
+from agent.core.cluster import ClusterState
+from agent.core.lifecycle import load_balancers
+from agent.core.lifecycle.draining import Drain, Wait
+from agent.core.scheduling.pods import budgets_of, is_active
+from agent.model.kubernetes import Pod, PodDisruptionBudget
+from agent.model.names import NodeName
+
+
+class EndingPods:
+    """The ready pods on machines that have ended or end now, and what has to wait for them."""
+
+    def __init__(self, cluster: ClusterState, drains: Collection[Drain]) -> None:
+        self._cluster = cluster
+        self._ending = defaultdict[str, list[NodeName]](list)
+        """The node of each such pod, by budget."""
+        self.kept = dict[NodeName, Wait]()
+        """The drained nodes that may not end yet."""
+        ended = {drain.node.name for drain in drains if _has_ended(cluster, drain)}
+        deleted = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
+        for name in sorted(ended | deleted):
+            self._charge(name)
+        for drain in sorted(drains, key=lambda one: (not one.departure.is_hurried, one.node.name)):
+            if drain.node.name in ended or not _ends_now(cluster, drain):
+                continue
+            if (budget := self._overspent(drain)) is not None:
+                self.kept[drain.node.name] = self._wait(budget)
+            else:
+                self._charge(drain.node.name)
+
+    def wait_of(self, drain: Drain, pod: Pod) -> Wait | None:
+        """Return a wait if another pod of this pod's budget is ending, else None."""
+        if not self._ending or not _serves(pod) or drain.departure.is_hurried:
+            return None
+        charged = (budget for budget in budgets_of(self._cluster, pod) if _key(budget) in self._ending)
+        return next((self._wait(budget) for budget in charged), None)
+
+    def _budgets_on(self, node: NodeName) -> list[PodDisruptionBudget]:
+        """Return the budgets of the pods that serve on the node, once for each pod."""
+        serving = filter(_serves, self._cluster.pods_on.get(node, ()))
+        return [budget for pod in serving for budget in budgets_of(self._cluster, pod)]
+
+    def _charge(self, node: NodeName) -> None:
+        for budget in self._budgets_on(node):
+            self._ending[_key(budget)].append(node)
+
+    def _overspent(self, drain: Drain) -> PodDisruptionBudget | None:
+        """Return a budget that cannot spare the node's pods besides those that end already, or None."""
+        budgets = self._budgets_on(drain.node.name) if not drain.departure.is_hurried else []
+        for budget in budgets:
+            spent = len(self._ending.get(_key(budget), ()))
+            if spent and spent + budgets.count(budget) > budget.disruptions_allowed:
+                return budget
+        return None
+
+    def _wait(self, budget: PodDisruptionBudget) -> Wait:
+        """Return the wait for the budget's ending pod. If that takes long, the drain of its node tells why."""
+        key = _key(budget)
+        return Wait(f"PodDisruptionBudget {key} still counts a pod that ends with node {self._ending[key][0]}")
+
+
+def _serves(pod: Pod) -> bool:
+    """Return whether the pod is ready. DaemonSet pods and mirror pods serve only their node, and do not count."""
+    return pod.ready and is_active(pod) and not (pod.is_daemon or pod.is_mirror)
+
+
+def _has_ended(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the node's machine has been terminated, or is shutting down."""
+    claim = drain.departure.claim
+    if claim is None:
+        return False
+    machine = cluster.machine_of(claim)
+    return claim.is_true("InstanceTerminating") or (machine is not None and not machine.alive)
+
+
+def _ends_now(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the node is drained, and has a machine that Joinery terminates next."""
+    claim = drain.departure.claim
+    if drain.waiting or claim is None or cluster.machine_of(claim) is None:
+        return False
+    return load_balancers.wait_of(cluster, drain) is None
+
+
+def _key(budget: PodDisruptionBudget) -> str:
+    return f"{budget.meta.namespace}/{budget.meta.name}"
