@@ -20,12 +20,14 @@ def replica(name, on, *, came_back=False):
     return pod(name, node=on, meta=about, ready=True, tolerations=(Toleration(operator="Exists"),))
 
 
-def two_drains(*pods, allowed=1, first=FIRST):
+def two_drains(*pods, allowed=1, first=FIRST, grace_seconds=None):
     """Return the plan for two deleted claims, and pods that share a budget."""
     claims, nodes = [], []
+    deadline = grace_seconds and NOW + timedelta(seconds=grace_seconds)
+    dated = {names.TERMINATION_TIMESTAMP: deadline.isoformat()} if deadline else {}
     for one in (FIRST, SECOND):
         own = claim(f"claim-{one.id}", instance=one, conditions=conditions("Launched", "Registered", "Initialized"))
-        claims.append(replace(own, meta=replace(own.meta, deleted_at=NOW)))
+        claims.append(replace(own, meta=replace(own.meta, deleted_at=NOW, annotations=dated)))
         marked = meta(one.id, labels={names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"})
         nodes.append(node(one, meta=marked, taints=(DISRUPTED,)))
     budget = PodDisruptionBudget(meta("web", namespace="default"), (), disruptions_allowed=allowed)
@@ -55,3 +57,9 @@ def test_a_pod_that_is_listed_as_ready_after_the_end_of_its_machine_keeps_the_ne
     ended = replace(FIRST, state="shutting-down")
     assert removals(two_drains(replica("b", SECOND.id), first=ended)) == [a.EvictPod]
     assert removals(two_drains(replica("a", on), replica("b", SECOND.id), first=ended)) == []
+
+
+@pytest.mark.parametrize(("grace_seconds", "ended"), [(91, 1), (90, 2)])
+def test_a_drained_node_waits_for_another_only_until_its_deadline(grace_seconds, ended):
+    pods = replica("a", FIRST.id, came_back=True), replica("b", SECOND.id, came_back=True)
+    assert removals(two_drains(*pods, grace_seconds=grace_seconds)) == [a.TerminateMachine] * ended

@@ -27,7 +27,7 @@ class EndingPods:
         deleted = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
         for name in sorted(ended | deleted):
             self._charge(name)
-        for drain in sorted(drains, key=lambda one: (not one.departure.is_hurried, one.node.name)):
+        for drain in sorted(drains, key=lambda one: (_may_wait(cluster, one), one.node.name)):
             if drain.node.name in ended or not _ends_now(cluster, drain):
                 continue
             if (budget := self._overspent(drain)) is not None:
@@ -53,7 +53,7 @@ class EndingPods:
 
     def _overspent(self, drain: Drain) -> PodDisruptionBudget | None:
         """Return a budget that cannot spare the node's pods besides those that end already, or None."""
-        budgets = self._budgets_on(drain.node.name) if not drain.departure.is_hurried else []
+        budgets = self._budgets_on(drain.node.name) if _may_wait(self._cluster, drain) else []
         for budget in budgets:
             spent = len(self._ending.get(_key(budget), ()))
             if spent and spent + budgets.count(budget) > budget.disruptions_allowed:
@@ -69,6 +69,12 @@ class EndingPods:
 def _serves(pod: Pod) -> bool:
     """Return whether the pod is ready. DaemonSet pods and mirror pods serve only their node, and do not count."""
     return pod.ready and is_active(pod) and not (pod.is_daemon or pod.is_mirror)
+
+
+def _may_wait(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the drain is in no hurry, and its deadline has not come."""
+    deadline = drain.departure.deadline
+    return not drain.departure.is_hurried and (deadline is None or cluster.snapshot.now < deadline)
 
 
 def _has_ended(cluster: ClusterState, drain: Drain) -> bool:
