@@ -21,8 +21,8 @@ class EndingPods:
         self._cluster = cluster
         self._ending = defaultdict[str, list[NodeName]](list)
         """The node of each such pod, by budget."""
-        self.kept = dict[NodeName, Wait]()
-        """The drained nodes that may not end yet."""
+        self.node_waits = dict[NodeName, Wait]()
+        """What each drained node waits for that may not end yet."""
         ended = {drain.node.name for drain in drains if _has_ended(cluster, drain)}
         deleted = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
         for name in sorted(ended | deleted):
@@ -31,7 +31,7 @@ class EndingPods:
             if drain.node.name in ended or not _ends_now(cluster, drain):
                 continue
             if (budget := self._overspent(drain)) is not None:
-                self.kept[drain.node.name] = self._wait(budget)
+                self.node_waits[drain.node.name] = self._wait(budget)
             else:
                 self._charge(drain.node.name)
 
