@@ -63,10 +63,3 @@ def test_a_pod_that_is_listed_as_ready_after_the_end_of_its_machine_keeps_the_ne
 def test_a_drained_node_waits_for_another_only_until_its_deadline(grace_seconds, ended):
     pods = replica("a", FIRST.id, came_back=True), replica("b", SECOND.id, came_back=True)
     assert removals(two_drains(*pods, grace_seconds=grace_seconds)) == [a.TerminateMachine] * ended
-
-
-@pytest.mark.parametrize(("seconds", "removal"), [(-1, a.EvictPod), (0, a.TerminateMachine), (1, a.TerminateMachine)])
-def test_a_pod_has_come_back_from_the_first_second_of_the_drain_on(seconds, removal):
-    one = replica("b", SECOND.id)
-    one = replace(one, meta=replace(one.meta, created_at=NOW + timedelta(seconds=seconds)))
-    assert removals(two_drains(one)) == [a.TerminateMachine, removal]

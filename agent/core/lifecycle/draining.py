@@ -106,13 +106,10 @@ def is_waited_for(pod: Pod, now: datetime) -> bool:
 
 
 def came_back(departure: Departure | None, pod: Pod) -> bool:
-    """Return whether the pod came during the drain, as the successor of a pod that tolerates the taint may.
-
-    Kubernetes gives times in whole seconds, and the first successor often comes in the drain's first second.
-    """
+    """Return whether the pod came during the drain, as the successor of a pod that tolerates the taint may."""
     began = departure.since if departure is not None else None
     created = pod.meta.created_at
-    return began is not None and created is not None and created >= began and (stays(pod) or is_pinned(departure, pod))
+    return began is not None and created is not None and created > began and (stays(pod) or is_pinned(departure, pod))
 
 
 def is_pinned(departure: Departure | None, pod: Pod) -> bool:
