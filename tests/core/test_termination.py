@@ -69,8 +69,11 @@ def test_plain_pods_go_before_daemons_and_critical_ones_last() -> None:
     assert evicted == ["daemon"]
 
 
-def test_a_pod_that_tolerates_every_taint_is_evicted_like_any_other() -> None:
-    (found,) = steps(world(pod("typha", node=ID, tolerations=(Toleration(operator="Exists"),))))
+def test_a_pod_that_tolerates_every_taint_is_evicted_once_its_successor_would_be_younger_than_the_drain() -> None:
+    typha = pod("typha", node=ID, tolerations=(Toleration(operator="Exists"),))
+    assert steps(after(0.9, typha)) == []
+    assert decide(after(0.9, typha)).next_at == NOW + timedelta(seconds=1)
+    (found,) = steps(after(1, typha))
     assert isinstance(found, a.EvictPod)
 
 

@@ -371,3 +371,7 @@ def test_no_replica_is_evicted_while_the_other_ends_with_its_machine():
     ended = next(one.at for one in happened if getattr(one, "instance", "") == "i-0000000000000000d")
     evicted = next(one.at for one in happened if getattr(one, "pod", "") == "default/typha-9")
     assert evicted > ended + 20, "the machine shuts down for 20 s"
+
+
+def test_a_replica_that_comes_back_in_the_first_second_of_a_saving_is_not_moved_again():
+    assert play(draw(1940772)._replace(seconds=30_000), until="moves-once").violations == []

@@ -31,6 +31,8 @@ EVICTED_AGAIN_AFTER = timedelta(minutes=5)
 """The least time for which a pod that came during the drain is left alone. Its successor may well come back too."""
 CORDON_SEEN = timedelta(seconds=2)
 """How long kube-scheduler may take to see a cordon."""
+TIMESTAMP_PRECISION = timedelta(seconds=1)
+"""Kubernetes dates objects in whole seconds."""
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -235,7 +237,7 @@ def is_evictable(drain: Drain, pod: Pod, now: datetime) -> bool:
     if is_pinned(drain.departure, pod) and not pod.goes_with_node:
         return False
     due = deletion_time(drain.departure, pod)
-    return now >= (_evicted_again_at(drain.departure, pod) or now) and (due is None or now < due)
+    return now >= (_earliest_eviction(drain.departure, pod) or now) and (due is None or now < due)
 
 
 def deletion_requested_at(pod: Pod, now: datetime) -> datetime:
@@ -251,26 +253,30 @@ def check_times(departure: Departure, waiting: Sequence[Pod], now: datetime) -> 
     yield departure.deadline
     for pod in waiting:
         yield deletion_time(departure, pod)
-        yield _evicted_again_at(departure, pod)
+        yield _earliest_eviction(departure, pod)
         if pod.meta.deleted_at is not None:
             yield pod.meta.deleted_at + STUCK_AFTER
         elif (until := protected_until(pod, now)) is not None and until.year < MAXYEAR:
             yield until
 
 
-def _evicted_again_at(departure: Departure, pod: Pod) -> datetime | None:
-    """Return from when on a pod that came during the drain is evicted, or None for any other pod.
+def _earliest_eviction(departure: Departure, pod: Pod) -> datetime | None:
+    """Return the earliest time to evict a pod whose successor may come back to the node, or None for any other pod.
 
-    The pause doubles with each pod that comes back. One that came with the cordon waits until its successor, should
-    it come back too, is known to be pinned.
+    The first eviction waits until the successor's creation time will show that it came back. After that, the pause
+    doubles with each successor.
     """
     created = pod.meta.created_at
     began = departure.since
-    if created is None or began is None or created < began:
+    if created is None or began is None:
         return None
     if came_back(departure, pod):
         return created + max(EVICTED_AGAIN_AFTER, created - began)
-    return departure.cordoned_at and departure.cordoned_at + 2 * CORDON_SEEN
+    if stays(pod):
+        return began + TIMESTAMP_PRECISION
+    if created >= began and departure.cordoned_at is not None:
+        return departure.cordoned_at + 2 * CORDON_SEEN
+    return None
 
 
 def _tier(pod: Pod) -> int:

@@ -22,7 +22,7 @@ class EndingPods:
         self._ending = defaultdict[str, list[NodeName]](list)
         """The node of each such pod, by budget."""
         self.node_waits = dict[NodeName, Wait]()
-        """What each drained node waits for that may not end yet."""
+        """The wait of each drained node whose end would overspend a budget."""
         ended = {drain.node.name for drain in drains if _has_ended(cluster, drain)}
         deleted = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
         for name in sorted(ended | deleted):

@@ -94,8 +94,8 @@ class Drains:
         cluster = self._cluster
         now = cluster.snapshot.now
         balancers = load_balancers.wait_of(cluster, drain)
-        budget = self._ending.node_waits.get(drain.node.name)
-        if not drain.waiting and balancers is None and budget is None:
+        for_budget = self._ending.node_waits.get(drain.node.name)
+        if not drain.waiting and balancers is None and for_budget is None:
             return None
         due = list[Pod]()
         waits = list[Wait]()
@@ -115,7 +115,7 @@ class Drains:
             *(hand_over.begin(cluster, drain, pod) for pod in handed),
             *(wait.action for wait in waits if wait.action is not None),
         )
-        waits = [*delays.waits_for_pods(cluster, drain, due), *waits, *filter(None, [balancers, budget])]
+        waits = [*delays.waits_for_pods(cluster, drain, due), *waits, *filter(None, [balancers, for_budget])]
         deadline = drain.departure.deadline
         times = (
             *draining.check_times(drain.departure, drain.waiting, now),
