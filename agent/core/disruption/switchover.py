@@ -1,8 +1,8 @@
 """Cordons nodes that only a PodDisruptionBudget keeps, because some operators open their budget at that sign.
 
 CloudNativePG and Zalando's operator then switch over, Longhorn lets go of a node without data, and Strimzi restarts a
-pod whose eviction was refused. Nothing is bought meanwhile. If the budget opens, the node goes like any other. If not,
-it is uncordoned, and left alone for hours.
+pod whose eviction was refused. No replacement is bought meanwhile. If the budget opens, the node goes like any other.
+If not, it is uncordoned, and left alone for hours.
 """
 
 from collections import Counter, defaultdict
