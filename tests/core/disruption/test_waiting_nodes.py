@@ -86,6 +86,18 @@ def test_only_one_node_at_a_time_is_cordoned_for_an_operator():
     assert len(of_kind(world(*nodes, pdbs=(guard(),)), a.CordonNode)) == 1
 
 
+def test_the_cordon_for_an_operator_buys_no_replacement_but_the_spare_room_that_it_takes():
+    one = own(1, small("primary"), expire_after_seconds=1)
+    pools = (replace(ANY, headroom=(Headroom(1, amounts("100m", "100Mi")),)),)
+    assert decide(world(one, pools=pools, pdbs=(guard(),))).launches == ()
+
+    node = annotated(replace(one.node, unschedulable=True), **{names.CORDONED_AT: NOW.isoformat()})
+    cordoned = one._replace(node=node)
+    assert decide(world(cordoned, pdbs=(guard(),))).launches == ()
+    (launch,) = decide(world(cordoned, pools=pools, pdbs=(guard(),))).launches
+    assert launch.pods == ("joinery-system/headroom-workers-0-0",)
+
+
 def runner(days=0):
     return small("runner", restart_policy="Never", started_at=NOW - timedelta(days=days, minutes=1))
 
