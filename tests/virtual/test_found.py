@@ -375,3 +375,7 @@ def test_no_replica_is_evicted_while_the_other_ends_with_its_machine():
 
 def test_a_replica_that_comes_back_in_the_first_second_of_a_saving_is_not_moved_again():
     assert play(draw(1940772)._replace(seconds=30_000), until="moves-once").violations == []
+
+
+def test_a_node_that_goes_first_takes_replicas_whose_successors_have_outgrown_the_room_elsewhere():
+    assert play(draw(1960252), until="workloads-keep-a-ready-pod").violations == []

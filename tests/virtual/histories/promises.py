@@ -208,7 +208,16 @@ def is_ordered(truth: Truth, pod: Json) -> bool:
     pool = truth.pool_of(node)
     is_scarce = "replicas" in pool["spec"] or label(truth.claims[node], names.CAPACITY_TYPE) == "reserved"
     must_go = is_scarce or node in truth.run.by_hand or truth.is_closed(pool, HOUR)
-    return must_go and not truth.has_room_elsewhere(truth.tenants(node) or [pod], node)
+    successors = [successor_of(truth, one) for one in truth.tenants(node) or [pod]]
+    return must_go and not truth.has_room_elsewhere(successors, node)
+
+
+def successor_of(truth: Truth, pod: Json) -> Json:
+    """Return the pod with the requests that its workload's template has now."""
+    workload = truth.run.land.deployments.get(label(pod, "app"))
+    if workload is None:
+        return pod
+    return pod | {"spec": pod["spec"] | {"containers": workload.pod()["spec"]["containers"]}}
 
 
 @promise(at=h.Evicted)
