@@ -1,6 +1,6 @@
 """Nodes that would have to go although something on them has no other place: what holds them, and what they hold."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -9,9 +9,10 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
+from agent.model.constraints import Requirement
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Budget, Condition
-from agent.model.plan import DecisionSettings, Plan
+from agent.model.plan import DecisionSettings, Memory, Plan
 from tests.build import NOW, node_class
 from tests.core.rules_disruption_helpers import ANY, HASHED, Own, going, kept, own, running, world
 from tests.core.stuck_nodes_helpers import HOUR, full, with_local_volume
@@ -52,6 +53,23 @@ def test_where_brakes_let_only_one_node_be_bought_one_drifted_node_is_replaced()
     none = decide(world(*old, limits=DecisionSettings(max_nodes=8)))
     assert going(none) == {}
     assert "has no place afterwards" in kept(none)
+
+
+SMALLER = (msgspec.structs.replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.large",)),)),)
+
+
+@pytest.mark.parametrize("due", [{"annotations": OLD}, {"expire_after_seconds": 1}], ids=["drifted", "expired"])
+@pytest.mark.parametrize(
+    ("max_nodes", "launched", "goes"), [(4, (), True), (3, (), False), (4, (NOW - timedelta(seconds=5),), False)]
+)
+def test_a_node_that_needs_more_replacements_than_a_minute_allows_begins_with_a_whole_minute(
+    due: dict[str, Any], max_nodes: int, launched: tuple[datetime, ...], goes: bool
+) -> None:
+    large = own(1, *(running(name, cpu="1200m") for name in "abc"), kind="t3.xlarge", **due)
+    limits = DecisionSettings(launches_per_minute=2, max_nodes=max_nodes)
+    plan = decide(world(large, pools=SMALLER, limits=limits, memory=Memory(launches=launched)))
+    assert (len(going(plan)), len(plan.launches)) == ((1, 2) if goes else (0, 0))
+    assert ("maxNodes" in kept(plan)) == (max_nodes == 3)
 
 
 def test_an_expired_node_with_a_disposable_volume_goes_and_the_plan_says_what_is_lost() -> None:

@@ -379,3 +379,7 @@ def test_a_replica_that_comes_back_in_the_first_second_of_a_saving_is_not_moved_
 
 def test_a_node_that_goes_first_takes_replicas_whose_successors_have_outgrown_the_room_elsewhere():
     assert play(draw(1960252), until="workloads-keep-a-ready-pod").violations == []
+
+
+def test_a_node_expires_although_its_pods_need_more_launches_than_a_minute_allows():
+    assert play(draw(1970230)).violations == []

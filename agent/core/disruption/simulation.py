@@ -129,8 +129,17 @@ def simulate(
             hold = None if has_new_target else held_as_last_target(cluster, c, [one.node.name for one in going])
             if hold := hold or _held_by_rival(cluster, c, before, new):
                 stuck.setdefault(c.claim.name, Stuck(hold, passes=True))
+    if stuck and len(new) == settings.launches_per_minute > 0 and _may_be_replaced_in_steps(going, code):
+        # No later minute allows more launches. Provisioning buys the rest, and each pod waits for its place.
+        unpaced = msgspec.structs.replace(settings, launches_per_minute=UNBRAKED["launches_per_minute"])
+        stuck = simulate(cluster, msgspec.structs.replace(inputs, limits=unpaced), before, going, code).stuck
     refusals = (*robbed, *(r for r in refused.values() if r is not None))
     return Simulation(Replacement(result, new), stuck, refusals, frozenset(refused))
+
+
+def _may_be_replaced_in_steps(going: Sequence[Candidate], code: ReasonCode) -> bool:
+    """Return whether a single node may go before all its replacements are launched. Savings and gangs need them all."""
+    return len(going) == 1 and not going[0].gangs and not policy_of(code).is_saving
 
 
 def _is_bought_afterwards(cluster: ClusterState, refusal: Refusal | None, code: ReasonCode) -> bool:
