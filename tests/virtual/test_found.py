@@ -383,3 +383,13 @@ def test_a_node_that_goes_first_takes_replicas_whose_successors_have_outgrown_th
 
 def test_a_node_expires_although_its_pods_need_more_launches_than_a_minute_allows():
     assert play(draw(1970230)).violations == []
+
+
+def test_the_replicas_of_a_large_node_move_to_small_ones_as_the_launch_rate_provides_them():
+    steps = [step(0, "launchesPerMinute", value=1), step(0, "one_type", only="t3.xlarge")]
+    steps += [step(10, "web", replicas=3, cpu="1200m"), step(600, "one_type", only="t3.medium")]
+    happened = []
+    played = play(History(1, 2400, steps), prepare=lambda daemon: daemon.world.record.listeners.append(happened.append))
+    assert played.violations == []
+    story = [type(one) for one in happened if isinstance(one, Launched | Evicted | Terminated) and 600 <= one.at < 2400]
+    assert story == [*[Launched, Evicted] * 3, Terminated]
