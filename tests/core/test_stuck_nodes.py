@@ -70,6 +70,7 @@ def test_a_node_that_needs_more_replacements_than_a_minute_allows_begins_with_a_
     plan = decide(world(large, pools=SMALLER, limits=limits, memory=Memory(launches=launched)))
     assert (len(going(plan)), len(plan.launches)) == ((1, 2) if goes else (0, 0))
     assert ("maxNodes" in kept(plan)) == (max_nodes == 3)
+    assert ("launchesPerMinute allows only 2 new nodes in a minute" in kept(plan)) == bool(launched)
 
 
 def test_an_expired_node_with_a_disposable_volume_goes_and_the_plan_says_what_is_lost() -> None:

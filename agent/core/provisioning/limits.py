@@ -25,7 +25,7 @@ from agent.model.ec2 import InstanceType, offering_key
 from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import PoolName
 from agent.model.quantity import format_amount, format_rounded
-from agent.model.reasons import Reason
+from agent.model.reasons import Reason, count
 
 MINUTE: Final = timedelta(minutes=1)
 NODES: Final = "nodes"
@@ -109,9 +109,7 @@ class Usage(msgspec.Struct):
             return Reason("MaxNodes", sentence)
         if len(self.launches) >= settings.launches_per_minute:
             self._rate_limited = True
-            sentence = (
-                f"{len(self.launches)} nodes were launched in the last minute, as many as launchesPerMinute allows"
-            )
+            sentence = f"launchesPerMinute allows only {count(settings.launches_per_minute, 'new node')} in a minute"
             return Reason("LaunchRate", sentence)
         return None
 
