@@ -129,7 +129,8 @@ def simulate(
             hold = None if has_new_target else held_as_last_target(cluster, c, [one.node.name for one in going])
             if hold := hold or _held_by_rival(cluster, c, before, new):
                 stuck.setdefault(c.claim.name, Stuck(hold, passes=True))
-    if stuck and len(new) == settings.launches_per_minute > 0 and _may_be_replaced_in_steps(going, code):
+    uses_whole_rate = bool(new) and len(new) == settings.launches_per_minute
+    if stuck and uses_whole_rate and _may_be_replaced_in_steps(going, code):
         # No later minute allows more launches. Provisioning buys the rest, and each pod waits for its place.
         unpaced = msgspec.structs.replace(settings, launches_per_minute=UNBRAKED["launches_per_minute"])
         stuck = simulate(cluster, msgspec.structs.replace(inputs, limits=unpaced), before, going, code).stuck
