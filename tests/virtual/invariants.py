@@ -20,6 +20,8 @@ TOKEN_SECONDS = 180.0
 """How long the published token may be dead before that is a fault: the daemon looks at it each minute."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 3600.0
 """Between purchases for the same pods: twice as long after each that was in vain."""
+ROW_ENDS = 2 * LONGEST_PAUSE
+"""After so many seconds without a purchase for the same pods, earlier failures no longer count as in a row."""
 UNDER_WAY = 15.0
 """How long a write may take that was decided on before."""
 UNFENCED = ("events", "leases", "secrets", "selfsubjectreviews")
@@ -260,6 +262,8 @@ def pauses_kept(history: Sequence[h.Record], _: Bounds) -> Found:
                 if last + UNDER_WAY < record.claimed < last + pause - 1 and not record.skewed:
                     late = record.claimed - last
                     yield record.at, f"{record.instance} was bought for {need} {late:.0f} s after {tries} in vain"
+                if record.claimed > last + ROW_ENDS:
+                    failed.pop(need, None)
         elif isinstance(record, h.Ready) and record.instance in bought:
             for need in bought.pop(record.instance).needs:
                 failed.pop(need, None)

@@ -33,3 +33,13 @@ def test_a_purchase_during_a_pause_is_found_unless_an_edit_cancelled_the_first_l
         history.append(h.Launched(f"i-{at}", "", "", 2, 0, 0, needs=("web",), claimed=at, at=at))
         history.append(h.GivenUp(f"i-{at}", at=at + 880))
     assert [at for at, _ in pauses_kept(sorted(history, key=lambda record: record.at), None)] == early
+
+
+@pytest.mark.parametrize(("gap", "early"), [(7100, 1), (7300, 0)])
+def test_failures_count_as_in_a_row_unless_nothing_is_bought_for_two_hours(gap, early):
+    """Four machines fail, the last after a gap. The fifth is bought 20 s later, and the fourth pause is 40 s."""
+    history = []
+    for at in (900, 1800, 2700, 3580 + gap, 4480 + gap):
+        history.append(h.Launched(f"i-{at}", "", "", 2, 0, 0, needs=("web",), claimed=at, at=at))
+        history.append(h.GivenUp(f"i-{at}", at=at + 880))
+    assert len(list(pauses_kept(history, None))) == early
