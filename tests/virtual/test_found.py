@@ -393,3 +393,13 @@ def test_the_replicas_of_a_large_node_move_to_small_ones_as_the_launch_rate_prov
     assert played.violations == []
     story = [type(one) for one in happened if isinstance(one, Launched | Evicted | Terminated) and 600 <= one.at < 2400]
     assert story == [*[Launched, Evicted] * 3, Terminated]
+
+
+def test_a_dead_node_is_repaired_although_no_node_joins_in_the_zone_of_its_pods_volume():
+    steps = [step(0, "registrationTimeoutSeconds"), step(309, "ebs_volume")]
+    steps += [step(436, "zone_fails", old_nodes_too=True)]
+    assert play(History(1980366, 12600, steps)).violations == []
+
+
+def test_a_pod_whose_zone_gets_no_nodes_keeps_no_other_pod_on_an_unhealthy_node():
+    assert play(draw(1980366)).violations == []

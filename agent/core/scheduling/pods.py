@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from agent.core import backoffs
 from agent.core.cluster import ClusterState
 from agent.core.local_volumes import LocalVolume
 from agent.core.scheduling.marks import mark_of
@@ -145,15 +146,28 @@ def needs_place(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether room must be found for the pod when its node is removed.
 
     That is so if the pod can be evicted and has an owner that will recreate it. On an unhealthy node, it need not be
-    evictable. Always False for expendable pods, for pods that must finish where they are, and for pods whose local
-    volume is given up with the node.
+    evictable. Always False for expendable pods, for pods that must finish where they are, for pods whose local volume
+    is given up with the node, and for terminating pods that a repair no longer waits for.
     """
     if not pod.owner_kind or is_expendable(cluster.snapshot, pod) or must_finish(cluster.snapshot, pod):
         return False
     if any(volume.is_disposable for volume in local_volumes_of(cluster, pod)):
         return False
-    # A repair deletes the pods that may not be evicted, within minutes.
-    return pod.node_name in cluster.unhealthy or may_be_evicted(cluster, pod)
+    if pod.node_name in cluster.unhealthy:  # a repair deletes even protected pods, within minutes
+        return not _is_down_after_failed_replacement(cluster, pod)
+    return may_be_evicted(cluster, pod)
+
+
+def _is_down_after_failed_replacement(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod is terminating on a node that is not being drained, and whose replacement has failed.
+
+    The next repair does not wait for such a pod: if its zone gets no nodes, it would hold up all the others. Room for
+    it is bought once the drain has begun.
+    """
+    claim = cluster.claim_of(pod.node_name or "")
+    if claim is None or claim.meta.deleted_at is not None or pod.meta.deleted_at is None:
+        return False
+    return backoffs.last(cluster.snapshot, backoffs.BackoffKind.REPLACEMENT, claim.name) is not None
 
 
 def local_volumes_of(cluster: ClusterState, pod: Pod) -> list[LocalVolume]:

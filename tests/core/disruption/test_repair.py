@@ -181,6 +181,25 @@ def test_after_a_failed_replacement_the_next_one_waits() -> None:
     assert gone(sick(), pools=POOLS, approvals=after_failed_replacement(sick().claim)) == {}
 
 
+@pytest.mark.parametrize(
+    ("terminates", "has_failed", "waits"), [(False, False, 1), (True, False, 1), (False, True, 1), (True, True, 0)]
+)
+def test_after_a_failed_replacement_a_repair_does_not_wait_for_a_terminating_pod(terminates, has_failed, waits):
+    about = meta("db-0", namespace="default", deleted_at=NOW if terminates else None)
+    one = sick(pod={"meta": about, "owner_kind": "StatefulSet"})
+    failed = {"approvals": after_failed_replacement(one.claim), "now": NOW + timedelta(minutes=11)}
+    plan = decide(world(one, pools=POOLS, **(failed if has_failed else {})))
+    (repair,) = (action for action in plan.actions if isinstance(action, DisruptNode))
+    assert (repair.reason.code, len(repair.waits_for), len(plan.launches)) == ("Unhealthy", waits, waits)
+
+
+def test_a_terminating_pod_gets_room_once_the_drain_of_the_next_repair_has_begun() -> None:
+    about = meta("db-0", namespace="default", deleted_at=NOW)
+    one = marked(sick(pod={"meta": about, "owner_kind": "StatefulSet"}), deleted_at=NOW)
+    (launch,) = decide(world(one, pools=POOLS, approvals=after_failed_replacement(one.claim))).launches
+    assert launch.pods == ("default/db-0",)
+
+
 def test_a_problem_of_a_node_that_looks_ready_is_told_before_it_is_due() -> None:
     (notice,) = decide(world(sick(minutes=10), pools=POOLS)).notices
     assert (notice.name, notice.reason.code) == (sick().node.name, "NodeUnhealthy")
