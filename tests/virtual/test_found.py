@@ -403,3 +403,7 @@ def test_a_dead_node_is_repaired_although_no_node_joins_in_the_zone_of_its_pods_
 
 def test_a_pod_whose_zone_gets_no_nodes_keeps_no_other_pod_on_an_unhealthy_node():
     assert play(draw(1980366)).violations == []
+
+
+def test_conflicts_are_retried_ever_more_slowly_while_a_watch_stalls():
+    assert play(draw(1990132)._replace(seconds=1800), until="calls-are-paced").violations == []

@@ -81,6 +81,9 @@ _REVIEW = "certificate/"
 FIRST_REST = timedelta(seconds=1)
 LONGEST_REST = timedelta(minutes=1)
 DENIED_REST = timedelta(minutes=1)
+FIRST_CONFLICT_REST = timedelta(milliseconds=200)
+LONGEST_CONFLICT_REST = timedelta(seconds=2)
+"""A conflict usually ends with the next event of a watch, so its back-off stays short. It grows if the watch stalls."""
 LEAVING_REST = timedelta(seconds=2)
 """How long an evicted or deleted pod is left alone, so that it is not evicted again before the watch shows it going."""
 OPENING_REST = timedelta(seconds=0.5)
@@ -95,10 +98,11 @@ OVERTAKEN = (kube.Conflict, kube.AlreadyExists, kube.NotFound, kube.Expired)
 
 @dataclass
 class Rest:
-    """An object's back-off: how often its actions have failed in a row, and when the next may start."""
+    """An object's back-off: when its next action may start, and how many failures or conflicts it had in a row."""
 
     failures: int
     until: datetime
+    conflicts: int = 0
 
 
 @dataclass
@@ -274,9 +278,7 @@ class Actor:
         except Fenced as error:
             log.info("effect.fenced", object=display_name(action), action=type(action).__name__, reason=str(error))
         except OVERTAKEN as error:
-            self._back_off(rests, timedelta(milliseconds=200))
-            self._failures.add(action, error, self.context.clock())
-            log.debug("effect.overtaken", object=display_name(action), action=type(action).__name__, error=str(error))
+            self._record_conflict(action, error)
         except RETRYABLE as error:
             self._record_failure(action, error, getattr(error, "retry_after_seconds", None))
         except HOPELESS as error:
@@ -296,6 +298,15 @@ class Actor:
                     self._rests.pop(rests, None)
             return True
         return False
+
+    def _record_conflict(self, action: Action, error: Exception) -> None:
+        """Record that an action was decided on an outdated object, and make that object back off briefly."""
+        rests = backoff_key(action)
+        with self._lock:
+            conflicts = self._rests[rests].conflicts + 1 if rests in self._rests else 1
+        self._back_off(rests, doubled(FIRST_CONFLICT_REST, LONGEST_CONFLICT_REST, conflicts), conflicts=conflicts)
+        self._failures.add(action, error, self.context.clock())
+        log.debug("effect.overtaken", object=display_name(action), action=type(action).__name__, error=str(error))
 
     def _record_failure(self, action: Action, error: Exception, least_seconds: float | None) -> None:
         """Log a failed action, and make its object back off for at least ``least_seconds``.
@@ -325,9 +336,9 @@ class Actor:
             reason = Reason(event_reason(action), f"{about}{error}")
             self.context.events.publish(kind, name, reason, uid=_uid_of(action, name), warning=True)
 
-    def _back_off(self, key: str, duration: timedelta, failures: int = 0) -> None:
+    def _back_off(self, key: str, duration: timedelta, failures: int = 0, conflicts: int = 0) -> None:
         with self._lock:
-            self._rests[key] = Rest(failures, self.context.clock() + duration)
+            self._rests[key] = Rest(failures, self.context.clock() + duration, conflicts)
 
 
 def _turn(action: Action) -> tuple[int, int]:
