@@ -12,12 +12,15 @@ from agent.model import names
 from agent.model.quantity import parse_resources
 from tests.virtual import workloads
 from tests.virtual.invariants import Violation
-from tests.virtual.kubernetes import NODES, PODS, Json, path_of
+from tests.virtual.kubernetes import NODES, PODS, POOLS, Json, path_of
 from tests.virtual.land import requests_of
 from tests.virtual.record import is_true
 from tests.virtual.world import World
 
 LABEL = "scheduling.x-k8s.io/pod-group"
+BUFFERS = "apis/autoscaling.x-k8s.io/v1beta1/capacitybuffers"
+SPARE = workloads.Deployment("spare", cpu="1", memory="512Mi", selector={"role": "worker"})
+"""The pods for which the histories ask for spare room."""
 LOOK_SECONDS = 20.0
 SLACK_SECONDS = 120.0
 """Time for the daemon to start again, win the Lease, store the pause and delete the claims."""
@@ -164,7 +167,7 @@ class HalfSets:
         world.fibers.after(LOOK_SECONDS, self._look)
 
     def _waiting_claims(self) -> dict[str, tuple[str, Json]]:
-        """Return the claims that run no pod and were bought for a gang that has not started, each with that gang."""
+        """Return the claims that have no other use and were bought for a gang that has not started, with that gang."""
         pods = self._world.cluster.items(PODS)
         gang_of = {f"default/{pod['metadata']['name']}": pod["metadata"]["labels"].get(LABEL) for pod in pods}
         bound = [pod for pod in pods if "nodeName" in pod["spec"]]
@@ -175,6 +178,23 @@ class HalfSets:
             meta = claim["metadata"]
             keys = msgspec.json.decode(meta.get("annotations", {}).get(names.PODS, "[]"))
             gangs = {gang_of.get(key) for key in keys} - started
-            if gangs and "deletionTimestamp" not in meta and claim.get("status", {}).get("nodeName") not in used:
+            node = claim.get("status", {}).get("nodeName")
+            if gangs and "deletionTimestamp" not in meta and node not in used and not self._is_headroom(node, bound):
                 waiting[meta["name"]] = min(map(str, gangs)), claim
         return waiting
+
+    def _is_headroom(self, name: str | None, bound: list[Json]) -> bool:
+        """Return whether the other nodes have less spare room than CapacityBuffers and pools ask for."""
+        cluster = self._world.cluster
+        asked = [buffer["spec"] for buffer in cluster.items(BUFFERS)]
+        for pool in cluster.items(POOLS):
+            asked += msgspec.json.decode(pool["metadata"].get("annotations", {}).get(names.HEADROOM, "[]"))
+        missing, spare = sum(one["replicas"] for one in asked), SPARE.pod()
+        for node in cluster.items(NODES):
+            if node["metadata"]["name"] != name and workloads.admits(node, spare):
+                free = parse_resources(node["status"]["allocatable"])
+                for pod in (pod for pod in bound if pod["spec"]["nodeName"] == node["metadata"]["name"]):
+                    free -= requests_of(pod)
+                while missing and requests_of(spare).fits_in(free):
+                    missing, free = missing - 1, free - requests_of(spare)
+        return name is not None and missing > 0

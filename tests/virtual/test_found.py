@@ -407,3 +407,7 @@ def test_a_pod_whose_zone_gets_no_nodes_keeps_no_other_pod_on_an_unhealthy_node(
 
 def test_conflicts_are_retried_ever_more_slowly_while_a_watch_stalls():
     assert play(draw(1990132)._replace(seconds=1800), until="calls-are-paced").violations == []
+
+
+def test_a_node_that_was_bought_for_a_gang_stays_as_the_only_room_for_a_capacity_buffer():
+    assert play(draw(2000551)._replace(seconds=12_000), until="half-sets-go").violations == []

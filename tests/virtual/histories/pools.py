@@ -10,13 +10,13 @@ from agent.model import names
 from agent.model.ec2 import Image
 from tests.virtual import baking
 from tests.virtual.cloud import RESERVATION, TYPES, ZONES
+from tests.virtual.gangs import SPARE
 from tests.virtual.histories.controllers import IN_DEFAULT
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import DAY, HOUR, feature, setting
 from tests.virtual.kubernetes import NODES, POOLS
 from tests.virtual.land import Joining, condition
 from tests.virtual.websites import name_target_group
-from tests.virtual.workloads import Deployment
 from tests.virtual.world import POOL
 
 setting("maxNodes", 0.15, 3, 2, 5, 8)
@@ -151,8 +151,7 @@ def headroom(run, replicas):
 
 @feature(0.05, replicas=(1, 3, 0))
 def capacity_buffer(run, replicas):
-    template = Deployment("spare", cpu="1", memory="512Mi", selector={"role": "worker"}).pod()
-    run.cluster.put(f"{IN_DEFAULT}/podtemplates/spare", {"metadata": {}, "template": template})
+    run.cluster.put(f"{IN_DEFAULT}/podtemplates/spare", {"metadata": {}, "template": SPARE.pod()})
     path = "/apis/autoscaling.x-k8s.io/v1beta1/namespaces/default/capacitybuffers/spare"
     run.cluster.put(path, {"metadata": {}, "spec": {"podTemplateRef": {"name": "spare"}, "replicas": replicas}})
     run.later(3 * DAY, lambda: run.cluster.remove(path))

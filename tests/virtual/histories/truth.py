@@ -325,7 +325,7 @@ class Truth:
     @cached_property
     def is_room_wanted(self) -> bool:
         """Whether free room may have a use: as room ahead of need, or for a gang or a request that waits."""
-        buffers = self.run.cluster.items("apis/autoscaling.x-k8s.io/v1beta1/capacitybuffers")
+        buffers = self.run.cluster.items(gangs.BUFFERS)
         headroom = any(annotation(pool, names.HEADROOM) for pool in self.pools.values())
         return bool(buffers or headroom or self.waiting_requests or any(map(is_in_gang, self.pending)))
 
