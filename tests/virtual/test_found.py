@@ -4,7 +4,7 @@ import pytest
 
 from tests.virtual.cloud import ZONES
 from tests.virtual.histories import History, draw, play, step
-from tests.virtual.history import Evicted, Launched, PodDeleted, Terminated
+from tests.virtual.history import Evicted, Launched, PodDeleted, Said, Terminated
 from tests.virtual.kubernetes import CLAIMS
 from tests.virtual.record import is_true, reason_of
 
@@ -411,3 +411,14 @@ def test_conflicts_are_retried_ever_more_slowly_while_a_watch_stalls():
 
 def test_a_node_that_was_bought_for_a_gang_stays_as_the_only_room_for_a_capacity_buffer():
     assert play(draw(2000551)._replace(seconds=12_000), until="half-sets-go").violations == []
+
+
+def test_a_node_that_is_deleted_while_it_has_no_claim_is_drained_and_counts_as_no_failed_launch():
+    steps = [step(721, "slow_shutdown", seconds=10800), step(724, "website"), step(15064, "claims_vanish")]
+    history = History(2010528, 18240, [*steps, step(15147, "deleted_by_hand", node=1, what="node")])
+    happened = []
+    played = play(history, prepare=lambda daemon: daemon.world.record.listeners.append(happened.append))
+    assert played.violations == []
+    said = " ".join(one.text for one in happened if isinstance(one, Said))
+    assert "was deleted by hand" in said
+    assert "did not join" not in said

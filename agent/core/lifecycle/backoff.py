@@ -201,8 +201,11 @@ def _ended_unused(cluster: ClusterState, claim: NodeClaim) -> bool:
         return False
     if claim.provider_id is None and cluster.machine_of(claim) is None:
         return False
-    ready = ready_since(claim)
-    return ready is None or ends - ready < STEADY
+    if (ready := ready_since(claim)) is not None:
+        return ends - ready < STEADY
+    # A rebuilt claim can end before it records that its node has long been ready.
+    node = cluster.node_of(claim) if names.ADOPT in claim.meta.annotations else None
+    return node is None or names.INITIALIZED not in node.meta.labels
 
 
 def _end_time(claim: NodeClaim) -> datetime | None:

@@ -60,8 +60,13 @@ class Truth:
         self.run, self.now, self.settings = run, run.now, run.world.settings
         self.nodes, self.pools = run.cluster.objects[NODES], run.cluster.objects[POOLS]
         self.pods = run.cluster.items(PODS)
-        self.claims = {c.get("status", {}).get("nodeName") or name_of(c): c for c in run.cluster.items(CLAIMS)}
+        self.claims = {self._node_of(claim) or name_of(claim): claim for claim in run.cluster.items(CLAIMS)}
         """By the name of their node, or by their own while they have none."""
+
+    def _node_of(self, claim: Json) -> str | None:
+        """Return the name of a claim's node. A rebuilt claim that is deleted at once never gets it in its status."""
+        adopted = annotation(claim, names.ADOPT) if is_deleted(claim) else None
+        return claim.get("status", {}).get("nodeName") or (adopted if adopted in self.nodes else None)
 
     @cached_property
     def status(self) -> Fleet | None:
