@@ -17,9 +17,19 @@ T = TypeVar("T")
 Json = dict[str, Any]
 
 
+LIKE_THE_API_SERVER = {
+    "403": ("UnauthorizedOperation", 403),
+    "409": ("IncorrectState", 400),
+    "429": ("RequestLimitExceeded", 503),
+    "500": ("InternalError", 500),
+}
+"""EC2's code and HTTP status for a mishap that is named by the API server's status."""
+
+
 def refused(code: str, message: str, action: str) -> ClientError:
     """An error as botocore raises it."""
-    about = {"Error": {"Code": code, "Message": message}, "ResponseMetadata": {"HTTPStatusCode": 400}}
+    code, status = LIKE_THE_API_SERVER.get(code, (code, 400))
+    about = {"Error": {"Code": code, "Message": message}, "ResponseMetadata": {"HTTPStatusCode": status}}
     return ClientError(cast("Any", about), action)
 
 
