@@ -443,3 +443,16 @@ def test_when_the_pool_and_the_class_are_deleted_in_the_middle_of_a_bake_nothing
         world.cluster.remove(f"/{POOLS}/{POOL}")
         world.cluster.remove(f"/{CLASSES}/{CLASS}")
         assert (settled(world), world.images.leftovers(set())) == ([], [])
+
+
+def test_a_snapshot_is_deleted_within_an_hour_after_the_right_to_do_so_is_back() -> None:
+    with baking() as world:
+        until(world, "Baked")
+        (image,) = world.images.own()
+        world.images.is_denied = lambda action: action == "DeleteSnapshot"
+        del world.images.images[image.id]
+        world.run(HOUR / 2)
+        assert image.snapshot in world.images.snapshots
+        world.images.is_denied = lambda _: False
+        world.run(HOUR)
+        assert image.snapshot not in world.images.snapshots

@@ -35,7 +35,7 @@ _REFUSALS: Final = (aws.Denied, aws.Invalid, aws.Gone, aws.CapacityUnavailable)
 class RemovalRefused(aws.Retryable):
     """EC2 refuses to remove an image or snapshot, for example because somebody has protected it."""
 
-    retry_after_seconds = 86_400.0
+    retry_after_seconds = 3600.0
 
 
 @effect
@@ -98,7 +98,7 @@ def delete_snapshot(context: EffectContext, action: a.DeleteSnapshot) -> None:
 
 @contextmanager
 def _removing(context: EffectContext, resource_id: str) -> Iterator[None]:
-    """Record the removal of an image or snapshot if the block succeeds. If EC2 refuses, try again in a day."""
+    """Record the removal of an image or snapshot if the block succeeds. If EC2 refuses, try again in an hour."""
     try:
         yield
     except aws.NoCredentials:
