@@ -422,3 +422,7 @@ def test_a_node_that_is_deleted_while_it_has_no_claim_is_drained_and_counts_as_n
     said = " ".join(one.text for one in happened if isinstance(one, Said))
     assert "was deleted by hand" in said
     assert "did not join" not in said
+
+
+def test_a_pool_closes_although_its_last_pods_would_fit_on_another_of_its_nodes():
+    assert play(draw(2030686)._replace(seconds=4000), until="workloads-keep-a-ready-pod").violations == []

@@ -103,7 +103,8 @@ class Truth:
 
     def has_room_elsewhere(self, pods: list[Json], node: str) -> bool:
         """Return whether all the pods fit on one node that stays."""
-        for other in (name for name in self.nodes if name != node):
+        closed = {name for pool in self.pools.values() if self.is_closed(pool) for name in self.of_pool(pool)}
+        for other in self.nodes.keys() - closed - {node}:
             there = self.on(other)
             if all(self.fits(self.nodes[other], pod, there + pods[:number]) for number, pod in enumerate(pods)):
                 return True
