@@ -12,7 +12,7 @@ from agent.model import names
 from agent.model.quantity import parse_resources
 from tests.virtual import workloads
 from tests.virtual.invariants import Violation
-from tests.virtual.kubernetes import NODES, PODS, POOLS, Json, path_of
+from tests.virtual.kubernetes import NODES, PODS, POOLS, Cluster, Json, path_of
 from tests.virtual.land import requests_of
 from tests.virtual.record import is_true
 from tests.virtual.world import World
@@ -179,22 +179,23 @@ class HalfSets:
             keys = msgspec.json.decode(meta.get("annotations", {}).get(names.PODS, "[]"))
             gangs = {gang_of.get(key) for key in keys} - started
             node = claim.get("status", {}).get("nodeName")
-            if gangs and "deletionTimestamp" not in meta and node not in used and not self._is_headroom(node, bound):
+            is_unused = "deletionTimestamp" not in meta and node not in used
+            if gangs and is_unused and not is_headroom_short_without(self._world.cluster, node, bound):
                 waiting[meta["name"]] = min(map(str, gangs)), claim
         return waiting
 
-    def _is_headroom(self, name: str | None, bound: list[Json]) -> bool:
-        """Return whether the other nodes have less spare room than CapacityBuffers and pools ask for."""
-        cluster = self._world.cluster
-        asked = [buffer["spec"] for buffer in cluster.items(BUFFERS)]
-        for pool in cluster.items(POOLS):
-            asked += msgspec.json.decode(pool["metadata"].get("annotations", {}).get(names.HEADROOM, "[]"))
-        missing, spare = sum(one["replicas"] for one in asked), SPARE.pod()
-        for node in cluster.items(NODES):
-            if node["metadata"]["name"] != name and workloads.admits(node, spare):
-                free = parse_resources(node["status"]["allocatable"])
-                for pod in (pod for pod in bound if pod["spec"]["nodeName"] == node["metadata"]["name"]):
-                    free -= requests_of(pod)
-                while missing and requests_of(spare).fits_in(free):
-                    missing, free = missing - 1, free - requests_of(spare)
-        return name is not None and missing > 0
+
+def is_headroom_short_without(cluster: Cluster, name: str | None, bound: list[Json]) -> bool:
+    """Return whether the other nodes have less spare room than CapacityBuffers and pools ask for."""
+    asked = [buffer["spec"] for buffer in cluster.items(BUFFERS)]
+    for pool in cluster.items(POOLS):
+        asked += msgspec.json.decode(pool["metadata"].get("annotations", {}).get(names.HEADROOM, "[]"))
+    missing, spare = sum(one["replicas"] for one in asked), SPARE.pod()
+    for node in cluster.items(NODES):
+        if node["metadata"]["name"] != name and workloads.admits(node, spare):
+            free = parse_resources(node["status"]["allocatable"])
+            for pod in (pod for pod in bound if pod["spec"]["nodeName"] == node["metadata"]["name"]):
+                free -= requests_of(pod)
+            while missing and requests_of(spare).fits_in(free):
+                missing, free = missing - 1, free - requests_of(spare)
+    return name is not None and missing > 0

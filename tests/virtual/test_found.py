@@ -426,3 +426,7 @@ def test_a_node_that_is_deleted_while_it_has_no_claim_is_drained_and_counts_as_n
 
 def test_a_pool_closes_although_its_last_pods_would_fit_on_another_of_its_nodes():
     assert play(draw(2030686)._replace(seconds=4000), until="workloads-keep-a-ready-pod").violations == []
+
+
+def test_a_drifted_node_keeps_the_pools_headroom_while_the_subnets_are_full():
+    assert play(draw(2041230)).violations == []

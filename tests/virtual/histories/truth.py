@@ -341,6 +341,13 @@ class Truth:
         jobs = queue.jobs.values() if queue else ()
         return [job.name for job in jobs if not job.is_admitted and "Failed" not in queue.conditions(job.name)]
 
+    def _keeps_headroom(self, name: str) -> bool:
+        """Return whether the node has spare room that is asked for, and that the other nodes lack."""
+        bound = [pod for node in self.nodes for pod in self.on(node) if not self.is_expendable(pod)]
+        own = [pod for pod in bound if pod["spec"]["nodeName"] == name]
+        has_room = self.fits(self.nodes[name], gangs.SPARE.pod(), own)
+        return has_room and gangs.is_headroom_short_without(self.run.cluster, name, bound)
+
     def _pool_keepers(self, name: str, reason: str) -> Iterator[str]:
         pool = self.pool_of(name)
         others = {node: claim for node, claim in self.of_pool(pool).items() if node != name}
@@ -353,6 +360,8 @@ class Truth:
             offerings = [(kind, capacity) for kind, _, capacity in self.offerings(pool)]
             if not offerings or not all(self.is_within_caps(pool, [one]) for one in offerings):
                 yield "a static pool that cannot buy"
+        if reason in {"Drifted", "Expired"} and not any(self.offerings(pool)) and self._keeps_headroom(name):
+            yield "headroom for which EC2 has no other machine"
         if reason == "Expired":
             return
         windows = (b for b in pool["spec"]["disruption"]["budgets"] if "schedule" in b and self.is_within(b, MINUTE))
