@@ -76,6 +76,11 @@ class Policy(NamedTuple):
         """Whether the node goes only to save money. terminationGracePeriod never applies then."""
         return self.urgency is Urgency.SAVING
 
+    @property
+    def deadline_name(self) -> str:
+        """What ends the wait for the node's pods, as messages call it."""
+        return "terminationGracePeriod" if self.ends_at is None else "EC2's deadline"
+
 
 DELETED: Final = "Deleted"
 POOL_DELETED: Final = "PoolDeleted"

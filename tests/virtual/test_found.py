@@ -134,6 +134,11 @@ def test_a_budget_that_keeps_a_node_until_its_maintenance_is_a_warning():
     assert violations(50 * 3600, *steps) == []
 
 
+def test_work_that_keeps_a_node_from_its_maintenance_for_days_is_a_warning():
+    steps = [step(10, "work", owner="", seconds=3 * 86400, cpu="1500m"), step(300, "maintenance")]
+    assert violations(50 * 3600, *steps) == []
+
+
 def test_longhorn_is_asked_to_let_go_of_a_silent_node():
     assert play(draw(801036), until="nodes-go").violations == []
 

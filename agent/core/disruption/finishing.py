@@ -15,14 +15,14 @@ from agent.core.disruption.closing import Closed
 from agent.core.disruption.drift import Drifted
 from agent.core.disruption.emptiness import Empty
 from agent.core.disruption.expiration import Expired
-from agent.core.disruption.holds import OF_THE_POOL, HoldKind, holds, opens_when_asked
+from agent.core.disruption.holds import OF_THE_POOL, HoldKind, hold_deadline, holds, opens_when_asked
 from agent.core.disruption.interruption import Maintenance, Rebalance
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.simulation import SCARCE
 from agent.core.disruption.static import Static
 from agent.core.disruption.underutilization import Underutilized
-from agent.core.lifecycle.delays import KEPT_TOO_LONG, when_finished
+from agent.core.lifecycle.delays import may_never_end, when_finished
 from agent.model import names
 from agent.model.actions import SetFinishing
 from agent.model.kubernetes import Pod
@@ -133,18 +133,17 @@ def _working_or_tainted_nodes(planning: Planning) -> Iterator[Candidate]:
     """Yield the nodes that have pods which must finish, and the nodes that have the finishing taint.
 
     Skips a node if this plan disrupts it, or if such a pod has run for so long that it may never end. That node is
-    paid for anyway, so it takes new pods, unless terminationGracePeriod is going to end it.
+    paid for anyway, so it takes new pods, unless a deadline is going to end it.
     """
-    long_ago = planning.cluster.snapshot.now - KEPT_TOO_LONG
     for c in planning.candidates:
-        is_old = any(pod.started_at is not None and pod.started_at < long_ago for pod in c.unfinished)
-        is_endless = is_old and not (c.claim.termination_grace_seconds is not None and _is_due(planning, c))
+        is_endless = may_never_end(c.unfinished, planning.cluster.snapshot.now) and not _has_deadline(planning, c)
         if (c.unfinished or c.is_finishing) and c.claim.name not in planning.gone and not is_endless:
             yield c
 
 
-def _is_due(planning: Planning, c: Candidate) -> bool:
-    return any(method.why(planning.cluster, c) for method in WAITING if not policy_of(method.reason).is_saving)
+def _has_deadline(planning: Planning, c: Candidate) -> bool:
+    cluster = planning.cluster
+    return any(hold_deadline(cluster, c, method.reason) and method.why(cluster, c) for method in WAITING)
 
 
 def _is_disrupted_later(
@@ -165,8 +164,8 @@ def _is_disrupted_later(
 
 
 def _blocked_by_work(candidate: Candidate, reason: ReasonCode, until: datetime | None) -> Blocked:
-    """Return why a tainted node stays. ``until`` is when terminationGracePeriod begins to end the wait, if ever."""
+    """Return why a tainted node stays. ``until`` is when a deadline begins to end the wait, if ever."""
     sentence = f"it {when_finished(candidate.unfinished)}; until then it takes no new pods"
     if until is not None:
-        sentence += f"; terminationGracePeriod lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
+        sentence += f"; {policy_of(reason).deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
     return Blocked(candidate.node.name, reason, f"Pod {candidate.unfinished[0].key}", sentence, until, HoldKind.WORK)

@@ -135,12 +135,11 @@ def holds(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> It
         applies = rule.lowest <= policy.urgency <= rule.highest and not (rule.yields_to_order and policy.is_ordered)
         if not applies or (hold := rule.find(cluster, candidate)) is None:
             continue
-        deadline = _deadline(cluster, candidate, reason) if rule.ends_at_deadline else None
+        deadline = hold_deadline(cluster, candidate, reason) if rule.ends_at_deadline else None
         if deadline is None:
             yield hold
         elif cluster.snapshot.now < (end := deadline - time_to_drain(candidate)):
-            cause = "terminationGracePeriod" if policy.ends_at is None else "EC2's deadline"
-            limit = f"; {cause} ends that wait at {_format_time(deadline, cluster.snapshot.now)}"
+            limit = f"; {policy.deadline_name} ends that wait at {_format_time(deadline, cluster.snapshot.now)}"
             yield Hold(hold.blocker, hold.message + limit, min(end, hold.until or end), hold.kind)
 
 
@@ -151,14 +150,14 @@ def drain_deadline(cluster: ClusterState, candidate: Candidate, reason: ReasonCo
     """
     grace = candidate.claim.termination_grace_seconds
     rest = time_to_drain(candidate)
-    deadline = _deadline(cluster, candidate, reason)
+    deadline = hold_deadline(cluster, candidate, reason)
     if grace is None or deadline is None or timedelta(seconds=grace) <= rest or policy_of(reason).due_at is None:
         return None
     is_overridden = any(rule.ends_at_deadline and rule.find(cluster, candidate) for rule in RULES)
     return max(deadline, cluster.snapshot.now + rest / 2) if is_overridden else None
 
 
-def _deadline(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> datetime | None:
+def hold_deadline(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> datetime | None:
     """Return when EC2's deadline or terminationGracePeriod stops pods from keeping the node, or None if none does.
 
     The period counts from when the node became due, or from the start of work that came later. If the reason has no

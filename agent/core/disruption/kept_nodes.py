@@ -12,7 +12,7 @@ from agent.core.disruption.emptiness import Empty
 from agent.core.disruption.holds import HoldKind, held_by_annotation, holds, lasting_hold
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.underutilization import Underutilized
-from agent.core.lifecycle.delays import KEPT_TOO_LONG, kept_notice
+from agent.core.lifecycle.delays import KEPT_TOO_LONG, kept_notice, may_never_end
 from agent.model import names
 from agent.model.plan import Notice
 from agent.model.reasons import Blocked, Reason, ReasonCode
@@ -36,7 +36,8 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
     cluster = planning.cluster
     long_ago = cluster.snapshot.now - KEPT_TOO_LONG
     blocked = {(one.node, one.reason): one for one in reversed(planning.blocked)}
-    urgent = {b.node: b for b in planning.blocked if _is_urgent(cluster, b)}
+    endless = {c.node.name for c in planning.candidates if may_never_end(c.unfinished, cluster.snapshot.now)}
+    urgent = {b.node: b for b in planning.blocked if _is_urgent(cluster, b, has_endless_work=b.node in endless)}
     for c in planning.candidates:
         name = c.node.name
         if sentence := _why_dead_node_stays(planning, c) or _why_it_should_go(name, urgent.get(name)):
@@ -55,18 +56,18 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
         yield kept_notice(cluster, c.claim, c.node, due, f"{found[0].message}. {remove}{silence}")
 
 
-def _is_urgent(cluster: ClusterState, blocked: Blocked) -> bool:
+def _is_urgent(cluster: ClusterState, blocked: Blocked, *, has_endless_work: bool) -> bool:
     """Return whether a person should know at once what keeps the node.
 
     That includes protections which EC2's deadline will override. A PodDisruptionBudget first gets its switchover, and
-    work has until the deadline is near.
+    work has until the deadline is near, unless it may never end.
     """
     policy = policy_of(blocked.reason)
     claim = cluster.claim_of(blocked.node)
     is_asked = claim is not None and backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, claim.name)
     is_near = blocked.until is not None and blocked.until - cluster.snapshot.now < KEPT_TOO_LONG
     is_protected = blocked.kind == HoldKind.PROTECTED_POD or (blocked.kind in _BUDGETS and bool(is_asked))
-    is_protected |= blocked.kind == HoldKind.WORK and is_near
+    is_protected |= blocked.kind == HoldKind.WORK and (is_near or has_endless_work)
     return policy.is_told_at_once and (blocked.kind in _URGENT or (is_protected and policy.ends_at is not None))
 
 

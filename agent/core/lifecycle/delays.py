@@ -39,11 +39,16 @@ def when_finished(work: Sequence[Pod]) -> str:
     return f"goes when {count(len(work), 'pod')} {'have' if others else 'has'} finished ({named})"
 
 
+def may_never_end(work: Sequence[Pod], now: datetime) -> bool:
+    """Return whether one of the pods has run for ``KEPT_TOO_LONG``."""
+    return any(now - (pod.started_at or now) >= KEPT_TOO_LONG for pod in work)
+
+
 def endless_work_advice(work: Sequence[Pod], now: datetime) -> str:
     """Return a clause about how to give up the pod that has run longest, if that is very long. Otherwise return ""."""
-    pod = min(work, key=lambda pod: pod.started_at or now)
-    if now - (pod.started_at or now) < KEPT_TOO_LONG:
+    if not may_never_end(work, now):
         return ""
+    pod = min(work, key=lambda pod: pod.started_at or now)
     return (
         f"; pod {pod.key} has run for {duration((now - (pod.started_at or now)).total_seconds())}, and if it may be "
         f"evicted: kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.SAFE_TO_EVICT}=true"

@@ -151,11 +151,27 @@ def test_maintenance_is_like_drift_until_its_last_hour_and_forgotten_afterwards(
     assert gone(tied(one)) == {}
 
 
-@pytest.mark.parametrize(("days", "told"), [(14, []), (1, ["NodeKept"])])
-def test_work_that_maintenance_will_soon_end_is_a_warning(days, told):
-    start = {names.MAINTENANCE: (NOW + timedelta(days=days)).isoformat()}
-    one = own(1, small("train", owner_kind="EphemeralRunner", restart_policy="Never"), annotations=start)
-    assert [notice.reason.code for notice in decide(world(one)).notices if notice.warning] == told
+def working_before_maintenance(days_left, days_run):
+    """Return the plan for a node with maintenance ahead, whose work shares it with a pod that could move."""
+    start = {names.MAINTENANCE: (NOW + timedelta(days=days_left)).isoformat()}
+    work = replace(runner(), started_at=NOW - timedelta(days=days_run))
+    return decide(world(own(1, work, running("web"), annotations=start)))
+
+
+@pytest.mark.parametrize(("days_left", "days_run", "told"), [(14, 1, []), (1, 1, ["NodeKept"]), (14, 3, ["NodeKept"])])
+def test_work_is_a_warning_if_maintenance_is_near_or_it_may_never_end(days_left, days_run, told):
+    warnings = [notice.reason for notice in working_before_maintenance(days_left, days_run).notices if notice.warning]
+    assert [warning.code for warning in warnings] == told
+    assert any(names.SAFE_TO_EVICT in warning.message for warning in warnings) == (days_run > 2)
+
+
+@pytest.mark.parametrize("days_left", [14, 0.125])
+@pytest.mark.parametrize("days_run", [1, 3])
+def test_a_node_whose_work_may_last_until_its_maintenance_takes_no_new_pods(days_left, days_run):
+    plan = working_before_maintenance(days_left, days_run)
+    assert [one.reason.code for one in plan.actions if isinstance(one, a.SetFinishing)] == ["Maintenance"]
+    [blocked] = plan.blocked
+    assert "it takes no new pods; EC2's deadline lets its drain begin at" in blocked.message
 
 
 def test_a_deleted_pool_keeps_a_node_with_data_and_a_deleted_claim_does_not():
