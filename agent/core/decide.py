@@ -17,6 +17,7 @@ from agent.core.disruption import recommendations
 from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.holds import Hold, lasting_hold
 from agent.core.disruption.recent_moves import evicted_requests, failed_moves, moves_past_replacements, recent_moves
+from agent.core.health import UNHEALTHY
 from agent.core.lifecycle import backoff, claims, fixed_drains, holds, load_balancers, node_pools, orphans, termination
 from agent.core.lifecycle.certificate_requests import reviews
 from agent.core.lifecycle.memory import next_memory
@@ -244,7 +245,11 @@ def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     is_stopped = machine is not None and machine.state == "stopped"
     if is_stopped and node is not None and (hold := lasting_hold(cluster, node, is_dead=True)) is not None:
         return _kept(node, f"the instance of node {node.name} is stopped. Start it again: it is not replaced", hold)
-    return claims.next_trial_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
+    step = claims.next_trial_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
+    is_given_up = any(isinstance(one, DeleteClaim) and one.reason.code == UNHEALTHY for one in step.actions)
+    if is_given_up and node is not None and (hold := lasting_hold(cluster, node)) is not None:
+        return _kept(node, f"node {node.name} does not start. Mend its machine: it is not replaced", hold)
+    return step
 
 
 def _end_step(cluster: ClusterState, drains: termination.Drains, claim: NodeClaim) -> claims.Step:

@@ -143,6 +143,10 @@ def test_longhorn_is_asked_to_let_go_of_a_silent_node():
     assert play(draw(801036), until="nodes-go").violations == []
 
 
+def test_a_silent_node_whose_claim_is_rebuilt_keeps_its_last_replica():
+    assert play(draw(2070162)._replace(seconds=3600), until="data-stays").violations == []
+
+
 def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started():
     assert play(draw(900149)._replace(seconds=4200), until="workloads-keep-a-ready-pod").violations == []
 

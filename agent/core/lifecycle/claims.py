@@ -384,11 +384,15 @@ def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
 def _initialization_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Step:
     """Return the step that marks the node as initialized, if it is ready for pods.
 
-    Otherwise the step waits, or deletes the claim if the node has taken too long.
+    Otherwise the step waits, or deletes the claim if the node has taken too long. A node that was initialized under a
+    claim that got lost stays so, even if it is down now: repair decides about it, with all its protections.
     """
-    if (missing := initialization_blocker(cluster, claim, node)) is not None:
+    if names.ADOPT in claim.meta.annotations and names.INITIALIZED in node.meta.labels:
+        reason = Reason("Initialized", f"node {node.name} was initialized before its NodeClaim was rebuilt")
+    elif (missing := initialization_blocker(cluster, claim, node)) is not None:
         return _wait_or_give_up(cluster, claim, node, missing.message)
-    reason = Reason("Initialized", f"node {node.name} is ready for pods")
+    else:
+        reason = Reason("Initialized", f"node {node.name} is ready for pods")
     return Step((InitializeNode(reason=reason, claim=target(claim.meta), node=target(node.meta)),))
 
 
@@ -447,12 +451,12 @@ def initialization_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) 
 def _wait_or_give_up(cluster: ClusterState, claim: NodeClaim, node: Node, missing: str) -> Step:
     """Return the step for a node that is not initialized yet: wait, or delete its claim after ``NEVER_READY``.
 
-    The claim is never deleted if node repair is disabled, or if the node has a local volume, or is Ready and runs
-    workload pods. ``missing`` describes the problem for the message, such as "is not ready".
+    The claim is never deleted if node repair is disabled, or if the node is Ready and runs workload pods. ``missing``
+    describes the problem for the message, such as "is not ready".
     """
     since = node.ready_since if node.ready != "True" else claim.changed_at("Registered")
     used = node.ready == "True" and any(map(is_reschedulable, cluster.pods_on.get(node.name, ())))
-    if since is None or used or node.name in cluster.local_volumes or not cluster.snapshot.settings.repair:
+    if since is None or used or not cluster.snapshot.settings.repair:
         return Step()
     if cluster.snapshot.now < since + NEVER_READY:
         return Step(next_at=since + NEVER_READY)
