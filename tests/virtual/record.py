@@ -301,11 +301,12 @@ class Recorder:
                 yield tolerated, _seconds(one["lastTransitionTime"]) + tolerated
 
     def _created(self, pod: Json) -> None:
-        """Note whether a new pod replaces an evicted one."""
-        owner, meta = _owner(pod), pod["metadata"]
+        """Note whether a new pod replaces an evicted one. A StatefulSet's pod may have the name of one that did."""
+        owner, key = _owner(pod), "{namespace}/{name}".format_map(pod["metadata"])
+        self._moved.pop(key, None)
         waiting = [at for at in self._evicted.pop(owner, []) if self.now - at < REPLACED_WITHIN]
         if owner and waiting:
-            self._moved[f"{meta['namespace']}/{meta['name']}"], *self._evicted[owner] = waiting
+            self._moved[key], *self._evicted[owner] = waiting
 
     def _pod_deleted(self, key: str) -> h.PodDeleted:
         pod = self._cluster.objects[PODS].get(key)

@@ -147,6 +147,10 @@ def test_a_silent_node_whose_claim_is_rebuilt_keeps_its_last_replica():
     assert play(draw(2070162)._replace(seconds=3600), until="data-stays").violations == []
 
 
+def test_a_pod_that_a_statefulset_makes_again_after_an_outage_has_not_just_moved():
+    assert play(draw(2080327), until="moves-once").violations == []
+
+
 def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started():
     assert play(draw(900149)._replace(seconds=4200), until="workloads-keep-a-ready-pod").violations == []
 
