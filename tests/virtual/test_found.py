@@ -151,6 +151,10 @@ def test_a_pod_that_a_statefulset_makes_again_after_an_outage_has_not_just_moved
     assert play(draw(2080327), until="moves-once").violations == []
 
 
+def test_a_drain_may_be_long_for_a_slow_pod_that_was_on_the_node_for_a_minute():
+    assert play(draw(2091048)._replace(seconds=15_000), until="drains-end").violations == []
+
+
 def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started():
     assert play(draw(900149)._replace(seconds=4200), until="workloads-keep-a-ready-pod").violations == []
 

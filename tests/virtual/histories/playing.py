@@ -87,16 +87,19 @@ class Judge:
                 truth = Truth(self._run)
                 self._break(name, truth, one.find(truth, record))
 
-    def _changed(self, collection: str, kind: str, claim: Json) -> None:
+    def _changed(self, collection: str, kind: str, one: Json) -> None:
         run = self._run
-        if collection == CLAIMS and kind != GONE and (reason := reason_of(claim)):
+        if collection == PODS and (node := one["spec"].get("nodeName")):  # it may come and go between two looks
+            grace = one["spec"].get("terminationGracePeriodSeconds", 30)
+            run.longest_grace[node] = max(grace, run.longest_grace[node])
+        if collection == CLAIMS and kind != GONE and (reason := reason_of(one)):
             self.reasons.add(reason)
-            node = claim["status"].get("nodeName")
+            node = one["status"].get("nodeName")
             is_rolled = reason in {"Expired", "Drifted"} and node in run.cluster.objects[NODES]
             if reason == "Maintenance" or (is_rolled and reason in Truth(run).due(node)):
                 run.busy_at = run.now
-            if reason == "Unhealthy" and is_deleted(claim):
-                run.repaired.add(name_of(claim))
+            if reason == "Unhealthy" and is_deleted(one):
+                run.repaired.add(name_of(one))
 
     def _break(self, name: str, truth: Truth, wrong: Wrong) -> None:
         for subject, sentence in wrong:
