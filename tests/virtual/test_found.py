@@ -155,6 +155,10 @@ def test_a_drain_may_be_long_for_a_slow_pod_that_was_on_the_node_for_a_minute():
     assert play(draw(2091048)._replace(seconds=15_000), until="drains-end").violations == []
 
 
+def test_a_job_with_retries_that_has_run_for_long_may_keep_a_large_node():
+    assert play(draw(2100172), until="bill-is-near-a-fresh-packing").violations == []
+
+
 def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started():
     assert play(draw(900149)._replace(seconds=4200), until="workloads-keep-a-ready-pod").violations == []
 

@@ -318,8 +318,10 @@ class Truth:
 
     def _pod_keepers(self, pod: Json, node: str, reason: str) -> Iterator[str]:
         has_failed = annotation(pod, NEVER_STARTS) and self.now - time_of(pod["metadata"]["creationTimestamp"]) > HOUR
-        is_late = has_failed and self.now - time_of(pod["status"].get("startTime", "9999-01-01T00:00:00Z")) > HOUR
-        if label(pod, FINAL) and not is_late:
+        age = self.now - time_of(pod["status"].get("startTime", "9999-01-01T00:00:00Z"))
+        is_late = has_failed and age > HOUR
+        is_long_job = owner_of(pod) == "Job" and pod["status"]["phase"] == "Running" and age >= 10 * MINUTE
+        if (label(pod, FINAL) and not is_late) or (is_long_job and reason in SAVINGS):
             yield f"the work of {name_of(pod)}"
         if annotation(pod, names.DO_NOT_DISRUPT) or annotation(pod, names.SAFE_TO_EVICT) == "false":
             yield f"an annotation of {name_of(pod)}"
