@@ -246,9 +246,9 @@ def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     if is_stopped and node is not None and (hold := lasting_hold(cluster, node, is_dead=True)) is not None:
         return _kept(node, f"the instance of node {node.name} is stopped. Start it again: it is not replaced", hold)
     step = claims.next_trial_step(cluster, claim) if claim.is_trial else claims.next_step(cluster, claim)
-    is_given_up = any(isinstance(one, DeleteClaim) and one.reason.code == UNHEALTHY for one in step.actions)
-    if is_given_up and node is not None and (hold := lasting_hold(cluster, node)) is not None:
-        return _kept(node, f"node {node.name} does not start. Mend its machine: it is not replaced", hold)
+    faults = [one.reason for one in step.actions if isinstance(one, DeleteClaim) and one.reason.code == UNHEALTHY]
+    if faults and node is not None and (hold := lasting_hold(cluster, node)) is not None:
+        return _kept(node, f"{faults[0].message}. Mend its machine: it is not replaced", hold)
     return step
 
 
