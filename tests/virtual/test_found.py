@@ -451,3 +451,9 @@ def test_a_pool_closes_although_its_last_pods_would_fit_on_another_of_its_nodes(
 
 def test_a_drifted_node_keeps_the_pools_headroom_while_the_subnets_are_full():
     assert play(draw(2041230)).violations == []
+
+
+def test_work_keeps_a_node_that_drifted_and_then_expired_no_longer_than_the_drifts_deadline():
+    steps = [step(0, "expiry", after="5h"), step(0, "grace_period", period="12h")]
+    steps += [step(374, "work", owner="EphemeralRunner", seconds=259200, cpu="1500m"), step(514, "drift")]
+    assert play(History(1, 14 * 3600, steps)).violations == []

@@ -13,7 +13,6 @@ class Closed(Method):
     """Disrupts the nodes of pools that are closed by their schedule, as many at a time as the budgets allow."""
 
     reason = "Closed"
-    yields_to_forced = False  # an expired node would wait for a replacement that the closed pool does not buy
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a sentence with the time when the node's pool opens again, or None if it is open."""

@@ -1,10 +1,12 @@
 """Decides which nodes to disrupt in this cycle, and plans their replacements.
 
 Each reason for disruption is a ``Method``, and they run in the order of ``METHODS``. Forced reasons always act. Of the
-voluntary reasons only the first that finds a node acts; the others wait for another cycle. The pods of a disrupted node
-are scheduled like pending pods, in the cluster without that node.
+voluntary reasons only the first that finds a node acts; the others wait for another cycle. A node that waits for a
+forced reason is still tried for the voluntary ones, except for savings. The pods of a disrupted node are scheduled like
+pending pods, in the cluster without that node.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
@@ -13,6 +15,7 @@ import msgspec
 
 from agent.core.backoffs import Backoffs
 from agent.core.cluster import ClusterState
+from agent.core.departures import policy_of
 from agent.core.disruption.candidates import Candidate, candidates, expires_at
 from agent.core.disruption.closing import Closed
 from agent.core.disruption.drift import Drifted
@@ -118,8 +121,10 @@ def plan_disruption(
         if not method.is_voluntary:
             _run_method(method, planning, left, parts)
         elif may_begin:
-            left = [c for c in left if not (method.yields_to_forced and c.claim.name in must)]
+            if policy_of(method.reason).is_saving:
+                left = [c for c in left if c.claim.name not in must]
             may_begin = not _run_method(method, planning, left, parts)
+    planning.blocked = _soonest_first(one for one in planning.blocked if one.node not in planning.gone)
     is_seen = snapshot.disrupt and snapshot.machines is not None
     cordons, not_opened = parts.run("switchovers", ((), {}), switchovers, planning) if is_seen else ((), {})
     kept = parts.run("nodes that are kept", (), lambda: tuple(kept_node_warnings(planning)))
@@ -155,6 +160,17 @@ def _run_method(method: Method, planning: Planning, left: Sequence[Candidate], p
     if parts.run(part, part, method.disrupt, planning, left) is not None:
         parts.run(part, None, method.fall_back, planning, left)
     return len(planning.actions) > before
+
+
+def _soonest_first(blocked: Iterable[Blocked]) -> list[Blocked]:
+    """Group the entries by node and blocker, and put the earliest end first in each group. Reports show the first."""
+    groups = defaultdict[tuple[str, str], list[Blocked]](list)
+    for one in blocked:
+        groups[one.node, one.blocker].append(one)
+    ordered = list[Blocked]()
+    for group in groups.values():
+        ordered += sorted(group, key=lambda one: (one.until is None, one.until))
+    return ordered
 
 
 def warnings(cluster: ClusterState, candidates: Iterable[Candidate]) -> tuple[Notice, ...]:

@@ -5,7 +5,6 @@ Nothing is evicted or launched in the meantime. So if the reason for the disrupt
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from datetime import datetime
 from typing import Final
 
 from agent.core.cluster import target
@@ -51,9 +50,9 @@ def finishing_actions(planning: Planning) -> tuple[SetFinishing, ...]:
     """
     cluster = planning.cluster
     wanted = {} if cluster.snapshot.approvals.paused else _nodes_to_taint(planning)
-    ends = {(one.node, one.reason): one.until for one in planning.blocked if one.kind == HoldKind.WORK}
+    ends = {one.node: one for one in reversed(planning.blocked) if one.kind == HoldKind.WORK and one.until is not None}
     working = ((c, why) for c, why in wanted.values() if c.unfinished)
-    told = {c.node.name: _blocked_by_work(c, why, ends.get((c.node.name, why))) for c, why in working}
+    told = {c.node.name: _blocked_by_work(c, why, ends.get(c.node.name)) for c, why in working}
     reasons = {method.reason for method in WAITING}
     planning.blocked = [*told.values(), *(b for b in planning.blocked if b.node not in told or b.reason not in reasons)]
     planning.unconsolidatable = tuple(b for b in planning.unconsolidatable if b.node not in told)
@@ -163,9 +162,10 @@ def _is_disrupted_later(
     return is_unchanged and (hold is None or hold.passes or hold.kind is HoldKind.REPLICAS)
 
 
-def _blocked_by_work(candidate: Candidate, reason: ReasonCode, until: datetime | None) -> Blocked:
-    """Return why a tainted node stays. ``until`` is when a deadline begins to end the wait, if ever."""
+def _blocked_by_work(candidate: Candidate, reason: ReasonCode, ending: Blocked | None) -> Blocked:
+    """Return why a tainted node stays. ``ending`` is the node's entry with the earliest deadline, if any has one."""
     sentence = f"it {when_finished(candidate.unfinished)}; until then it takes no new pods"
-    if until is not None:
-        sentence += f"; {policy_of(reason).deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
+    until = ending.until if ending is not None else None
+    if ending is not None:
+        sentence += f"; {policy_of(ending.reason).deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
     return Blocked(candidate.node.name, reason, f"Pod {candidate.unfinished[0].key}", sentence, until, HoldKind.WORK)

@@ -43,8 +43,6 @@ class Method(ABC):
     """
 
     reason: ReasonCode
-    yields_to_forced = True
-    """Whether a voluntary reason leaves a node alone to which a forced reason applies, even if that has to wait."""
 
     @property
     def is_voluntary(self) -> bool:

@@ -56,16 +56,12 @@ class Unhealthy(Method):
         """Replace as many unhealthy nodes as the budgets allow, starting with the node that has waited longest.
 
         Records in ``planning`` why the other unhealthy nodes stay.
-
-        The argument ``candidates`` is ignored because it lacks expired nodes. They need repair too: otherwise their
-        drain could hang forever.
         """
-        del candidates
         cluster = planning.cluster
         settings = planning.cluster.snapshot.settings
         sick = {node.name: found for node in cluster.snapshot.nodes if (found := health.problems(node, settings))}
         planning.times += [problem.due_at for found in sick.values() for problem in found]
-        due = [c for c in due_for_repair(cluster, planning.candidates) if c.claim.name not in planning.gone]
+        due = due_for_repair(cluster, candidates)
         braked = pools_too_unhealthy(cluster)
         holds = {c.claim.name: self.hold(cluster, c) or braked.get(c.pool.name) for c in due}
         free = [c for c in due if holds[c.claim.name] is None]

@@ -234,6 +234,5 @@ def _terminate(planning: Planning, candidate: Candidate, reason: Reason) -> None
     """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
     claim, node = candidate.claim, candidate.node
     planning.actions.append(DisruptNode(reason, target(claim.meta), target(node.meta), candidate.pool.name))
-    planning.blocked = [one for one in planning.blocked if one.node != node.name]
     planning.gone |= {claim.name, node.name}
     planning.budgets.take(candidate.pool)

@@ -222,3 +222,47 @@ def test_an_empty_node_that_was_to_take_a_moving_pod_waits_for_its_own_replaceme
         (launch.id,),
         (launch.draft.name,),
     )
+
+
+def expired_and_drifted(hours_ago, *pods, **about):
+    """Return the plan for a node that drifted that long ago, expired five hours later, and has two days' grace."""
+    drifted_at = NOW - timedelta(hours=hours_ago)
+    one = own(1, *pods, termination_grace_seconds=48 * 3600, expire_after_seconds=5 * 3600)
+    drift = Condition("Drifted", "True", "ByHand", "marked by hand", drifted_at)
+    born = replace(one.claim.meta, created_at=drifted_at)
+    claim = replace(one.claim, meta=born, conditions=(*one.claim.conditions, drift))
+    return decide(world(one._replace(claim=claim), **about))
+
+
+def disrupted(plan):
+    return [action.reason.code for action in plan.actions if isinstance(action, a.DisruptNode)]
+
+
+def test_an_expiry_does_not_put_off_the_deadline_of_an_earlier_drift():
+    waiting = expired_and_drifted(46, runner(days=3))
+    assert disrupted(waiting) == []
+    [blocked] = waiting.blocked
+    assert blocked.until == NOW + timedelta(hours=1)
+    due = expired_and_drifted(47.5, runner(days=3))
+    assert (disrupted(due), due.blocked) == (["Drifted"], ())
+
+
+def test_the_earliest_deadline_of_a_protected_pod_is_reported_first():
+    protected = annotated(small("web"), **{names.DO_NOT_DISRUPT: "true"})
+    ends = [(one.reason, one.until - NOW) for one in expired_and_drifted(46, protected).blocked]
+    assert ends == [("Drifted", timedelta(hours=1)), ("Expired", timedelta(hours=6))]
+
+
+def test_a_drift_that_the_budgets_forbid_does_not_shorten_the_grace_of_an_expired_node():
+    pools = (replace(ANY, budgets=(Budget(nodes="0"),)),)
+    assert disrupted(expired_and_drifted(49, runner(days=3), pools=pools)) == []
+    assert disrupted(expired_and_drifted(53, runner(days=3), pools=pools)) == ["Expired"]
+
+
+def test_an_expiry_does_not_hide_that_maintenance_will_end_a_nodes_work():
+    start = {names.MAINTENANCE: (NOW + timedelta(days=1)).isoformat()}
+    age = int((NOW - OLD).total_seconds())
+    plan = decide(world(own(1, runner(), annotations=start, expire_after_seconds=age - 60)))
+    assert [notice.reason.code for notice in plan.notices if notice.warning] == ["NodeKept"]
+    [blocked] = plan.blocked
+    assert "EC2's deadline lets its drain begin at" in blocked.message
