@@ -199,10 +199,13 @@ class ClusterState(msgspec.Struct, frozen=True):
         The instance ID comes from the claim's provider ID, or else from its adoption annotation. A claim with neither
         is matched by the UID in the instances' tags. A live instance is then preferred to a terminated one. A deleted
         claim whose provider ID was overwritten is matched so too, or its instance would outlive it.
+
+        The instance may have lost a tag, and must then not be terminated: see ``untagged_machine_of``.
         """
         if claim.provider_id is not None:
             listed = self.machine.get(InstanceId(claim.provider_id.rpartition("/")[2]))
-            if listed is not None or claim.meta.deleted_at is None or self.untagged_machine_of(claim) is not None:
+            listed = listed or self.untagged_machine_of(claim)
+            if listed is not None or claim.meta.deleted_at is None:
                 return listed
             return next((m for m in self.machines_of_claim.get(claim.uid, ()) if m.alive), None)
         if adopted := claim.meta.annotations.get(names.ADOPT):
@@ -216,7 +219,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         return machine is not None and (machine.alive or claim.provider_id is not None)
 
     def untagged_machine_of(self, claim: NodeClaim) -> Machine | None:
-        """Return the claim's instance if it runs and has lost a tag, else None. ``machine_of`` does not find it."""
+        """Return the claim's instance if it is alive and has lost a tag, else None."""
         return self.untagged.get(InstanceId((claim.provider_id or "").rpartition("/")[2])) if self.untagged else None
 
     def launch_error(self, name: str | None) -> str:
@@ -246,7 +249,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         stated = self.nodes_of_provider.get(claim.provider_id, ())
         wanted: str | None = claim.node_name or claim.provider_id.rpartition("/")[2]
         if not claim.node_name and self.snapshot.settings.node_name != "instance-id":
-            machine = self.machine_of(claim) or self.untagged_machine_of(claim)
+            machine = self.machine_of(claim)
             wanted = machine.private_dns if machine else None
         right = next((n for n in stated if n.name == wanted), None)
         return right, tuple(n for n in stated if n.name != wanted)

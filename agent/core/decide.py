@@ -262,7 +262,7 @@ def _end_step(cluster: ClusterState, drains: termination.Drains, claim: NodeClai
 def _hold_of_deleted(cluster: ClusterState, claim: NodeClaim) -> Hold | None:
     """Return what keeps the node of a deleted claim, or None."""
     departure = cluster.departure(claim)
-    machine = cluster.machine_of(claim) or cluster.untagged_machine_of(claim)
+    machine = cluster.machine_of(claim)
     node = cluster.node_of(claim)
     is_forced = departure is None or departure.policy.urgency is Urgency.FORCED or claim.interruption is not None
     if is_forced or node is None or machine is None or not machine.alive:

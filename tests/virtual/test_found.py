@@ -457,3 +457,8 @@ def test_work_keeps_a_node_that_drifted_and_then_expired_no_longer_than_the_drif
     steps = [step(0, "expiry", after="5h"), step(0, "grace_period", period="12h")]
     steps += [step(374, "work", owner="EphemeralRunner", seconds=259200, cpu="1500m"), step(514, "drift")]
     assert play(History(1, 14 * 3600, steps)).violations == []
+
+
+def test_an_instance_with_data_that_is_stopped_while_it_lacks_a_tag_is_kept():
+    steps = [step(213, "gang"), step(556, "tag_vanishes"), step(686, "local_volume")]
+    assert play(History(2120299, 5958, [*steps, step(889, "instance_dies", how="stopped")])).violations == []

@@ -69,10 +69,10 @@ def next_step(cluster: ClusterState, claim: NodeClaim) -> Step:
     """Return the next step of a claim that is not being deleted."""
     if claim.provider_id is None:
         return _launch_step(cluster, claim)
+    step = _launched_step(cluster, claim, cluster.machine_of(claim))
     untagged = cluster.untagged_machine_of(claim)
     if untagged is None:
-        return _launched_step(cluster, claim, cluster.machine_of(claim))
-    step = _launched_step(cluster, claim, untagged)
+        return step
     return msgspec.structs.replace(step, notices=(*step.notices, lost_tags_notice(cluster, claim, untagged)))
 
 

@@ -89,7 +89,7 @@ def _has_ended(cluster: ClusterState, drain: Drain) -> bool:
 def _ends_now(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node is drained, and has a machine that Joinery terminates next."""
     claim = drain.departure.claim
-    if drain.waiting or claim is None or cluster.machine_of(claim) is None:
+    if drain.waiting or claim is None or cluster.machine_of(claim) is None or cluster.untagged_machine_of(claim):
         return False
     return load_balancers.wait_of(cluster, drain) is None
 

@@ -184,7 +184,7 @@ def target_group_changes(cluster: ClusterState) -> tuple[SetTargetGroups, ...]:
         if not (named or joined) or not claim.is_true("Initialized") or claim.name in cluster.snapshot.busy:
             continue
         node = cluster.node_of(claim)
-        machine = cluster.machine_of(claim) or cluster.untagged_machine_of(claim)
+        machine = cluster.machine_of(claim)
         if node is None or machine is None or machine.state != "running":
             continue
         listed = {arn: machine.id in seen[arn].registered for arn in named if arn in seen and not seen[arn].fault}

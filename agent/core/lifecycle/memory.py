@@ -95,7 +95,6 @@ def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
             claim.uid
             and _expects_instance(claim)
             and not cluster.is_listed(claim)
-            and cluster.untagged_machine_of(claim) is None
             and (claim.provider_id or "").rpartition("/")[2] not in cluster.snapshot.unasked
             and _should_be_listed(cluster, claim)
         ):

@@ -266,3 +266,13 @@ def test_an_expiry_does_not_hide_that_maintenance_will_end_a_nodes_work():
     assert [notice.reason.code for notice in plan.notices if notice.warning] == ["NodeKept"]
     [blocked] = plan.blocked
     assert "EC2's deadline lets its drain begin at" in blocked.message
+
+
+@pytest.mark.parametrize("lost", [None, names.TAG_CLUSTER, names.TAG_CLUSTER_UID, names.TAG_MANAGED])
+def test_data_keeps_a_stopped_instance_also_if_it_has_lost_a_tag(lost):
+    one = own(1)
+    tags = {key: value for key, value in one.machine.tags.items() if key != lost}
+    one = one._replace(machine=replace(one.machine, state="stopped", tags=tags))
+    assert len(of_kind(world(one), a.DeleteClaim)) == 1
+    assert of_kind(world(tied(one)), a.DeleteClaim) == []
+    assert "NodeKept" in [notice.reason.code for notice in decide(world(tied(one))).notices]
