@@ -164,8 +164,9 @@ class Land:
         self.cluster.put(f"/{NODES}/{name}", {"metadata": {"labels": labels}, "spec": spec, "status": status})
 
     def make_ready(self, name: str, more: tuple[Json, ...] = ()) -> None:
-        """Its network is there: Ready, and the taint of it gone."""
-        self._set_ready(name, "True", more)
+        """Its network is there: Ready, and the taint of it gone. A silent kubelet cannot report that."""
+        if name not in self.silent:
+            self._set_ready(name, "True", more)
 
     def make_unready(self, name: str, status: str = "Unknown") -> None:
         """Nothing is heard of it any more."""

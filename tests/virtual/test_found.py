@@ -462,3 +462,7 @@ def test_work_keeps_a_node_that_drifted_and_then_expired_no_longer_than_the_drif
 def test_an_instance_with_data_that_is_stopped_while_it_lacks_a_tag_is_kept():
     steps = [step(213, "gang"), step(556, "tag_vanishes"), step(686, "local_volume")]
     assert play(History(2120299, 5958, [*steps, step(889, "instance_dies", how="stopped")])).violations == []
+
+
+def test_a_node_that_falls_silent_while_it_starts_does_not_become_ready():
+    assert play(draw(2130195)._replace(seconds=20_816)).violations == []
