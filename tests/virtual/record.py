@@ -36,7 +36,7 @@ from tests.virtual.kubernetes import (
 from tests.virtual.land import is_ready
 from tests.virtual.target_groups import TargetGroups
 from tests.virtual.work import FINAL
-from tests.virtual.workloads import NEVER_STARTS, is_waited_for
+from tests.virtual.workloads import NEVER_STARTS, is_waited_for, tolerates
 
 OK = 300
 REPLICA_SETS = "/apis/apps/v1/namespaces/default/replicasets"
@@ -89,6 +89,8 @@ class Recorder:
         """By controller: when pods were evicted that have no successor yet."""
         self._moved: dict[str, float] = {}
         """By pod: when the pod that it replaces was evicted."""
+        self._bound_at: dict[str, float] = {}
+        """By UID: when the pod got its node."""
         self._generations: dict[str, int] = {}
         self._lease = ("", 0.0)
         """Who had the daemon's Lease last, and until when: by the true clock, whatever the holder's own says."""
@@ -345,7 +347,13 @@ class Recorder:
             return ()
         if claim is not None and names.REGISTERED not in node["metadata"].get("labels", {}):
             return ()
-        return tuple(f"{p['metadata']['namespace']}/{p['metadata']['name']}" for p in self._left(instance.id, claim))
+        left = (pod for pod in self._left(instance.id, claim) if not self._came_at_the_last_moment(pod))
+        return tuple(f"{pod['metadata']['namespace']}/{pod['metadata']['name']}" for pod in left)
+
+    def _came_at_the_last_moment(self, pod: Json) -> bool:
+        """Return whether no taint could keep the pod off its node, and it was bound while a call was in flight."""
+        is_new = self.now - self._bound_at.get(pod["metadata"]["uid"], -math.inf) < IN_FLIGHT_SECONDS
+        return is_new and tolerates(pod, {"key": names.DISRUPTED_TAINT, "effect": "NoSchedule"})
 
     def _left(self, node: str | None, claim: Json | None) -> list[Json]:
         """Return the pods that the drain of a node has yet to remove."""
@@ -415,6 +423,8 @@ class Recorder:
     def _changed(self, collection: str, kind: str, body: Json) -> None:
         if collection == PODS and kind == "ADDED":
             self._created(body)
+        if collection == PODS and body["spec"].get("nodeName"):
+            self._bound_at.setdefault(body["metadata"]["uid"], self.now)
         if collection == LEASES and body["metadata"]["name"] == "joinery":
             spec = body["spec"]
             self._lease = (spec.get("holderIdentity", ""), self.now + spec["leaseDurationSeconds"])

@@ -466,3 +466,7 @@ def test_an_instance_with_data_that_is_stopped_while_it_lacks_a_tag_is_kept():
 
 def test_a_node_that_falls_silent_while_it_starts_does_not_become_ready():
     assert play(draw(2130195)._replace(seconds=20_816)).violations == []
+
+
+def test_a_pod_that_tolerates_every_taint_may_be_bound_while_its_nodes_termination_is_in_flight():
+    assert play(draw(2140227)._replace(seconds=1800), until="drained-first").violations == []
