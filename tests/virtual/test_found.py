@@ -470,3 +470,7 @@ def test_a_node_that_falls_silent_while_it_starts_does_not_become_ready():
 
 def test_a_pod_that_tolerates_every_taint_may_be_bound_while_its_nodes_termination_is_in_flight():
     assert play(draw(2140227)._replace(seconds=1800), until="drained-first").violations == []
+
+
+def test_replicas_that_tolerate_every_taint_do_not_meet_on_a_node_that_goes_for_a_saving():
+    assert play(draw(2150339)).violations == []

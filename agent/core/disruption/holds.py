@@ -382,18 +382,25 @@ def held_by_tied_replicas(cluster: ClusterState, candidate: Candidate) -> Hold |
     return None
 
 
-def held_by_returning_pods(cluster: ClusterState, candidate: Candidate) -> Hold | None:
-    """Return a hold if pods would come back to the draining node and keep it for good, else None.
+def held_by_returning_pods(cluster: ClusterState, *going: Candidate) -> Hold | None:
+    """Return a hold if pods would come back to one of the draining nodes and keep it for good, else None.
 
     Pods that tolerate its taints end with the machine, but only if their PodDisruptionBudget lets all go at once.
+    Their replicas on other nodes that leave count too, because the successors of all may meet on one node.
     """
-    tolerant = [pod for pod in candidate.pods if stays(pod)]
-    for pod in tolerant:
+    tolerant = {pod.key: pod for c in going for pod in c.pods if stays(pod)}
+    for pod in tolerant.values():
         for budget in budgets_of(cluster, pod):
-            if sum(budget in budgets_of(cluster, other) for other in tolerant) > budget.disruptions_allowed:
+            returning = tolerant | cluster.once(_tolerant_pods_of_leaving_nodes)
+            if sum(budget in budgets_of(cluster, other) for other in returning.values()) > budget.disruptions_allowed:
                 sentence = f"pod {pod.key} and its replicas would come back during a drain; limit their tolerations"
                 return Hold(f"Pod {pod.key}", sentence, kind=HoldKind.TIED_REPLICAS)
     return None
+
+
+def _tolerant_pods_of_leaving_nodes(cluster: ClusterState) -> dict[PodKey, Pod]:
+    there = (pod for _, node in cluster.departures() for pod in cluster.pods_on.get(node.name, ()))
+    return {pod.key: pod for pod in there if stays(pod) and is_reschedulable(pod)}
 
 
 def held_by_place_out_of_reach(cluster: ClusterState, candidate: Candidate) -> Hold | None:

@@ -21,6 +21,7 @@ from agent.core.disruption.holds import (
     OF_THE_POOL,
     Hold,
     HoldKind,
+    held_by_returning_pods,
 )
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
@@ -230,6 +231,8 @@ def _cheaper_replacement(
     planning: Planning, going: Sequence[Candidate], *, launch: bool = True, closed: Collection[str] = ()
 ) -> Replacement | str:
     """Return a cheaper replacement for the ``going`` nodes, or a sentence that says why there is none."""
+    if (hold := held_by_returning_pods(planning.cluster, *going)) is not None:
+        return hold.message
     simulation = planning.simulate(going, "Underutilized", launch=launch, closed=closed)
     if simulation.stuck:
         return next(iter(simulation.stuck.values())).hold.message

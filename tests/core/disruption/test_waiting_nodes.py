@@ -9,7 +9,7 @@ from agent.aws.shipped import price_table
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
-from agent.model.kubernetes import DISRUPTED, DISRUPTING, Budget, Closed, Condition, Headroom, Service
+from agent.model.kubernetes import DISRUPTED, DISRUPTING, Budget, Closed, Condition, Headroom, Service, Toleration
 from agent.report.fleet import needs_attention
 from agent.report.summary import summary
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
@@ -276,3 +276,16 @@ def test_data_keeps_a_stopped_instance_also_if_it_has_lost_a_tag(lost):
     assert len(of_kind(world(one), a.DeleteClaim)) == 1
     assert of_kind(world(tied(one)), a.DeleteClaim) == []
     assert "NodeKept" in [notice.reason.code for notice in decide(world(tied(one))).notices]
+
+
+def tolerant(name):
+    return running(name, cpu="1200m", owner_uid="typha", tolerations=(Toleration(operator="Exists"),))
+
+
+@pytest.mark.parametrize(("allowed", "together"), [(1, 1), (2, 2)])
+def test_nodes_go_for_a_saving_together_only_if_the_budget_lets_their_returning_pods_end_at_once(allowed, together):
+    kept = own(3, annotations={names.DO_NOT_DISRUPT: "true"}, kind="t3.xlarge")
+    about = {"pdbs": (guard(allowed),), "pools": (replace(ANY, budgets=(Budget(nodes="100%"),)),)}
+    first, second = own(1, tolerant("a")), own(2, tolerant("b"))
+    assert len(gone(first, second, kept, **about)) == together
+    assert len(gone(draining(first, "Drifted"), second, kept, **about)) == together - 1
