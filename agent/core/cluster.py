@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, TypeVarTuple, cast
 
 import msgspec
 
@@ -26,6 +26,7 @@ from agent.model.plan import Cluster, Snapshot
 from agent.model.target_groups import target_groups_in
 
 T = TypeVar("T")
+Keys = TypeVarTuple("Keys")
 
 
 def target(meta: Meta) -> Target:
@@ -166,11 +167,16 @@ class ClusterState(msgspec.Struct, frozen=True):
         """Index a changed copy of the snapshot, and keep what this decision has found out so far."""
         return msgspec.structs.replace(ClusterState.of(snapshot), kept=self.kept, undeleted=self.undeleted)
 
-    def once(self, function: "Callable[[ClusterState], T]") -> T:
-        """Return ``function(self)``, which is computed only once. It must depend on objects only, not on back-offs."""
-        if function not in self._computed:
-            self._computed[function] = function(self)
-        return cast("T", self._computed[function])
+    def once(self, function: "Callable[[ClusterState, *Keys], T]", *keys: *Keys) -> T:
+        """Return ``function(self, *keys)``, which is computed only once for equal keys.
+
+        Use it for a walk through the cluster or a workload that would otherwise be repeated for each node or pod. The
+        result is shared, so it must not be changed. It must depend on objects only, not on back-offs.
+        """
+        entry = (function, keys)
+        if entry not in self._computed:
+            self._computed[entry] = function(self, *keys)
+        return cast("T", self._computed[entry])
 
     def state_nodes(self) -> tuple[StateNode, ...]:
         """Return every node and every claim once, with each claim paired with its node."""
@@ -254,6 +260,10 @@ class ClusterState(msgspec.Struct, frozen=True):
         right = next((n for n in stated if n.name == wanted), None)
         return right, tuple(n for n in stated if n.name != wanted)
 
+    def pool_of(self, claim: NodeClaim) -> NodePool | None:
+        """Return the NodePool that the claim names, or None if it names none or that does not exist."""
+        return self.pool.get(claim.pool) if claim.pool is not None else None
+
     def claim_of(self, node: str) -> NodeClaim | None:
         """Return the claim of the named node, or None for a fixed node."""
         return self.once(_claims_by_node).get(node)
@@ -266,17 +276,12 @@ class ClusterState(msgspec.Struct, frozen=True):
         """Return why and how the claim's node leaves, or None if it stays."""
         if not claim.is_leaving:
             return None
-        pool = self.pool.get(claim.pool) if claim.pool is not None else None
+        pool = self.pool_of(claim)
         return Departure.of_claim(self.snapshot, claim, self.node_of(claim), self.machine_of(claim), pool)
 
     def departures(self) -> list[tuple[Departure, Node]]:
         """Return the departure of each node that leaves, be it Joinery's or a fixed one."""
-        found = [(Departure.of_fixed_node(node), node) for node in self.replaced()]
-        for claim in self.snapshot.claims:
-            departure = self.departure(claim)
-            if departure is not None and (node := self.node_of(claim)) is not None and node.name not in self.kept:
-                found.append((departure, node))
-        return found
+        return self.once(_departures)
 
     def replaced(self) -> tuple[Node, ...]:
         """Return the nodes marked by `joinery replace`, except control-plane nodes and nodes that have a claim."""
@@ -290,7 +295,7 @@ class ClusterState(msgspec.Struct, frozen=True):
         """
         why = marked_reason(claim)
         since = claim.changed_at("DisruptionReason")
-        pool = self.pool.get(claim.pool) if claim.pool is not None else None
+        pool = self.pool_of(claim)
         # A static pool would remove a replacement that came late.
         is_static = pool is None or pool.replicas is not None
         wait = LONGEST_WAIT if why is None or is_static else policy_of(why.code).replacement_wait
@@ -354,6 +359,16 @@ class ClusterState(msgspec.Struct, frozen=True):
     def is_control_plane(self, node: Node) -> bool:
         """Return whether the node has the control-plane role. Such a node is never touched."""
         return names.CONTROL_PLANE in node.meta.labels
+
+
+def _departures(cluster: ClusterState) -> list[tuple[Departure, Node]]:
+    found = [(Departure.of_fixed_node(node), node) for node in cluster.replaced()]
+    for claim in cluster.snapshot.claims:
+        departure = cluster.departure(claim)
+        node = cluster.node_of(claim)
+        if departure is not None and node is not None and node.name not in cluster.kept:
+            found.append((departure, node))
+    return found
 
 
 def _claims_by_node(cluster: ClusterState) -> dict[str, NodeClaim]:

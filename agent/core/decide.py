@@ -18,8 +18,19 @@ from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.holds import Hold, lasting_hold
 from agent.core.disruption.recent_moves import evicted_requests, failed_moves, moves_past_replacements, recent_moves
 from agent.core.health import UNHEALTHY
-from agent.core.lifecycle import backoff, claims, fixed_drains, holds, load_balancers, node_pools, orphans, termination
+from agent.core.lifecycle import (
+    claims,
+    fixed_drains,
+    launch_backoff,
+    load_balancers,
+    node_pools,
+    orphans,
+    stored_state,
+    target_registration,
+    termination,
+)
 from agent.core.lifecycle.certificate_requests import reviews
+from agent.core.lifecycle.drain_steps import Drains
 from agent.core.lifecycle.memory import next_memory
 from agent.core.lifecycle.opening import with_nominations
 from agent.core.lifecycle.pod_events import pod_events
@@ -73,8 +84,8 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     parts = FaultBarrier(tolerant=tolerant)
     cluster = _prepare(seen, parts)
     existing = _manage_existing(cluster, parts)
-    after = parts.run("NodeClaims that are given up", cluster, holds.with_deletions, cluster, existing.actions)
-    may_buy = not holds.is_unwritten(seen, existing.holds)
+    after = parts.run("NodeClaims that are given up", cluster, stored_state.with_deletions, cluster, existing.actions)
+    may_buy = not stored_state.is_unwritten(seen, existing.holds)
     provisioned, disrupted = _buy_and_disrupt(after, existing.pod_events, parts, buy=may_buy)
     existing = _drain(replace(cluster, undeleted=after.undeleted), existing, provisioned.result, parts)
     return _report(seen, after, existing, provisioned, disrupted, parts)
@@ -82,11 +93,11 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
 
 def _prepare(seen: Snapshot, parts: FaultBarrier) -> ClusterState:
     """Index the snapshot, and bring up to date what earlier decisions have stored, such as back-offs."""
-    snapshot = holds.with_unwritten_holds(seen)
+    snapshot = stored_state.with_unwritten_state(seen)
     snapshot = parts.run("offerings at risk", snapshot, recommendations.with_risky_offerings, snapshot)
     cluster = ClusterState.of(snapshot)
     cluster = parts.run("nodes that their data keeps", cluster, _with_kept_nodes, cluster)
-    return parts.run("pauses between purchases", cluster, holds.with_backoffs, cluster)
+    return parts.run("pauses between purchases", cluster, stored_state.with_backoffs, cluster)
 
 
 def _with_kept_nodes(cluster: ClusterState) -> ClusterState:
@@ -117,7 +128,7 @@ def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
     return _Existing(
         actions=(*(action for step in steps.values() for action in step.actions), *swept.actions, *certificates),
         statuses=(
-            *parts.run("target groups", (), load_balancers.target_group_changes, cluster),
+            *parts.run("target groups", (), target_registration.target_group_changes, cluster),
             *parts.run("protected mode", (), node_pools.protect, cluster, memory.join_failures, joined),
             *events,
             *parts.run("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
@@ -128,7 +139,7 @@ def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
             *swept.notices,
             *parts.run("nodes without a NodeClaim", (), orphans.stray_nodes, cluster),
             *parts.run("faults of manifests", (), node_pools.notices, cluster),
-            *parts.run("target groups", (), load_balancers.notices, cluster),
+            *parts.run("target groups", (), target_registration.notices, cluster),
             *parts.run("serving certificates", (), serving_notices, cluster),
         ),
         holds=replace(
@@ -161,7 +172,7 @@ def _buy_and_disrupt(
 
 def _drain(cluster: ClusterState, existing: _Existing, scheduled: SchedulingResult, parts: FaultBarrier) -> _Existing:
     """Add the next step of every node that is being drained, now that the places of its pods are known."""
-    drains = termination.Drains(cluster, scheduled)
+    drains = Drains(cluster, scheduled)
     steps = list[claims.Step | None]()
     for claim in cluster.snapshot.claims:
         if claim.meta.deleted_at is not None and claim.name not in cluster.snapshot.busy:
@@ -217,7 +228,7 @@ def _report(
         placed=unbound.waiting,
         evicted=evicted,
         sizes=parts.run("sizes of workloads", seen.memory.sizes, sizes_in_drains, cluster),
-        holds=holds.unwritten(seen.approvals.holds, held),
+        holds=stored_state.unwritten(seen.approvals.holds, held),
     )
     times = (*existing.times, scheduled.next_at, disrupted.next_at, unbound.next_at, answers.next_at, baking.next_at)
     faults = (*seen.faults, *parts.faults)
@@ -235,7 +246,7 @@ def _report(
         holds=held,
         price=_plan_price(existing.prices, actions, scheduled),
         memory=memory,
-        next_at=min(filter(None, (*times, backoff.next_at(cluster, held))), default=None),
+        next_at=min(filter(None, (*times, launch_backoff.next_at(cluster, held))), default=None),
     )
 
 
@@ -252,7 +263,7 @@ def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     return step
 
 
-def _end_step(cluster: ClusterState, drains: termination.Drains, claim: NodeClaim) -> claims.Step:
+def _end_step(cluster: ClusterState, drains: Drains, claim: NodeClaim) -> claims.Step:
     node = cluster.node_of(claim)
     if node is not None and (hold := _hold_of_deleted(cluster, claim)) is not None:
         return _kept(node, f"node {node.name} stays although its NodeClaim is deleted", hold)
@@ -270,7 +281,7 @@ def _hold_of_deleted(cluster: ClusterState, claim: NodeClaim) -> Hold | None:
     return lasting_hold(cluster, node, is_dead=machine.state != "running")
 
 
-def _fixed_step(cluster: ClusterState, drains: termination.Drains, node: Node) -> claims.Step:
+def _fixed_step(cluster: ClusterState, drains: Drains, node: Node) -> claims.Step:
     if (hold := lasting_hold(cluster, node)) is not None:
         return _kept(node, f"node {node.name} is not emptied", hold)
     return fixed_drains.next_step(cluster, drains, node)

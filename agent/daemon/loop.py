@@ -13,8 +13,8 @@ import msgspec
 import structlog
 
 from agent.core.decide import decide
-from agent.core.lifecycle.holds import write
 from agent.core.lifecycle.memory import absorb
+from agent.core.lifecycle.stored_state import write
 from agent.core.parts import FaultBarrier
 from agent.core.scheduling.pods import gang_sizes, pending
 from agent.daemon.act import Actor

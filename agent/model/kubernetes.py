@@ -412,6 +412,11 @@ class PodDisruptionBudget(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
     blocks: bool = False
     """It never allows an eviction: maxUnavailable is 0 or 0 %, or minAvailable is 100 %."""
 
+    @property
+    def key(self) -> str:
+        """``namespace/name``."""
+        return f"{self.meta.namespace}/{self.meta.name}"
+
 
 class GangSpec(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A PodGroup of Kubernetes, Volcano or scheduler-plugins, reduced to what its pods have in common."""

@@ -36,3 +36,8 @@ def micro_time(moment: datetime) -> str:
 def rfc3339(moment: datetime) -> str:
     """Format a time as a Kubernetes ``Time``: in UTC and whole seconds, since the API server keeps no fractions."""
     return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def earliest_after(now: datetime, *times: datetime | None) -> datetime | None:
+    """Return the earliest of the times that lie ahead, or None."""
+    return min((time for time in times if time is not None and time > now), default=None)

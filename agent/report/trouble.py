@@ -13,8 +13,8 @@ import msgspec
 from agent.aws.errors import GROUP_ELSEWHERE, GROUP_FULL, SPOT_ROLE_MISSING
 from agent.core.backoffs import BackoffKind, kind_of
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.backoff import need_of
 from agent.core.lifecycle.claims import initialization_blocker
+from agent.core.lifecycle.launch_backoff import need_of
 from agent.core.lifecycle.node_pools import PAUSED, protection
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.names import ClaimName

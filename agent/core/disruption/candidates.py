@@ -66,7 +66,8 @@ class Candidate(msgspec.Struct, frozen=True, eq=False):
     @property
     def disturbance(self) -> tuple[int, int, float, str]:
         """A sort key that breaks ties between equal savings: smaller pod requests first, then younger pods."""
-        cpu, memory = sum(p.requests.cpu_milli for p in self.pods), sum(p.requests.memory_bytes for p in self.pods)
+        cpu = sum(p.requests.cpu_milli for p in self.pods)
+        memory = sum(p.requests.memory_bytes for p in self.pods)
         return cpu, memory, -min(map(_start_timestamp, self.pods), default=0.0), self.claim.name
 
     @property
@@ -104,28 +105,37 @@ def candidates(
         events: When a pod last arrived on a node or left it, by claim name. Only this cycle's new events are included.
         headroom: The placeholder pods that keep spare room.
     """
-    nominated = {p.nominated_node for p in cluster.snapshot.pods if p.nominated_node is not None and not p.node_name}
-    long_ago = cluster.snapshot.now - LONG
-    hanging = (c for c in cluster.snapshot.claims if c.meta.deleted_at is not None and c.meta.deleted_at <= long_ago)
-    stuck = {pod.key for c in hanging if c.node_name is not None for pod in cluster.pods_on.get(c.node_name, ())}
-    occupied, room = set[str | None](), dict[str, list[PodKey]]()
+    receiving: set[str | None] = {pod.nominated_node for pod in cluster.unbound}
+    stuck = _pods_of_hanging_drains(cluster)
+    room = dict[str, list[PodKey]]()
     for placement in placements:
         if placement.pod not in headroom and placement.pod not in stuck:
-            occupied |= {placement.node, placement.claim}
+            receiving |= {placement.node, placement.claim}
         elif placement.node is not None:
             room.setdefault(placement.node, []).append(placement.pod)
     found = []
     for claim in cluster.snapshot.claims:
-        node, pool = cluster.node_of(claim), cluster.pool.get(claim.pool) if claim.pool is not None else None
+        node = cluster.node_of(claim)
+        pool = cluster.pool_of(claim)
         if node is None or pool is None or node.meta.deleted_at is not None or cluster.is_control_plane(node):
             continue
         if claim.is_leaving or claim.name in cluster.snapshot.busy or not claim.is_true("Initialized"):
             continue
-        needed = node.name in occupied or claim.name in occupied or node.name in nominated
-        if claim.interruption is None and (needed or pool.faults or pool.meta.deleted_at is not None):
+        is_needed = node.name in receiving or claim.name in receiving
+        if claim.interruption is None and (is_needed or pool.faults or pool.meta.deleted_at is not None):
             continue
         found.append(as_candidate(cluster, claim, node, pool, idle_since(claim, events), room.get(node.name, ())))
-    return tuple(sorted(found, key=lambda c: (c.pool.name, c.claim.name)))
+    return tuple(sorted(found, key=lambda candidate: (candidate.pool.name, candidate.claim.name)))
+
+
+def _pods_of_hanging_drains(cluster: ClusterState) -> set[PodKey]:
+    """Return the pods on nodes that have been draining for ``LONG``."""
+    pods = set[PodKey]()
+    for claim in cluster.snapshot.claims:
+        began = claim.meta.deleted_at
+        if began is not None and claim.node_name is not None and cluster.snapshot.now - began >= LONG:
+            pods.update(pod.key for pod in cluster.pods_on.get(claim.node_name, ()))
+    return pods
 
 
 def as_candidate(
@@ -137,11 +147,13 @@ def as_candidate(
     headroom: Iterable[PodKey] = (),
 ) -> Candidate:
     """Return a node as a candidate, whatever its state. ``idle`` is when its consolidateAfter starts."""
-    snapshot, running = cluster.snapshot, cluster.once(running_gangs)
+    snapshot = cluster.snapshot
+    running = cluster.once(running_gangs)
     moving = filter(is_reschedulable, cluster.pods_on.get(node.name, ()))
     pods = tuple(pod for pod in moving if not is_expendable(snapshot, pod))
     work = tuple(pod for pod in pods if must_finish(snapshot, pod))
     if work and not departures.policy_of(finishing_reason(node)).is_saving:
+        # Jobs that ignore the finishing taint could follow one another, and keep the node for ever.
         work = tuple(pod for pod in work if not came_too_late(pod, node))
     gangs = {name: running[name] for pod in pods if pod.gang and (name := gang_name(pod)) in running}
     jobs = tuple(pod for pod in pods if pod not in work and has_run_long(snapshot, pod))

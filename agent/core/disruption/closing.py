@@ -24,13 +24,15 @@ class Closed(Method):
 
         A node stays if a budget, an annotation or a pod blocks its disruption. The cause is recorded in ``planning``.
         """
-        sentences = {c.claim.name: why for c in candidates if (why := self.why(planning.cluster, c))}
+        sentences = self._explanations(planning.cluster, candidates)
         going = []
-        for c in (c for c in candidates if c.claim.name in sentences):
-            hold = self.hold(planning.cluster, c) or planning.budgets.hold(c.pool, self.reason)
-            if hold is not None:
-                planning.hold(c.node.name, hold, self.reason)
+        for candidate in candidates:
+            if candidate.claim.name not in sentences:
                 continue
-            planning.budgets.take(c.pool)
-            going.append(c)
+            hold = self.hold(planning.cluster, candidate) or planning.budgets.hold(candidate.pool, self.reason)
+            if hold is not None:
+                planning.hold(candidate.node.name, hold, self.reason)
+                continue
+            planning.budgets.take(candidate.pool)
+            going.append(candidate)
         planning.disrupt(going, self.reason, sentences, planning.simulate(going, self.reason))

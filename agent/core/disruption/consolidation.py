@@ -75,17 +75,18 @@ class Consolidation(ABC):
 
     def step(self) -> Command | None:
         """Return the first set of nodes whose removal saves enough, with its replacement, or None."""
+        # Each search runs only when it is first needed, and its result serves both rounds.
         ways = (
             (cache(self._overpriced_nodes), True),
             (cache(self._nodes_to_empty), False),
             (cache(self._nodes_to_merge), True),
         )
-        steps = (
-            self._largest_worthwhile(nodes(), launch=launch, jobs=jobs)
-            for jobs in (False, True)
-            for nodes, launch in ways
-        )
-        return next(filter(None, steps), None)
+        for jobs in (False, True):
+            for find_nodes, launch in ways:
+                command = self._largest_worthwhile(find_nodes(), launch=launch, jobs=jobs)
+                if command is not None:
+                    return command
+        return None
 
     def _largest_worthwhile(self, found: Sequence[Candidate], *, launch: bool, jobs: bool) -> Command | None:
         """Find nodes in ``found`` that are worth removing. Return them with their replacement, or None.
@@ -102,11 +103,12 @@ class Consolidation(ABC):
             return self.replaced(going, every - {c.node.name for c in going}, launch=launch)
 
         while going:
-            replacement, less = replaced(going), list[Candidate]()
+            replacement = replaced(going)
             if replacement is not None and (less := _without_like_for_like(going, replacement)):
                 other = replaced(less)
                 if other is not None and saved(less, other) >= saved(going, replacement):
-                    going, replacement = less, other
+                    going = less
+                    replacement = other
             if replacement is not None and self.savings.justify(going, replacement):
                 return going, replacement
             going = going[: len(going) // 2]
@@ -117,8 +119,10 @@ class Consolidation(ABC):
         left = dict[PoolName, int]()
         for candidate in going:
             pool = candidate.pool
-            left[pool.name] = left[pool.name] - 1 if pool.name in left else self.allowed(pool) - 1
-            if left[pool.name] >= 0:
+            if pool.name not in left:
+                left[pool.name] = self.allowed(pool)
+            if left[pool.name] > 0:
+                left[pool.name] -= 1
                 yield candidate
 
     def _overpriced_nodes(self) -> list[Candidate]:
@@ -128,10 +132,10 @@ class Consolidation(ABC):
         waste most money per pod come first. Nodes with Job pods come last.
         """
         wasted = list[tuple[float, Candidate]]()
-        for c in self.candidates:
-            least = self.least(c)
-            if (waste := c.price * self.used(c) - least) > least * DEAR:
-                wasted.append((-waste / c.cost, c))
+        for candidate in self.candidates:
+            least = self.least(candidate)
+            if (waste := candidate.price * self.used(candidate) - least) > least * DEAR:
+                wasted.append((-waste / candidate.cost, candidate))
         return [c for _, c in sorted(wasted, key=lambda found: (found[1].job_rank, found[0], found[1].disturbance))]
 
     def _nodes_to_empty(self) -> list[Candidate]:
@@ -139,14 +143,17 @@ class Consolidation(ABC):
 
     def _nodes_to_merge(self) -> list[Candidate]:
         """Return the nodes that could be replaced by one cheaper node, either singly or in small groups."""
-        merged, at = list[Candidate](), 0
+        merged = list[Candidate]()
+        at = 0
         wasteful = (c for c in self.candidates if c.price - self.least(c) > c.price * LEAST_SAVING)
         order = sorted(wasteful, key=lambda c: (c.job_rank, self.used(c), c.disturbance))
         while at < len(order):
             most, going = self._best_merge(order[at : at + TOGETHER])
-            is_gain = most > LEAST_SAVING * sum(c.price for c in going) and self.savings.are_worth(going, most)
-            merged += going if is_gain else []
-            at += len(going) if is_gain else 1
+            if most > LEAST_SAVING * sum(c.price for c in going) and self.savings.are_worth(going, most):
+                merged += going
+                at += len(going)
+            else:
+                at += 1
         return merged
 
     def _best_merge(self, nodes: Sequence[Candidate]) -> tuple[float, Sequence[Candidate]]:
@@ -154,16 +161,20 @@ class Consolidation(ABC):
 
         Returns the saving and those nodes. The best choice is the one that saves most per node.
         """
-        most, best = -inf, nodes[:1]
+        most = -inf
+        best = nodes[:1]
         price = least = 0.0
         groups = list[int]()
         for size, candidate in enumerate(nodes, 1):
-            price, least = price + candidate.price, least + self.least(candidate)
+            price = price + candidate.price
+            least = least + self.least(candidate)
             groups += self.groups(candidate)
+            # The lower bound is cheap to compute, and rules most sets out before their real price is needed.
             if (price - least) / size > most / len(best):
                 saving = price - self.elsewhere.in_one(groups)
                 if saving / size > most / len(best):
-                    most, best = saving, nodes[:size]
+                    most = saving
+                    best = nodes[:size]
         return most, best
 
 
@@ -174,8 +185,9 @@ def _without_like_for_like(going: Sequence[Candidate], replacement: Replacement)
     """
     bought = {(*launch.pods, str(launch.instance_type), str(launch.capacity_type)) for launch in replacement.launches}
 
-    def is_bought_again(c: Candidate) -> bool:
-        labels, pods = c.claim.meta.labels, sorted(pod.key for pod in c.pods)
+    def is_bought_again(candidate: Candidate) -> bool:
+        labels = candidate.claim.meta.labels
+        pods = sorted(pod.key for pod in candidate.pods)
         return (*pods, labels.get(names.INSTANCE_TYPE, ""), labels.get(names.CAPACITY_TYPE, "")) in bought
 
     less = [c for c in going if not is_bought_again(c)]

@@ -47,6 +47,7 @@ from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName
 from agent.model.plan import Notice
 from agent.model.reasons import Blocked, Reason, count
+from agent.model.times import earliest_after
 
 METHODS: Final[tuple[Method, ...]] = (
     GangIncomplete(),
@@ -105,50 +106,71 @@ def plan_disruption(
     """
     snapshot = cluster.snapshot
     begun = continue_disruptions(cluster) if snapshot.machines is not None else Continued()
-    seen = {event.claim.name: event.at for event in events}
+    event_times = {event.claim.name: event.at for event in events}
     headroom = {pod.key for pod in pods if pod.placeholder_for is not None and pod.placeholder_for.is_headroom}
-    every = candidates(cluster, scheduled.placements, seen, headroom)
-    planning = Planning(cluster, every, pods, scheduled, seen)
-    is_paused = snapshot.machines is None or snapshot.approvals.paused
-    may_begin = snapshot.disrupt and not any(isinstance(action, DisruptNode) for action in begun.actions)
-    forced = [method for method in METHODS if not method.is_voluntary]
-    must = {c.claim.name for c in every for method in forced if method.why(cluster, c)}
-    for method in METHODS:
-        if method.heeds_pause and is_paused:
-            continue
-        planning.times += [time for c in every if (time := method.due_at(c)) is not None]
-        left = [c for c in every if c.claim.name not in planning.gone]
-        if not method.is_voluntary:
-            _run_method(method, planning, left, parts)
-        elif may_begin:
-            if policy_of(method.reason).is_saving:
-                left = [c for c in left if c.claim.name not in must]
-            may_begin = not _run_method(method, planning, left, parts)
-    planning.blocked = _soonest_first(one for one in planning.blocked if one.node not in planning.gone)
-    is_seen = snapshot.disrupt and snapshot.machines is not None
-    cordons, not_opened = parts.run("switchovers", ((), {}), switchovers, planning) if is_seen else ((), {})
+    every = candidates(cluster, scheduled.placements, event_times, headroom)
+    planning = Planning(cluster, every, pods, scheduled, event_times)
+    # A drain that begins in this cycle changes the cluster, so voluntary reasons wait for the next one.
+    begins_drain = any(isinstance(action, DisruptNode) for action in begun.actions)
+    _run_methods(planning, parts, may_begin=snapshot.disrupt and not begins_drain)
+    planning.blocked = _soonest_first(entry for entry in planning.blocked if entry.node not in planning.gone)
+
+    # Cordons and taints follow from what the methods have found, so they stay as they are if those could not run.
+    may_mark = snapshot.disrupt and snapshot.machines is not None
+    cordons, failed_switchovers = parts.run("switchovers", ((), {}), switchovers, planning) if may_mark else ((), {})
     kept = parts.run("nodes that are kept", (), lambda: tuple(kept_node_warnings(planning)))
-    halted = parts.run("moves that halt", (), lambda: tuple(halted_moves(cluster)))
-    planning.times += [due for due, _ in halted]
-    kept += tuple(notice for due, notice in halted if due <= snapshot.now)
-    repairs = {action.claim.name for action in planning.actions if action.reason.code == Unhealthy.reason}
-    tainted = parts.run("nodes whose work finishes", (), finishing_actions, planning) if is_seen else ()
-    written = {action.claim for action in (*begun.actions, *cordons, *tainted)}
-    idle = parts.run("idle nodes", (), idle_actions, planning) if is_seen else ()
+    for due, notice in parts.run("moves that halt", (), lambda: tuple(halted_moves(cluster))):
+        planning.times.append(due)
+        if due <= snapshot.now:
+            kept += (notice,)
+    marks = list[CordonNode | SetFinishing | SetIdle](cordons)
+    if may_mark:
+        marks += parts.run("nodes whose work finishes", (), finishing_actions, planning)
+        # A second write to the same node would conflict with the first.
+        written = {action.claim for action in (*begun.actions, *marks)}
+        marks += [
+            action for action in parts.run("idle nodes", (), idle_actions, planning) if action.claim not in written
+        ]
+
     if any(claim.name in snapshot.busy for claim in snapshot.claims if claim.is_true("Initialized")):
         # A busy claim is no candidate, and possibly no event will signal when it is free again.
         planning.times.append(snapshot.now + SOON)
+    repaired = {action.claim.name for action in planning.actions if action.reason.code == Unhealthy.reason}
+    repairs = record_repairs(cluster, (candidate for candidate in every if candidate.claim.name in repaired))
     return Disruption(
         scheduled=planning.result,
-        actions=(*begun.actions, *planning.actions, *cordons, *tainted, *(x for x in idle if x.claim not in written)),
+        actions=(*begun.actions, *planning.actions, *marks),
         blocked=(*planning.blocked, *planning.unconsolidatable),
         unconsolidatable=planning.unconsolidatable,
         consolidatable=planning.consolidatable,
         no_destinations=tuple(sorted(planning.closed)),
         notices=(*warnings(cluster, every), *blocked_repairs(planning), *kept, *upgrades.notices(cluster)),
-        next_at=min((time for time in planning.times if time > snapshot.now), default=None),
-        backoffs=begun.backoffs | not_opened | record_repairs(cluster, (c for c in every if c.claim.name in repairs)),
+        next_at=earliest_after(snapshot.now, *planning.times),
+        backoffs=begun.backoffs | failed_switchovers | repairs,
     )
+
+
+def _run_methods(planning: Planning, parts: FaultBarrier, *, may_begin: bool) -> None:
+    """Run every forced method, and if ``may_begin`` also the voluntary ones until one of them disrupts a node."""
+    cluster = planning.cluster
+    is_paused = cluster.snapshot.machines is None or cluster.snapshot.approvals.paused
+    forced = [method for method in METHODS if not method.is_voluntary]
+    must_go = set[ClaimName]()
+    for candidate in planning.candidates:
+        if any(method.why(cluster, candidate) for method in forced):
+            must_go.add(candidate.claim.name)
+    for method in METHODS:
+        if method.heeds_pause and is_paused:
+            continue
+        planning.times += filter(None, map(method.due_at, planning.candidates))
+        left = [candidate for candidate in planning.candidates if candidate.claim.name not in planning.gone]
+        if not method.is_voluntary:
+            _run_method(method, planning, left, parts)
+        elif may_begin:
+            if policy_of(method.reason).is_saving:
+                # A saving has no deadline, so it must not take over a node that has to go.
+                left = [candidate for candidate in left if candidate.claim.name not in must_go]
+            may_begin = not _run_method(method, planning, left, parts)
 
 
 def _run_method(method: Method, planning: Planning, left: Sequence[Candidate], parts: FaultBarrier) -> bool:
@@ -156,8 +178,9 @@ def _run_method(method: Method, planning: Planning, left: Sequence[Candidate], p
 
     If the method fails, its ``fall_back`` runs instead, and the other methods are not affected.
     """
-    before, part = len(planning.actions), f"nodes that are {method.reason}"
-    if parts.run(part, part, method.disrupt, planning, left) is not None:
+    before = len(planning.actions)
+    part = f"nodes that are {method.reason}"
+    if parts.run(part, "failed", method.disrupt, planning, left) == "failed":
         parts.run(part, None, method.fall_back, planning, left)
     return len(planning.actions) > before
 
@@ -165,11 +188,11 @@ def _run_method(method: Method, planning: Planning, left: Sequence[Candidate], p
 def _soonest_first(blocked: Iterable[Blocked]) -> list[Blocked]:
     """Group the entries by node and blocker, and put the earliest end first in each group. Reports show the first."""
     groups = defaultdict[tuple[str, str], list[Blocked]](list)
-    for one in blocked:
-        groups[one.node, one.blocker].append(one)
+    for entry in blocked:
+        groups[entry.node, entry.blocker].append(entry)
     ordered = list[Blocked]()
     for group in groups.values():
-        ordered += sorted(group, key=lambda one: (one.until is None, one.until))
+        ordered += sorted(group, key=lambda entry: (entry.until is None, entry.until))
     return ordered
 
 
@@ -186,18 +209,16 @@ def _ignored_mark_warnings(cluster: ClusterState) -> Iterator[Notice]:
 
     Pods of the same controller share one warning.
     """
-    pairs = [(claim, cluster.node_of(claim)) for claim in cluster.snapshot.claims]
-    for claim, node in pairs:
-        for one in (node.meta,) if node is not None else (claim.meta,):
-            for sentence in ineffective_mark_warnings(one, KEEPS_NODE):
-                yield Notice("Node", one.name, Reason("MarkIgnored", sentence), uid=one.uid)
-    ours = {node.name for _, node in pairs if node is not None}
+    for claim in cluster.snapshot.claims:
+        meta = (cluster.node_of(claim) or claim).meta
+        for sentence in ineffective_mark_warnings(meta, KEEPS_NODE):
+            yield Notice("Node", meta.name, Reason("MarkIgnored", sentence), uid=meta.uid)
     alike = dict[tuple[str, str], list[Pod]]()
     for pod in cluster.snapshot.pods:
-        if pod.node_name is not None and pod.node_name not in ours:
-            continue
-        for sentence in ineffective_mark_warnings(pod.meta, KEEPS_POD) if is_active(pod) else ():
-            alike.setdefault((pod.owner_uid or pod.key, sentence), []).append(pod)
+        for sentence in ineffective_mark_warnings(pod.meta, KEEPS_POD):
+            is_on_fixed_node = pod.node_name is not None and cluster.claim_of(pod.node_name) is None
+            if is_active(pod) and not is_on_fixed_node:
+                alike.setdefault((pod.owner_uid or pod.key, sentence), []).append(pod)
     for (_, sentence), pods in alike.items():
         first = min(pods, key=lambda pod: pod.key)
         more = f" (the same is so of {count(len(pods) - 1, 'other pod')} of its controller)" if len(pods) > 1 else ""
@@ -208,12 +229,13 @@ def _ignored_mark_warnings(cluster: ClusterState) -> Iterator[Notice]:
 def _expiry_warnings(cluster: ClusterState, candidates: Iterable[Candidate]) -> Iterator[Notice]:
     """Yield a warning for each node that expires within ``AHEAD`` and has a pod that would not survive it."""
     now = cluster.snapshot.now
-    for c in candidates:
-        end = expires_at(c)
+    for candidate in candidates:
+        end = expires_at(candidate)
         if end is None or not now < end <= now + AHEAD:
             continue
-        lost = [pod] if (pod := first_lost_pod(c.pods)) is not None else []
-        if (one := stranded_pod(cluster, lost, c.node.name)) is not None:
-            when = f"node {c.node.name} expires at {end:%Y-%m-%d %H:%M} UTC"
-            sentence = f"{when}, and its pod {one.pod} {one.why}; {one.advice}"
-            yield Notice("Node", c.node.name, Reason("ExpiresSoon", sentence), uid=c.node.meta.uid)
+        lost = first_lost_pod(candidate.pods)
+        stranded = stranded_pod(cluster, [lost], candidate.node.name) if lost is not None else None
+        if stranded is not None:
+            when = f"node {candidate.node.name} expires at {end:%Y-%m-%d %H:%M} UTC"
+            sentence = f"{when}, and its pod {stranded.pod} {stranded.why}; {stranded.advice}"
+            yield Notice("Node", candidate.node.name, Reason("ExpiresSoon", sentence), uid=candidate.node.meta.uid)

@@ -71,7 +71,8 @@ def _hash_drift(cluster: ClusterState, candidate: Candidate) -> Reason | None:
 
     Compares the hashes of their static fields. Only hashes of the same version are compared.
     """
-    held, node_class = candidate.claim.meta.annotations, cluster.node_class.get(candidate.claim.node_class)
+    held = candidate.claim.meta.annotations
+    node_class = cluster.node_class.get(candidate.claim.node_class)
     owners = (
         ("NodePool", candidate.pool, names.NODEPOOL_HASH, names.NODEPOOL_HASH_VERSION),
         ("EC2NodeClass", node_class, names.NODECLASS_HASH, names.NODECLASS_HASH_VERSION),
@@ -104,7 +105,8 @@ def _instance_type_drift(cluster: ClusterState, candidate: Candidate) -> Reason 
 
     A claim younger than an hour never drifts this way, because the list of instance types may be incomplete.
     """
-    created, claim = candidate.claim.meta.created_at, candidate.claim
+    created = candidate.claim.meta.created_at
+    claim = candidate.claim
     if (
         created is None
         or cluster.snapshot.now - created < SETTLED_AFTER
@@ -124,11 +126,13 @@ def _node_class_drift(cluster: ClusterState, candidate: Candidate) -> Reason | N
     Its image, subnet and capacity reservation must be among those selected. Its security groups and placement group
     must match exactly. Returns None if the class is missing or not ready.
     """
-    node_class, claim = cluster.node_class.get(candidate.claim.node_class), candidate.claim
+    node_class = cluster.node_class.get(candidate.claim.node_class)
+    claim = candidate.claim
     if node_class is None or not node_class.ready:
         return None
     name = f"EC2NodeClass {node_class.name}"
-    machine, selected = cluster.machine_of(claim), {image.id for image in node_class.images}
+    machine = cluster.machine_of(claim)
+    selected = {image.id for image in node_class.images}
     if claim.image_id and selected and claim.image_id not in selected:
         plain = _plain_image(claim, machine)
         if plain is not None and plain not in selected:
@@ -170,7 +174,8 @@ def _is_machine_list_newer(cluster: ClusterState) -> bool:
 
     An older list of instances could still show an instance as reserved after its reservation has ended.
     """
-    machines_at, reservations_at = cluster.snapshot.machines_at, cluster.snapshot.reservations_at
+    machines_at = cluster.snapshot.machines_at
+    reservations_at = cluster.snapshot.reservations_at
     return machines_at is None or reservations_at is None or machines_at > reservations_at
 
 
@@ -179,7 +184,8 @@ def _kubelet_version_drift(cluster: ClusterState, candidate: Candidate) -> Reaso
 
     `joinery upgrade-nodes` sets the target. Patch versions are ignored. No node drifts if a new one would be as old.
     """
-    wanted, there = wanted_version(candidate.pool, cluster.snapshot.join_version), candidate.node.kubelet_version
+    wanted = wanted_version(candidate.pool, cluster.snapshot.join_version)
+    there = candidate.node.kubelet_version
     if not wanted or not is_older(there, wanted) or candidate.pool.name in cluster.once(failed_upgrades):
         return None
     release = ".".join(map(str, minor(wanted) or ()))

@@ -29,7 +29,8 @@ class NewNodePrices(msgspec.Struct, dict=True):
     @classmethod
     def of(cls, made: Scheduling) -> "NewNodePrices":
         """Create the price estimates for the pod groups of a scheduling run."""
-        everything, groups = made.domains(limited=False), made.placement.groups
+        everything = made.domains(limited=False)
+        groups = made.placement.groups
         pools = list[tuple[OfferingIndex, Sequence[Demand]]]()
         for weight, offerings in enumerate(made.offerings):
             demands = list[Demand]()
@@ -64,7 +65,8 @@ class NewNodePrices(msgspec.Struct, dict=True):
         """
         # Pods that need other pods on their node are placed last.
         numbers = sorted(units, key=lambda number: (bool(demands[number].host.needs), number))
-        chosen, counts = [demands[number] for number in numbers], [units[number] for number in numbers]
+        chosen = [demands[number] for number in numbers]
+        counts = [units[number] for number in numbers]
         total = (sum(map(mul, amounts, counts)) for amounts in zip(*(d.amounts for d in chosen), strict=True))
         mask = reduce(and_, (demand.offerings for demand in chosen)) & offerings.with_room_for(tuple(total))
         packing = Packing(offerings, chosen)

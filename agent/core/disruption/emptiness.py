@@ -1,6 +1,6 @@
 """Disrupts empty nodes. DaemonSet pods, mirror pods and finished pods need no other node, so they do not count."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import Final
 
@@ -31,7 +31,8 @@ class Empty(Method):
 
         Returns None if the node has pods or reserves spare room, or if its pool keeps empty nodes.
         """
-        pool, since = candidate.pool, candidate.idle_since
+        pool = candidate.pool
+        since = candidate.idle_since
         if candidate.pods or always_kept(candidate) or pool.consolidation_policy not in EMPTY_POLICIES:
             return None
         idle = (cluster.snapshot.now - since).total_seconds() if since is not None else 0
@@ -46,7 +47,8 @@ class Empty(Method):
         if not candidate.pods:
             return always_kept(candidate)
         first, *others = sorted(pod.key for pod in candidate.pods)
-        return f"{first}{f' and {len(others)} more' if others else ''} would need another node"
+        more = f" and {len(others)} more" if others else ""
+        return f"{first}{more} would need another node"
 
     def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
         """Disrupt the empty nodes, as many as the budgets allow.
@@ -55,23 +57,34 @@ class Empty(Method):
         that are still on their way.
         """
         cluster = planning.cluster
-        sentences = {c.claim.name: why for c in candidates if (why := self.why(cluster, c))}
+        sentences = self._explanations(cluster, candidates)
         if not sentences or _has_untried_pod(cluster):
             return
         awaiting = planning.awaiting()
-        for c in candidates:
-            if c.claim.name not in sentences or c.claim.name in awaiting:
+        limited = _pools_at_a_limit(planning)
+        going = list[Candidate]()
+        leaving = set(planning.gone)
+        for candidate in candidates:
+            if candidate.claim.name not in sentences or candidate.claim.name in awaiting:
                 continue
-            found = holds(cluster, c, self.reason)
-            if _takes_needed_room(planning, c):
-                found = (one for one in found if one.kind is not HoldKind.CONSOLIDATE_AFTER or one.until is None)
-            hold = planning.kept_for_gangs.get(c.claim.name) or next(found, None)
-            hold = hold or held_as_last_target(cluster, c, planning.gone) or planning.budgets.hold(c.pool, self.reason)
+            found = holds(cluster, candidate, self.reason)
+            if _takes_needed_room(planning, candidate, limited):
+                # Waiting pods cut consolidateAfter short, unless it is Never.
+                found = (hold for hold in found if hold.kind is not HoldKind.CONSOLIDATE_AFTER or hold.until is None)
+            hold = planning.kept_for_gangs.get(candidate.claim.name) or next(found, None)
+            hold = (
+                hold
+                or held_as_last_target(cluster, candidate, leaving)
+                or planning.budgets.hold(candidate.pool, self.reason)
+            )
             if hold is not None:
-                planning.hold(c.node.name, hold, self.reason)
+                planning.hold(candidate.node.name, hold, self.reason)
                 continue
-            planning.budgets.take(c.pool)
-            planning.disrupt([c], self.reason, sentences)
+            planning.budgets.take(candidate.pool)
+            going.append(candidate)
+            leaving.add(candidate.node.name)
+        if going:
+            planning.disrupt(going, self.reason, sentences)
 
 
 def going_empty(planning: Planning) -> list[Candidate]:
@@ -80,16 +93,16 @@ def going_empty(planning: Planning) -> list[Candidate]:
     These nodes only wait for their turn in the budget, or for an obstacle that ends at a known time.
     """
     cluster = planning.cluster
-    empty = Empty()
-    awaiting = planning.awaiting()
-    return [
-        c
-        for c in planning.candidates
-        if empty.why(cluster, c) and c.claim.name not in planning.gone and c.claim.name not in awaiting
-        if c.claim.name not in planning.kept_for_gangs and held_as_last_target(cluster, c, planning.gone) is None
-        if (hold := empty.hold(cluster, c)) is None or hold.passes
-        if planning.budgets.size(c.pool, empty.reason) > 0
-    ]
+    method = Empty()
+    spoken_for = planning.gone | planning.awaiting() | planning.kept_for_gangs.keys()
+    going = list[Candidate]()
+    for candidate in planning.candidates:
+        if not method.why(cluster, candidate) or candidate.claim.name in spoken_for:
+            continue
+        hold = held_as_last_target(cluster, candidate, planning.gone) or method.hold(cluster, candidate)
+        if (hold is None or hold.passes) and planning.budgets.size(candidate.pool, method.reason) > 0:
+            going.append(candidate)
+    return going
 
 
 def always_kept(candidate: Candidate) -> str:
@@ -97,26 +110,33 @@ def always_kept(candidate: Candidate) -> str:
 
     A node is kept if its pool is static, or if it reserves spare room for future pods.
     """
-    pool, room = candidate.pool, candidate.headroom
+    pool = candidate.pool
+    room = candidate.headroom
     if pool.replicas is not None:
         return f"NodePool {pool.name} always keeps {pool.replicas} nodes"
     more = f" and {len(room) - 1} more" if len(room) > 1 else ""
     return f"it keeps room for {min(room)}{more}" if room else ""
 
 
-def _takes_needed_room(planning: Planning, candidate: Candidate) -> bool:
-    """Return whether the node has been empty for long, while a cap or limit against which it counts refuses a pod."""
-    if candidate.idle_since is None:
+def _takes_needed_room(planning: Planning, candidate: Candidate, limited: Collection[str]) -> bool:
+    """Return whether the node has been empty for long, and is in one of the ``limited`` pools."""
+    if candidate.idle_since is None or not planning.result.refusals:
         return False
     since = candidate.idle_since + IDLE_AT_CAP
-    planning.times += [since] if planning.result.refusals else []
-    if planning.cluster.snapshot.now < since:
-        return False
+    planning.times.append(since)
+    return since <= planning.cluster.snapshot.now and candidate.pool.name in limited
+
+
+def _pools_at_a_limit(planning: Planning) -> set[str]:
+    """Return the names of the pools whose nodes count against a cap or limit that refuses a pod."""
+    limited = set[str]()
     for refusal in planning.result.refusals:
         for pool, why in refusal.reasons:
-            if why.code in CAPS or (why.code == "LimitExceeded" and pool == candidate.pool.name):
-                return True
-    return False
+            if why.code in CAPS:
+                return set(planning.cluster.pool)
+            if why.code == "LimitExceeded":
+                limited.add(pool)
+    return limited
 
 
 def _has_untried_pod(cluster: ClusterState) -> bool:

@@ -56,14 +56,19 @@ class Expired(Forced):
 
         A node that will expire soon is included too if it shares a gang with an expired node.
         """
-        cluster, (going, sentences) = planning.cluster, super()._affected_nodes(planning, candidates)
-        due = (c for c in candidates if c.gangs and (c.claim.name in sentences or _may_go_early(cluster, c)))
-        for group in sharing_gangs(due) if going else ():
+        going, sentences = super()._affected_nodes(planning, candidates)
+        if not going:
+            return going, sentences
+        with_gangs = (c for c in candidates if c.gangs)
+        due = [c for c in with_gangs if c.claim.name in sentences or _may_go_early(planning.cluster, c)]
+        for group in sharing_gangs(due):
             early = [c for c in group if c.claim.name not in sentences]
-            for c in early if len(early) < len(group) else ():
-                together = f"goes with the expired nodes of gang {min(c.gangs)}, so that it restarts only once"
-                sentences[c.claim.name] = f"node {c.node.name} expires within an hour and {together}"
-                going.append(c)
+            if len(early) == len(group):
+                continue  # no node of this gang has expired yet
+            for candidate in early:
+                together = f"goes with the expired nodes of gang {min(candidate.gangs)}, so that it restarts only once"
+                sentences[candidate.claim.name] = f"node {candidate.node.name} expires within an hour and {together}"
+                going.append(candidate)
         return going, sentences
 
 

@@ -24,7 +24,7 @@ from agent.core.disruption.underutilization import Underutilized
 from agent.core.lifecycle.delays import may_never_end, when_finished
 from agent.model import names
 from agent.model.actions import SetFinishing
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimName, PoolName
 from agent.model.reasons import Blocked, Reason, ReasonCode
 from agent.model.resources import Resources
@@ -50,61 +50,72 @@ def finishing_actions(planning: Planning) -> tuple[SetFinishing, ...]:
     """
     cluster = planning.cluster
     wanted = {} if cluster.snapshot.approvals.paused else _nodes_to_taint(planning)
-    ends = {one.node: one for one in reversed(planning.blocked) if one.kind == HoldKind.WORK and one.until is not None}
-    working = ((c, why) for c, why in wanted.values() if c.unfinished)
-    told = {c.node.name: _blocked_by_work(c, why, ends.get(c.node.name)) for c, why in working}
-    reasons = {method.reason for method in WAITING}
-    planning.blocked = [*told.values(), *(b for b in planning.blocked if b.node not in told or b.reason not in reasons)]
-    planning.unconsolidatable = tuple(b for b in planning.unconsolidatable if b.node not in told)
+    _report_work(planning, wanted.values())
     actions = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is None or claim.is_leaving or claim.name in planning.gone or claim.name in cluster.snapshot.busy:
             continue
-        value = wanted[claim.name][1] if claim.name in wanted else ""
-        # Earlier releases set the taint without its time.
-        lacks_time = (
-            bool(value) and not policy_of(value).is_saving and names.FINISHING_SINCE not in node.meta.annotations
-        )
-        if value == finishing_reason(node) and not lacks_time:
-            continue
-        if value and node.name in told:
-            reason = Reason(
-                value, f"node {node.name} takes no new pods, and {when_finished(wanted[claim.name][0].unfinished)}"
-            )
-        elif not value:
+        if claim.name in wanted:
+            candidate, code = wanted[claim.name]
+            if candidate.unfinished and not _is_tainted_for(node, code):
+                reason = Reason(code, f"node {node.name} takes no new pods, and {when_finished(candidate.unfinished)}")
+                actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), code))
+        elif finishing_reason(node):
             reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
-        else:
-            continue
-        actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), value))
+            actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), ""))
     return tuple(actions)
+
+
+def _is_tainted_for(node: Node, code: ReasonCode) -> bool:
+    """Return whether the node has the finishing taint with this reason, and the taint's time where that is needed."""
+    # Earlier releases set the taint without its time.
+    lacks_time = not policy_of(code).is_saving and names.FINISHING_SINCE not in node.meta.annotations
+    return finishing_reason(node) == code and not lacks_time
+
+
+def _report_work(planning: Planning, tainted: Iterable[tuple[Candidate, ReasonCode]]) -> None:
+    """Replace the plan's entries about each tainted node that has work by a single one, which names that work."""
+    with_deadline = dict[str, Blocked]()
+    for entry in planning.blocked:
+        if entry.kind == HoldKind.WORK and entry.until is not None:
+            with_deadline.setdefault(entry.node, entry)
+    working = dict[str, Blocked]()
+    for candidate, code in tainted:
+        if candidate.unfinished:
+            working[candidate.node.name] = _blocked_by_work(candidate, code, with_deadline.get(candidate.node.name))
+    reasons = {method.reason for method in WAITING}
+    others = [entry for entry in planning.blocked if entry.node not in working or entry.reason not in reasons]
+    planning.blocked = [*working.values(), *others]
+    planning.unconsolidatable = tuple(entry for entry in planning.unconsolidatable if entry.node not in working)
 
 
 def _nodes_to_taint(planning: Planning) -> dict[ClaimName, tuple[Candidate, ReasonCode]]:
     """Return the nodes that should take no new pods, because they will be disrupted once their pods finish.
 
-    The result maps each claim name to the node and its disruption reason. A node is left out in three cases:
-
-    * Its pool's budgets allow no disruption, and the reason is not expiry.
-    * The pool is short of capacity for pending pods, and the reason is a saving or one of them fits on the node.
-    * The reason is drift, and the budget is used up by other drifted nodes.
+    The result maps each claim name to the node and its disruption reason.
     """
     short = _pods_without_capacity(planning)
-    kept = {
-        (b.node, b.reason)
-        for b in (*planning.blocked, *planning.unconsolidatable)
-        if b.until is None and b.kind not in OF_THE_POOL
-    }
-    wanted, drifted = dict[ClaimName, tuple[Candidate, ReasonCode]](), Counter[PoolName]()
-    for c in sorted(_working_or_tainted_nodes(planning), key=lambda c: not c.is_finishing):
+    kept = set[tuple[str, ReasonCode]]()
+    for entry in (*planning.blocked, *planning.unconsolidatable):
+        if entry.until is None and entry.kind not in OF_THE_POOL:
+            kept.add((entry.node, entry.reason))
+    wanted = dict[ClaimName, tuple[Candidate, ReasonCode]]()
+    tainted = Counter[tuple[PoolName, ReasonCode]]()
+    # Nodes that have the taint come first, so that it does not wander from node to node.
+    for candidate in sorted(_working_or_tainted_nodes(planning), key=lambda candidate: not candidate.is_finishing):
+        pool = candidate.pool
+        pending = short.get(pool.name, ())
         for method in WAITING:
-            size = planning.budgets.size(c.pool, method.reason) if method.is_voluntary else 1
-            size -= drifted[c.pool.name] if method.reason == Drifted.reason else 0
-            waiting = short.get(c.pool.name, ())
-            is_needed = bool(waiting) and (policy_of(method.reason).is_saving or _has_room(planning, c, waiting))
-            if size > 0 and not is_needed and _is_disrupted_later(planning, method, c, kept):
-                wanted[c.claim.name] = c, method.reason
-                drifted[c.pool.name] += method.reason == Drifted.reason
+            # All nodes of a pool drift at once, so only as many are tainted for that as may go at a time.
+            used = tainted[pool.name, method.reason] if method.reason == Drifted.reason else 0
+            if method.is_voluntary and planning.budgets.size(pool, method.reason) <= used:
+                continue
+            if pending and (policy_of(method.reason).is_saving or _has_room(planning, candidate, pending)):
+                continue  # the pool can buy nothing for its pending pods, so they need this node
+            if _is_disrupted_later(planning, method, candidate, kept):
+                wanted[candidate.claim.name] = candidate, method.reason
+                tainted[pool.name, method.reason] += 1
                 break
     return wanted
 
@@ -121,10 +132,10 @@ def _pods_without_capacity(planning: Planning) -> dict[str, list[Pod]]:
     return short
 
 
-def _has_room(planning: Planning, c: Candidate, pods: Iterable[Pod]) -> bool:
+def _has_room(planning: Planning, candidate: Candidate, pods: Iterable[Pod]) -> bool:
     """Return whether the requests of one of the pods fit in what is free on the node."""
-    there = planning.cluster.pods_on.get(c.node.name, ())
-    free = c.node.allocatable - Resources.total(pod.requests for pod in there if not pod.is_finished)
+    there = planning.cluster.pods_on.get(candidate.node.name, ())
+    free = candidate.node.allocatable - Resources.total(pod.requests for pod in there if not pod.is_finished)
     return any(pod.requests.fits_in(free) for pod in pods)
 
 
@@ -134,31 +145,41 @@ def _working_or_tainted_nodes(planning: Planning) -> Iterator[Candidate]:
     Skips a node if this plan disrupts it, or if such a pod has run for so long that it may never end. That node is
     paid for anyway, so it takes new pods, unless a deadline is going to end it.
     """
-    for c in planning.candidates:
-        is_endless = may_never_end(c.unfinished, planning.cluster.snapshot.now) and not _has_deadline(planning, c)
-        if (c.unfinished or c.is_finishing) and c.claim.name not in planning.gone and not is_endless:
-            yield c
+    for candidate in planning.candidates:
+        is_endless = may_never_end(candidate.unfinished, planning.cluster.snapshot.now) and not _has_deadline(
+            planning, candidate
+        )
+        if (
+            (candidate.unfinished or candidate.is_finishing)
+            and candidate.claim.name not in planning.gone
+            and not is_endless
+        ):
+            yield candidate
 
 
-def _has_deadline(planning: Planning, c: Candidate) -> bool:
+def _has_deadline(planning: Planning, candidate: Candidate) -> bool:
     cluster = planning.cluster
-    return any(hold_deadline(cluster, c, method.reason) and method.why(cluster, c) for method in WAITING)
+    return any(
+        hold_deadline(cluster, candidate, method.reason) and method.why(cluster, candidate) for method in WAITING
+    )
 
 
 def _is_disrupted_later(
-    planning: Planning, method: Method, c: Candidate, kept: Collection[tuple[str, ReasonCode]]
+    planning: Planning, method: Method, candidate: Candidate, kept: Collection[tuple[str, ReasonCode]]
 ) -> bool:
     """Return whether ``method`` is going to disrupt this node once its pods have finished or a budget allows it.
 
     ``kept`` lists the (node name, reason) pairs for which this plan has ruled out a disruption.
     """
-    if not method.why(planning.cluster, c):
+    if not method.why(planning.cluster, candidate):
         return False
-    is_unchanged = c.is_finishing and (c.node.name, method.reason) not in kept
-    found = holds(planning.cluster, c, method.reason)
-    hold = next((hold for hold in found if not opens_when_asked(planning.cluster, c, hold, method.reason)), None)
+    is_unchanged = candidate.is_finishing and (candidate.node.name, method.reason) not in kept
+    found = holds(planning.cluster, candidate, method.reason)
+    hold = next(
+        (hold for hold in found if not opens_when_asked(planning.cluster, candidate, hold, method.reason)), None
+    )
     if hold is not None and hold.kind is HoldKind.WORK:
-        return not policy_of(method.reason).is_saving or c.claim.name in planning.finishing or is_unchanged
+        return not policy_of(method.reason).is_saving or candidate.claim.name in planning.finishing or is_unchanged
     return is_unchanged and (hold is None or hold.passes or hold.kind is HoldKind.REPLICAS)
 
 

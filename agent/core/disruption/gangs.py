@@ -25,12 +25,12 @@ def sharing_gangs(candidates: Iterable[Candidate]) -> list[list[Candidate]]:
     """
     members = [c for c in candidates if c.gangs]
     linked = dict[str, set[str]]()
-    for c in members:
-        names = set(c.gangs).union(*(linked.get(name, ()) for name in c.gangs))
+    for candidate in members:
+        names = set(candidate.gangs).union(*(linked.get(name, ()) for name in candidate.gangs))
         linked |= dict.fromkeys(names, names)
     groups = dict[str, list[Candidate]]()
-    for c in members:
-        groups.setdefault(min(linked[min(c.gangs)]), []).append(c)
+    for candidate in members:
+        groups.setdefault(min(linked[min(candidate.gangs)]), []).append(candidate)
     return list(groups.values())
 
 
@@ -49,7 +49,9 @@ def held_by_other_node(cluster: ClusterState, group: Iterable[Candidate], known:
     are no obstacle.
     """
     others = {node: name for c in group for name, nodes in c.gangs.items() for node in nodes if node not in known}
-    for claim in cluster.snapshot.claims if others else ():
+    if not others:
+        return None
+    for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is not None and node.name in others and claim.pool in cluster.pool and not claim.is_leaving:
             sentence = f"gang {others[node.name]} also runs on node {node.name}, which cannot go just now"
@@ -86,19 +88,18 @@ def as_group(group: Sequence[Candidate], hold: Hold) -> Hold:
 
 
 def kept_for_gangs(cluster: ClusterState, pods: Iterable[Pod]) -> dict[ClaimName, Hold]:
-    """Return an obstacle to disruption, by claim name, for each unused node that was bought for a pending gang.
+    """Return a hold, by claim name, for each unused node that was bought for a pending gang.
 
     This keeps such a node from being removed as empty while the gang waits for its other nodes.
     """
-    return {
-        claim.name: Hold(
-            f"Pod {next(iter(gang.pods))}",
-            f"it was bought for gang {gang.name}, and is given back if the gang does not get its other nodes",
-            kind=HoldKind.GANG,
-        )
-        for gang in (pending_gangs(cluster, pods) if unused_claims(cluster) else ())
-        for claim in gang.claims
-    }
+    if not unused_claims(cluster):
+        return {}
+    kept = dict[ClaimName, Hold]()
+    for gang in pending_gangs(cluster, pods):
+        sentence = f"it was bought for gang {gang.name}, and is given back if the gang does not get its other nodes"
+        for claim in gang.claims:
+            kept[claim.name] = Hold(f"Pod {next(iter(gang.pods))}", sentence, kind=HoldKind.GANG)
+    return kept
 
 
 keep_old_names(globals(), held_by_gang="agent.core.disruption.holds:held_by_gang")

@@ -12,7 +12,7 @@ from agent.core.cluster import ClusterState, target
 from agent.core.disruption.candidates import Candidate
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning, moving_pods, needing_no_node
-from agent.core.lifecycle import holds
+from agent.core.lifecycle import stored_state
 from agent.core.scheduling.gangs import (
     INCOMPLETE,
     gang_name,
@@ -42,13 +42,15 @@ class GangIncomplete(Method):
         the same nodes again at once.
         """
         del candidates
-        cluster, paused = planning.cluster, _paused_pods(planning)
-        if not paused or holds.OBJECT in cluster.snapshot.busy:
+        cluster = planning.cluster
+        paused = _paused_pods(planning)
+        if not paused or stored_state.OBJECT in cluster.snapshot.busy:
             return
         moving = moving_pods(cluster)
         kept = {place.node or place.claim for place in planning.result.placements} | {*cluster.snapshot.busy}
         for claim in unused_claims(cluster):
-            pods, node = promised_pods(claim), cluster.node_of(claim)
+            pods = promised_pods(claim)
+            node = cluster.node_of(claim)
             names = {claim.name, node.name if node is not None else claim.name}
             gang = next((paused[key] for key in pods if key in paused), None)
             if gang is not None and kept.isdisjoint(names) and moving.isdisjoint(pods):
@@ -61,12 +63,14 @@ def _paused_pods(planning: Planning) -> dict[PodKey, str]:
     snapshot = planning.cluster.snapshot
     if not backoffs.stored(snapshot):
         return {}
-    members = ((pod, gang_name(pod)) for pod in (*planning.pods, *planning.cluster.bound) if pod.gang)
-    return {
-        pod.key: gang
-        for pod, gang in members
-        if backoffs.active(snapshot, BackoffKind.GANG if pod.node_name is None else BackoffKind.GANG_REPLACEMENT, gang)
-    }
+    paused = dict[PodKey, str]()
+    for pod in (*planning.pods, *planning.cluster.bound):
+        if not pod.gang:
+            continue
+        kind = BackoffKind.GANG if pod.node_name is None else BackoffKind.GANG_REPLACEMENT
+        if backoffs.active(snapshot, kind, gang_name(pod)):
+            paused[pod.key] = gang_name(pod)
+    return paused
 
 
 def _give_back(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:

@@ -59,18 +59,19 @@ def _outdated_nodes(planning: Planning) -> set[str]:
     outdated = set[str]()
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        pool = cluster.pool.get(claim.pool) if claim.pool is not None else None
+        pool = cluster.pool_of(claim)
         if node is None or pool is None or not claim.is_true("Initialized"):
             continue
-        c = as_candidate(cluster, claim, node, pool)  # the plan's candidates lack the nodes that are to get pods
-        if expires_soon(cluster, c):
+        # The plan's candidates lack the nodes that are to get pods.
+        candidate = as_candidate(cluster, claim, node, pool)
+        if expires_soon(cluster, candidate):
             reason = Expired.reason
-        elif Drifted().why(cluster, c) and planning.budgets.size(c.pool, Drifted.reason):
+        elif Drifted().why(cluster, candidate) and planning.budgets.size(candidate.pool, Drifted.reason):
             reason = Drifted.reason
         else:
             continue
-        if all(hold.kind in TIMING for hold in holds(cluster, c, reason)):
-            outdated.add(c.node.name)
+        if all(hold.kind in TIMING for hold in holds(cluster, candidate, reason)):
+            outdated.add(candidate.node.name)
     return outdated
 
 
@@ -78,17 +79,16 @@ def _excluded_nodes(planning: Planning, empty: set[str]) -> set[str]:
     """Return the names of the ``empty`` nodes that may go within loadBalancerSeconds, but no last target."""
     cluster = planning.cluster
     now = cluster.snapshot.now
-    excluded = set[str]()
-    for c in planning.candidates:
-        if c.node.name not in empty or not is_target(cluster, c.claim, c.node):
+    lead_time = timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
+    leaving = set(planning.gone)
+    for candidate in planning.candidates:
+        if candidate.node.name not in empty or not is_target(cluster, candidate.claim, candidate.node):
             continue
-        ends = [hold.until for hold in holds(cluster, c, Empty.reason)]
-        if None in ends or why_last_target(cluster, c.node, excluded | planning.gone):
+        ends = [hold.until for hold in holds(cluster, candidate, Empty.reason)]
+        if None in ends or why_last_target(cluster, candidate.node, leaving):
             continue
-        since = max(filter(None, ends), default=now) - timedelta(
-            seconds=cluster.snapshot.settings.load_balancer_seconds
-        )
+        since = max(filter(None, ends), default=now) - lead_time
         planning.times.append(since)
         if since <= now:
-            excluded.add(c.node.name)
-    return excluded
+            leaving.add(candidate.node.name)
+    return leaving & empty

@@ -51,7 +51,8 @@ class Interrupted(Forced):
             return f"{instance} has failed EC2's {check} status check for two minutes"
         machine = cluster.machine_of(candidate.claim)
         if machine is not None and machine.state not in {"pending", "running"}:
-            return f"{instance} is {machine.state}" + f" ({machine.state_reason})" * bool(machine.state_reason)
+            cause = f" ({machine.state_reason})" if machine.state_reason else ""
+            return f"{instance} is {machine.state}{cause}"
         if candidate.claim.meta.labels.get(names.CAPACITY_TYPE) == "on-demand":
             return f"EC2 reported at {notice:%Y-%m-%d %H:%M:%S} UTC that {instance} stops or is due for maintenance"
         return f"EC2 announced at {notice:%Y-%m-%d %H:%M:%S} UTC that it will reclaim node {candidate.node.name}"
@@ -62,6 +63,7 @@ class Interrupted(Forced):
         return start - time_to_drain(candidate) if start is not None else None
 
     def _why_maintenance_is_near(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+        """Return a sentence if the node's maintenance is too near to wait for a budget or a replacement, else None."""
         due = self.due_at(candidate)
         if due is None or cluster.snapshot.now < due:
             return None

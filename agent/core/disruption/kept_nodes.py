@@ -1,6 +1,6 @@
 """Warns of nodes that should have gone, with what keeps them, what they have cost and the way out."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -34,76 +34,99 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
     A node that is annotated do-not-disrupt is kept on purpose, and gets none. Some reasons are told at once.
     """
     cluster = planning.cluster
-    long_ago = cluster.snapshot.now - KEPT_TOO_LONG
-    blocked = {(one.node, one.reason): one for one in reversed(planning.blocked)}
-    endless = {c.node.name for c in planning.candidates if may_never_end(c.unfinished, cluster.snapshot.now)}
-    urgent = {b.node: b for b in planning.blocked if _is_urgent(cluster, b, has_endless_work=b.node in endless)}
-    for c in planning.candidates:
-        name = c.node.name
-        if sentence := _why_dead_node_stays(planning, c) or _why_it_should_go(name, urgent.get(name)):
-            yield Notice("Node", name, Reason("NodeKept", sentence), uid=c.node.meta.uid)
-            continue
-        started = min(filter(None, (pod.started_at for pod in c.unfinished)), default=None)
-        due = _due(cluster, c, started)
-        if due is None or min(due[1], started or due[1]) > long_ago or name in planning.gone:
-            continue
-        found: list[Blocked | None] = [hold.of(name, due[0]) for hold in holds(cluster, c, due[0])]
-        found = found or [blocked.get((name, due[0]))]
-        if found[0] is None or held_by_annotation(cluster, c) or any(b and b.kind in _MEANT for b in found):
-            continue
-        remove = f"To remove it anyway: kubectl delete nodeclaim {c.claim.name}. " * (found[0].kind in _FOR_GOOD)
-        silence = f"To end only this warning: kubectl annotate node {name} {names.DO_NOT_DISRUPT}=true"
-        yield kept_notice(cluster, c.claim, c.node, due, f"{found[0].message}. {remove}{silence}")
+    by_node = dict[str, list[Blocked]]()
+    for entry in planning.blocked:
+        by_node.setdefault(entry.node, []).append(entry)
+    for candidate in planning.candidates:
+        name = candidate.node.name
+        blocked = by_node.get(name, [])
+        sentence = _why_dead_node_stays(planning, candidate) or _why_urgent(cluster, candidate, blocked)
+        if sentence:
+            yield Notice("Node", name, Reason("NodeKept", sentence), uid=candidate.node.meta.uid)
+        elif name not in planning.gone and (notice := _kept_for_long(cluster, candidate, blocked)):
+            yield notice
 
 
-def _is_urgent(cluster: ClusterState, blocked: Blocked, *, has_endless_work: bool) -> bool:
-    """Return whether a person should know at once what keeps the node.
+def _kept_for_long(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+    """Return a warning if the node should have gone long ago, and is not kept on purpose; else None."""
+    name = candidate.node.name
+    started = min(filter(None, (pod.started_at for pod in candidate.unfinished)), default=None)
+    due = _due(cluster, candidate, started)
+    if due is None:
+        return None
+    reason, since = due
+    if cluster.snapshot.now - min(since, started or since) < KEPT_TOO_LONG:
+        return None
+    causes = [hold.of(name, reason) for hold in holds(cluster, candidate, reason)]
+    if not causes:
+        # Only the plan knows of a budget that is used up, or a pod that has no place.
+        causes = [entry for entry in blocked if entry.reason == reason][:1]
+    if not causes or held_by_annotation(cluster, candidate) or any(cause.kind in _MEANT for cause in causes):
+        return None
+    sentences = [causes[0].message]
+    if causes[0].kind in _FOR_GOOD:
+        sentences.append(f"To remove it anyway: kubectl delete nodeclaim {candidate.claim.name}")
+    sentences.append(f"To end only this warning: kubectl annotate node {name} {names.DO_NOT_DISRUPT}=true")
+    return kept_notice(cluster, candidate.claim, candidate.node, due, ". ".join(sentences))
 
-    That includes protections which EC2's deadline will override. A PodDisruptionBudget first gets its switchover, and
-    work has until the deadline is near, unless it may never end.
-    """
+
+def _why_urgent(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> str:
+    """Return a sentence about the last of the node's ``blocked`` entries that a person should know at once, or ""."""
+    for entry in reversed(blocked):
+        if _is_urgent(cluster, candidate, entry):
+            return f"node {entry.node} should go ({entry.reason}), but {entry.message}"
+    return ""
+
+
+def _is_urgent(cluster: ClusterState, candidate: Candidate, blocked: Blocked) -> bool:
+    """Return whether a person should know at once what keeps the node."""
+    now = cluster.snapshot.now
     policy = policy_of(blocked.reason)
-    claim = cluster.claim_of(blocked.node)
-    is_asked = claim is not None and backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, claim.name)
-    is_near = blocked.until is not None and blocked.until - cluster.snapshot.now < KEPT_TOO_LONG
-    is_protected = blocked.kind == HoldKind.PROTECTED_POD or (blocked.kind in _BUDGETS and bool(is_asked))
-    is_protected |= blocked.kind == HoldKind.WORK and (is_near or has_endless_work)
-    return policy.is_told_at_once and (blocked.kind in _URGENT or (is_protected and policy.ends_at is not None))
+    if not policy.is_told_at_once:
+        return False
+    if blocked.kind in _URGENT:
+        return True
+    if policy.ends_at is None:
+        return False
+    # EC2's deadline is going to override the following protections.
+    if blocked.kind in _BUDGETS:
+        # An operator first gets its chance to switch over.
+        return backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None
+    if blocked.kind == HoldKind.WORK:
+        is_near = blocked.until is not None and blocked.until - now < KEPT_TOO_LONG
+        return is_near or may_never_end(candidate.unfinished, now)
+    return blocked.kind == HoldKind.PROTECTED_POD
 
 
-def _why_dead_node_stays(planning: Planning, c: Candidate) -> str:
+def _why_dead_node_stays(planning: Planning, candidate: Candidate) -> str:
     """Return a sentence if the node has stopped working and its data keeps it from being replaced, else ""."""
-    if c.node.ready == "True" or c.node.ready_since is None:
+    if candidate.node.ready == "True" or candidate.node.ready_since is None:
         return ""
-    hold = lasting_hold(planning.cluster, c.node)
-    machine = planning.cluster.machine_of(c.claim)
+    hold = lasting_hold(planning.cluster, candidate.node)
+    machine = planning.cluster.machine_of(candidate.claim)
     if hold is None or (machine is not None and machine.state == "stopped"):  # a stopped one has its own warning
         return ""
-    planning.times.append(c.node.ready_since + _DEAD_AFTER)
-    if planning.cluster.snapshot.now < c.node.ready_since + _DEAD_AFTER:
+    planning.times.append(candidate.node.ready_since + _DEAD_AFTER)
+    if planning.cluster.snapshot.now < candidate.node.ready_since + _DEAD_AFTER:
         return ""
-    return f"node {c.node.name} is not ready. Mend its machine: it is not replaced, because {hold.message}"
+    return f"node {candidate.node.name} is not ready. Mend its machine: it is not replaced, because {hold.message}"
 
 
-def _why_it_should_go(node: str, blocked: Blocked | None) -> str:
-    return f"node {node} should go ({blocked.reason}), but {blocked.message}" if blocked is not None else ""
-
-
-def _due(cluster: ClusterState, c: Candidate, started: datetime | None) -> tuple[ReasonCode, datetime] | None:
+def _due(cluster: ClusterState, candidate: Candidate, started: datetime | None) -> tuple[ReasonCode, datetime] | None:
     """Return why and since when the node should be gone, or None. ``started`` is when its oldest work started."""
-    times = {reason: policy.due_at(c.claim) for reason, policy in REASONS.items() if policy.due_at is not None}
+    times = {reason: policy.due_at(candidate.claim) for reason, policy in REASONS.items() if policy.due_at is not None}
     past = [(reason, time) for reason, time in times.items() if time is not None and time <= cluster.snapshot.now]
-    if past or c.idle_since is None:
+    if past or candidate.idle_since is None:
         return min(past, key=lambda due: due[1], default=None)
-    if Empty().why(cluster, c):
-        return Empty.reason, c.idle_since
-    if started is not None and c.pool.replicas is None and _has_only_little_work(c):
-        return Underutilized.reason, max(started, c.idle_since)
+    if Empty().why(cluster, candidate):
+        return Empty.reason, candidate.idle_since
+    if started is not None and candidate.pool.replicas is None and _has_only_little_work(candidate):
+        return Underutilized.reason, max(started, candidate.idle_since)
     return None
 
 
-def _has_only_little_work(c: Candidate) -> bool:
+def _has_only_little_work(candidate: Candidate) -> bool:
     """Return whether the node runs nothing but work, which asks for less than a quarter of each of its resources."""
-    requests = Resources.total(pod.requests for pod in c.unfinished)
-    is_little = all(4 * amount < c.node.allocatable.amount(name) for name, amount in requests.items() if amount)
-    return is_little and len(c.unfinished) == len(c.pods) and not c.headroom
+    requests = Resources.total(pod.requests for pod in candidate.unfinished)
+    is_little = all(4 * amount < candidate.node.allocatable.amount(name) for name, amount in requests.items() if amount)
+    return is_little and len(candidate.unfinished) == len(candidate.pods) and not candidate.headroom

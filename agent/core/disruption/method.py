@@ -82,30 +82,44 @@ class Method(ABC):
 
         If the reason applies to a node that has to stay, the obstacle is recorded in ``planning``.
         """
-        sentences = {c.claim.name: why for c in candidates if (why := self.why(planning.cluster, c))}
+        sentences = self._explanations(planning.cluster, candidates)
         affected = sorted((c for c in candidates if c.claim.name in sentences), key=_disruption_order)
         holds = {c.claim.name: self.hold(planning.cluster, c) for c in affected}
         holds |= self._disrupt_gangs(planning, affected, sentences, holds)
-        for c in affected:
-            if (hold := holds[c.claim.name]) is not None:
-                planning.hold(c.node.name, hold, self.reason)
+        for candidate in affected:
+            if (hold := holds[candidate.claim.name]) is not None:
+                planning.hold(candidate.node.name, hold, self.reason)
         free = [c for c in affected if holds[c.claim.name] is None and c.claim.name not in planning.gone]
         # Pods are not sent to nodes that are disrupted next, unless no node can be launched for them.
-        later = {c.node.name for c in free} if len(planning.budgets.within(free, self.reason)) < len(free) else set()
+        later = set[str]()
+        if len(planning.budgets.within(free, self.reason)) < len(free):
+            later = {c.node.name for c in free}
         going, simulation, stuck = self._replaceable(planning, free, later)
         if later and stuck and not going:
             going, simulation, stuck = self._replaceable(planning, free)
         planning.disrupt(going, self.reason, sentences, simulation)
-        for c in going:
-            planning.budgets.take(c.pool)
-        for c in free:
-            hold = stuck[c.claim.name].hold if c.claim.name in stuck else planning.budgets.hold(c.pool, self.reason)
-            if hold is not None and c.claim.name not in planning.gone:
-                planning.hold(c.node.name, hold, self.reason)
+        for candidate in going:
+            planning.budgets.take(candidate.pool)
+        for candidate in free:
+            hold = (
+                stuck[candidate.claim.name].hold
+                if candidate.claim.name in stuck
+                else planning.budgets.hold(candidate.pool, self.reason)
+            )
+            if hold is not None and candidate.claim.name not in planning.gone:
+                planning.hold(candidate.node.name, hold, self.reason)
 
     def fall_back(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
         """Handle a failure of ``disrupt``. By default nothing is done, and the next cycle tries again."""
         del planning, candidates
+
+    def _explanations(self, cluster: ClusterState, candidates: Sequence[Candidate]) -> dict[ClaimName, str]:
+        """Return, by claim name, why each node should go. Nodes that this reason does not apply to are left out."""
+        sentences = dict[ClaimName, str]()
+        for candidate in candidates:
+            if why := self.why(cluster, candidate):
+                sentences[candidate.claim.name] = why
+        return sentences
 
     def _disrupt_gangs(
         self,
@@ -120,7 +134,9 @@ class Method(ABC):
         stay because of its gang. If a gang has just one affected node and nothing blocks that node, the caller handles
         it.
         """
-        cluster, known, stuck = planning.cluster, {c.node.name for c in planning.candidates}, 0
+        cluster = planning.cluster
+        known = {c.node.name for c in planning.candidates}
+        stuck = 0
         staying = dict[ClaimName, Hold]()
         for group in sharing_gangs(affected):
             own = next((as_group(group, hold) for c in group if (hold := holds[c.claim.name])), None)
@@ -134,7 +150,8 @@ class Method(ABC):
                 elif hold is None:
                     hold = self._replace_together(planning, group, sentences, {c.node.name for c in affected})
                     stuck += hold is not None
-            staying |= {c.claim.name: holds[c.claim.name] or hold for c in group} if hold is not None else {}
+            if hold is not None:
+                staying |= {c.claim.name: holds[c.claim.name] or hold for c in group}
         return staying
 
     def _replace_together(
@@ -152,8 +169,8 @@ class Method(ABC):
         if simulation.stuck:
             return as_group(group, next(iter(simulation.stuck.values())).hold)
         planning.disrupt(group, self.reason, sentences, simulation)
-        for c in group:
-            planning.budgets.take(c.pool)
+        for candidate in group:
+            planning.budgets.take(candidate.pool)
         return None
 
     def _replaceable(
@@ -166,7 +183,8 @@ class Method(ABC):
 
         One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen.
         """
-        going, stuck = planning.budgets.within(free, self.reason), dict[ClaimName, Stuck]()
+        going = planning.budgets.within(free, self.reason)
+        stuck = dict[ClaimName, Stuck]()
         simulation = planning.simulate(going, self.reason, closed=closed)
         if not simulation.stuck:
             return going, simulation, stuck
@@ -177,14 +195,18 @@ class Method(ABC):
         others = [c for c in possible if c not in going[:1] and planning.budgets.hold(c.pool, self.reason) is None]
         alone = sorted(others, key=lambda c: c.disturbance)[:TRIED_ALONE]
         while (simulation := planning.simulate(going, self.reason, closed=closed)).stuck:
+            # Drop the stuck nodes. If all are stuck, try half as many, and at last a few others alone.
             going = [c for c in going if c.claim.name not in simulation.stuck] or going[: len(going) // 2]
             if not going:
                 stuck |= simulation.stuck
-                going, alone = alone[:1], alone[1:]
-        for c in others if not going else ():
+                going = alone[:1]
+                alone = alone[1:]
+        if going:
+            return going, simulation, stuck
+        for candidate in others:
             sentence = "other nodes were checked first, and none of them can be replaced"
-            hold = Hold(f"NodePool {c.pool.name}", sentence, kind=HoldKind.NO_REPLACEMENT)
-            stuck.setdefault(c.claim.name, Stuck(hold, passes=True))
+            hold = Hold(f"NodePool {candidate.pool.name}", sentence, kind=HoldKind.NO_REPLACEMENT)
+            stuck.setdefault(candidate.claim.name, Stuck(hold, passes=True))
         return going, simulation, stuck
 
 
@@ -237,9 +259,9 @@ class Forced(Method):
             if going:
                 del waiting[rival.claim.name]
                 break
-        for c in due:
-            if c.claim.name in waiting:
-                planning.hold(c.node.name, waiting[c.claim.name], self.reason)
+        for candidate in due:
+            if candidate.claim.name in waiting:
+                planning.hold(candidate.node.name, waiting[candidate.claim.name], self.reason)
         return going, simulation
 
     def _without_stuck(
@@ -262,7 +284,7 @@ class Forced(Method):
         self, planning: Planning, candidates: Sequence[Candidate]
     ) -> tuple[list[Candidate], dict[ClaimName, str]]:
         """Return the nodes that this reason applies to, and the explanation for each by claim name."""
-        sentences = {c.claim.name: why for c in candidates if (why := self.why(planning.cluster, c))}
+        sentences = self._explanations(planning.cluster, candidates)
         return [c for c in candidates if c.claim.name in sentences], sentences
 
 

@@ -52,22 +52,29 @@ class Moves(PodPlacement):
 
         On success the node takes no more pods. If any pod does not fit, all moves of this call are undone.
         """
-        pods, free, host = self.on.pop(node.name, {}), node.free, node.host
+        pods = self.on.pop(node.name, {})
+        free = node.free
+        host = node.host
         left = [(self._entries(number, node), keys) for number, keys in pods.items()]
         for entries, keys in left:
             add_to_counts(entries, -len(keys))
-        self._steps, node.free, node.host = [], CLOSED, EMPTY
+        self._steps = []
+        node.free = CLOSED
+        node.host = EMPTY
         if all(self._move_group(number, keys) for number, keys in pods.items()):
             return True
         for step in reversed(self._steps):
             add_to_counts(step.entries, -len(step.keys))
-            step.node.free, step.node.host = step.free, step.host
+            step.node.free = step.free
+            step.node.host = step.host
             mine = self.on[step.node.name]
             mine[step.number] = [key for key in mine[step.number] if key not in step.keys]
         for entries, keys in left:
             add_to_counts(entries, len(keys))
             self.placed.update(dict.fromkeys(keys, node))
-        node.free, node.host, self.on[node.name] = free, host, pods
+        node.free = free
+        node.host = host
+        self.on[node.name] = pods
         regained = {step.node.name: step.node for step in self._steps} | {node.name: node}
         for nodes in self._accepting.values():
             for own in nodes.values():
@@ -80,7 +87,8 @@ class Moves(PodPlacement):
         for level in range(len(self.groups[number].levels)):
             if self.waiting[number]:
                 self._place(number, level, NOWHERE, [])
-        left, self.waiting[number] = self.waiting[number], []
+        left = self.waiting[number]
+        self.waiting[number] = []
         return not left
 
     def _entries(self, number: int, node: ExistingNode) -> tuple[Entry, ...]:

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from agent.core.cluster import ClusterState, target
+from agent.core.cluster import ClusterState, StateNode, target
 from agent.core.departures import Departure, Urgency, policy_of
 from agent.core.disruption.budgets import BudgetUse
 from agent.core.disruption.candidates import LONG, Candidate, idle_since
@@ -38,7 +38,10 @@ class Planning:
         events: Mapping[str, datetime],
     ) -> None:
         """Start a plan without disruptions. ``result`` is the scheduler's placement of the pending ``pods``."""
-        self.cluster, self.candidates, self.pods, self.result = cluster, candidates, tuple(pods), result
+        self.cluster = cluster
+        self.candidates = candidates
+        self.pods = tuple(pods)
+        self.result = result
         self.budgets = BudgetUse(cluster)
         self.actions: list[DisruptNode] = []
         self.blocked: list[Blocked] = []
@@ -54,7 +57,8 @@ class Planning:
         """Names of the nodes and claims that this plan disrupts."""
         self.kept_for_gangs = kept_for_gangs(cluster, self.pods)
         """The holds on unused nodes that wait for the other nodes of a gang, by claim name."""
-        self._promised, self._events = _promised(cluster, result) | _nominated_nodes(cluster), events
+        self._promised = _promised(cluster, result) | _nominated_nodes(cluster)
+        self._events = events
 
     def simulate(
         self,
@@ -102,7 +106,9 @@ class Planning:
         if not moving:
             return set()
         avoided = {node.name for node in self.cluster.snapshot.nodes if node.is_idle}
-        planned = {one.pod: one.node for one in self.result.placements if one.node not in avoided}
+        planned = {
+            placement.pod: placement.node for placement in self.result.placements if placement.node not in avoided
+        }
         if any(pod.key in moving and pod.meta.deleted_at is not None for pod in self.cluster.snapshot.pods):
             planned = {}
         found = set[ClaimName]()
@@ -117,7 +123,8 @@ class Planning:
         If the hold ends at a known time, that time is added to ``times``.
         """
         self.blocked.append(hold.of(node, reason))
-        self.times += [hold.until] if hold.until is not None else []
+        if hold.until is not None:
+            self.times.append(hold.until)
 
     def disrupt(
         self,
@@ -139,7 +146,8 @@ class Planning:
             PlanInvalid: A pod of these nodes would not fit in its new place.
         """
         simulation = simulation or Simulation(Replacement(self.result, ()))
-        launches, result = simulation.replacement.launches, simulation.replacement.result
+        launches = simulation.replacement.launches
+        result = simulation.replacement.result
         if not at_once:
             check_moves(self.cluster, {c.node.name for c in candidates}, result, simulation.homeless)
         places = {placement.pod: placement for placement in result.placements}
@@ -148,7 +156,8 @@ class Planning:
             for claim in self.cluster.snapshot.claims
             if claim.node_name is not None and not self.cluster.can_replace(claim)
         }
-        by_id, price = {launch.id: launch for launch in launches}, sum(c.price for c in candidates) or 1
+        by_id = {launch.id: launch for launch in launches}
+        price = sum(c.price for c in candidates) or 1
         bought = sum(launch.price_nano_usd for launch in launches)
         # A static pool replaces each of its nodes, whatever is on it.
         static = [launch for launch in launches if self.cluster.pool[launch.draft.pool].replicas is not None]
@@ -157,31 +166,34 @@ class Planning:
         for placement in self.result.placements:
             expected[placement.node].append(placement.pod)
         actions = dict[ClaimName, DisruptNode]()
-        for c in candidates:
-            keys = (*(pod.key for pod in c.pods), *expected[c.node.name])
+        for candidate in candidates:
+            keys = (*(pod.key for pod in candidate.pods), *expected[candidate.node.name])
             moved = [places[key] for key in keys if key in places]
             replacements = {p.launch for p in moved if p.launch in by_id and p.launch is not None}
-            if (same := next((launch for launch in static if launch.draft.pool == c.pool.name), None)) is not None:
+            same = next((launch for launch in static if launch.draft.pool == candidate.pool.name), None)
+            if same is not None:
                 static.remove(same)
                 replacements.add(same.id)
+            # The drain waits for every node that is to take its pods and is not ready, whoever bought it.
             coming = {ClaimName(p.claim) for p in moved if p.claim is not None}
             coming |= {by_id[number].draft.name for number in replacements}
             coming |= {starting[p.node] for p in moved if p.node in starting}
-            self.gone |= {c.claim.name, c.node.name}
-            losses = _work_clause(self.cluster, c, reason) + _data_clause(self.cluster, c)
-            actions[c.claim.name] = DisruptNode(
-                reason=Reason(reason, sentences[c.claim.name] + losses),
-                claim=target(c.claim.meta),
-                node=target(c.node.meta),
-                pool=c.pool.name,
-                savings_nano_usd=c.price - bought * c.price // price,
+            self.gone |= {candidate.claim.name, candidate.node.name}
+            losses = _work_clause(self.cluster, candidate, reason) + _data_clause(self.cluster, candidate)
+            actions[candidate.claim.name] = DisruptNode(
+                reason=Reason(reason, sentences[candidate.claim.name] + losses),
+                claim=target(candidate.claim.meta),
+                node=target(candidate.node.meta),
+                pool=candidate.pool.name,
+                savings_nano_usd=candidate.price - bought * candidate.price // price,
                 replacements=tuple(sorted(replacements)),
                 waits_for=() if at_once else tuple(sorted(coming)),
-                expendable=needing_no_node(self.cluster, c.node.name),
-                deadline=drain_deadline(self.cluster, c, reason),
+                expendable=needing_no_node(self.cluster, candidate.node.name),
+                deadline=drain_deadline(self.cluster, candidate, reason),
             )
-        for group in () if at_once else sharing_gangs(candidates):
-            actions |= _waiting_for_all({c.claim.name: actions[c.claim.name] for c in group})
+        if not at_once:
+            for group in sharing_gangs(candidates):
+                actions |= _waiting_for_all({c.claim.name: actions[c.claim.name] for c in group})
         self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
         self.result = msgspec.structs.replace(result, refusals=(*result.refusals, *simulation.refusals))
@@ -202,7 +214,8 @@ class Planning:
         """
         closed = set(self._promised)
         for claim in self.cluster.snapshot.claims:
-            node, pool = self.cluster.node_of(claim), self.cluster.pool.get(claim.pool) if claim.pool else None
+            node = self.cluster.node_of(claim)
+            pool = self.cluster.pool_of(claim)
             if node is None or not claim.is_true("Initialized") or node.ready != "True":
                 closed |= {claim.name, node.name if node is not None else claim.name}
             elif claim.name in self.kept_for_gangs:
@@ -242,7 +255,8 @@ def _work_clause(cluster: ClusterState, candidate: Candidate, reason: ReasonCode
     if not candidate.work:
         stuck = (pod for pod in cluster.pods_on.get(candidate.node.name, ()) if never_started(cluster.snapshot, pod))
         return next((f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})" for pod in stuck), "")
-    first, seconds = min(pod.key for pod in candidate.work), candidate.claim.termination_grace_seconds
+    first = min(pod.key for pod in candidate.work)
+    seconds = candidate.claim.termination_grace_seconds
     departure = Departure.of_claim(cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool)
     if departure.is_hurried or policy_of(reason).urgency is Urgency.REPAIR:
         return f"; this cannot wait for work that cannot be repeated, such as pod {first}"
@@ -287,6 +301,10 @@ def _promised(cluster: ClusterState, before: SchedulingResult) -> frozenset[str]
         if claim.name in cluster.snapshot.busy and (node := cluster.node_of(claim)) is not None:
             moving |= {pod.key for pod in cluster.pods_on.get(node.name, ())}
     receiving = {placement.claim for placement in before.placements}
-    bought = [c for c in cluster.snapshot.claims if moving and not moving.isdisjoint(promised_pods(c))]
-    nodes = [(c, cluster.node_of(c)) for c in bought if c.name not in receiving and not c.is_leaving]
-    return frozenset(name for c, node in nodes for name in (c.name, node.name if node is not None else c.name))
+    reserved = set[str]()
+    for claim in cluster.snapshot.claims:
+        if not moving or claim.name in receiving or claim.is_leaving:
+            continue
+        if not moving.isdisjoint(promised_pods(claim)):
+            reserved |= StateNode(cluster.node_of(claim), claim).names
+    return frozenset(reserved)

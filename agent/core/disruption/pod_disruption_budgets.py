@@ -15,7 +15,7 @@ from agent.model.kubernetes import Pod, PodDisruptionBudget
 
 
 def with_budget_status(budget: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
-    """Return the budget with its status computed from ``pods``, the pods of the whole cluster."""
+    """Return the budget with its status computed from ``pods``, which must include all that it selects."""
     expected, healthy, desired = _count_pods(budget, pods)
     enough = expected > 0 and desired is not None and healthy >= desired
     return msgspec.structs.replace(

@@ -12,7 +12,7 @@ from agent.core import backoffs, health
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState, target, waits_for
 from agent.core.departures import LONGEST_WAIT
-from agent.core.disruption.candidates import as_candidate
+from agent.core.disruption.candidates import Candidate, as_candidate
 from agent.core.disruption.gangs import with_gangs
 from agent.core.disruption.holds import LAST_HOUR, TIMING, Hold, HoldKind, drain_deadline, holds, waits_for_other_pods
 from agent.core.scheduling.gangs import INCOMPLETE, gang_name, running_gangs
@@ -61,7 +61,7 @@ def continue_disruptions(cluster: ClusterState) -> Continued:
             actions.append(_undisrupt(claim, node, f"stays: {what}"))
             # A replacement that was never created has not failed: the process that planned it died.
             created = (cluster.claim[name] for name in missing if name in cluster.claim)
-            if any(not _is_older_and_leaving(one, claim) for one in created) and not _is_sold_out(cluster, claim):
+            if any(not _is_older_and_leaving(new, claim) for new in created) and not _is_sold_out(cluster, claim):
                 failed[claim.name] = _replacement_backoff(cluster, claim, node)
             if _is_half_replaced(cluster, claim):
                 half_replaced.append(node)
@@ -82,7 +82,8 @@ def _is_older_and_leaving(replacement: NodeClaim, old: NodeClaim) -> bool:
 
     That happens to a node that was still starting when its pool was edited. No purchase has failed.
     """
-    created, began = replacement.meta.created_at, old.changed_at("DisruptionReason")
+    created = replacement.meta.created_at
+    began = old.changed_at("DisruptionReason")
     is_older = created is not None and began is not None and created < began
     return is_older and replacement.is_true("Initialized") and replacement.meta.deleted_at is not None
 
@@ -112,7 +113,7 @@ def _replacement_backoff(cluster: ClusterState, claim: NodeClaim, node: Node) ->
         return before
     until = backoffs.next_end(cluster.snapshot.now, kind, before)
     sentence = f"the last replacement for node {node.name} failed; the next attempt is after {until:%H:%M:%S} UTC"
-    pool = cluster.pool.get(claim.pool) if claim.pool is not None else None
+    pool = cluster.pool_of(claim)
     return backoffs.after_failure(cluster, kind, before, Reason(kind.code, sentence), pool=pool, failed_at=began)
 
 
@@ -123,30 +124,32 @@ def _last_look(
 
     A PodDisruptionBudget whose other pods are not ready is waited for, at most for ``LONGEST_WAIT``.
     """
-    reasons = {claim.name: reason.code for claim, _, reason in replaced}
-    nodes = {
-        claim.name: as_candidate(cluster, claim, node, cluster.pool[claim.pool])
-        for claim, node, _ in replaced
-        if claim.pool is not None and claim.pool in cluster.pool and claim.interruption is None
-    }
+    candidates = dict[ClaimName, Candidate]()
     held = dict[ClaimName, Hold]()
-    for name, candidate in nodes.items():
-        if found := [hold for hold in holds(cluster, candidate, reasons[name]) if hold.kind not in TIMING]:
-            held[name] = found[0]
-    held = with_gangs(cluster, (c for c in nodes.values() if not health.is_under_repair(c.claim)), held) if held else {}
     for claim, node, reason in replaced:
-        c, hold = nodes.get(claim.name), held.get(claim.name)
-        if hold is None:
-            deadline = drain_deadline(cluster, c, reason.code) if c is not None else None
-            pool = claim.pool or PoolName("")
-            yield DisruptNode(reason, target(claim.meta), target(node.meta), pool, deadline=deadline)
+        pool = cluster.pool_of(claim)
+        if pool is None or claim.interruption is not None:
+            continue  # there is no way back for this node
+        candidates[claim.name] = as_candidate(cluster, claim, node, pool)
+        for hold in holds(cluster, candidates[claim.name], reason.code):
+            if hold.kind not in TIMING:
+                held.setdefault(claim.name, hold)
+    if held:
+        held = with_gangs(cluster, (c for c in candidates.values() if not health.is_under_repair(c.claim)), held)
+    budget_may_open = any(waits_for_other_pods(cluster, candidate) for candidate in candidates.values())
+
+    for claim, node, reason in replaced:
+        if claim.name not in held:
+            candidate = candidates.get(claim.name)
+            deadline = drain_deadline(cluster, candidate, reason.code) if candidate is not None else None
+            pool_name = claim.pool or PoolName("")
+            yield DisruptNode(reason, target(claim.meta), target(node.meta), pool_name, deadline=deadline)
             continue
-        since = claim.changed_at("DisruptionReason") or cluster.snapshot.now
-        is_passing = hold.kind is HoldKind.POD_BUDGET and any(
-            waits_for_other_pods(cluster, one) for one in nodes.values()
-        )
-        if not is_passing or cluster.snapshot.now - since >= LONGEST_WAIT:
-            yield _undisrupt(claim, node, f"stays: {hold.message}")
+        hold = held[claim.name]
+        waited = cluster.snapshot.now - (claim.changed_at("DisruptionReason") or cluster.snapshot.now)
+        if hold.kind is HoldKind.POD_BUDGET and budget_may_open and waited < LONGEST_WAIT:
+            continue
+        yield _undisrupt(claim, node, f"stays: {hold.message}")
 
 
 def _why_failed(cluster: ClusterState, name: ClaimName) -> str:
@@ -160,8 +163,9 @@ def _why_failed(cluster: ClusterState, name: ClaimName) -> str:
 
 def _is_half_replaced(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether some of the claim's replacements exist, and others are gone or being deleted."""
-    replacements = (cluster.claim.get(name) for name in waits_for(claim))
-    return len({one is not None and one.meta.deleted_at is None for one in replacements}) > 1
+    wanted = waits_for(claim)
+    alive = [name for name in wanted if name in cluster.claim and cluster.claim[name].meta.deleted_at is None]
+    return 0 < len(alive) < len(wanted)
 
 
 def _gang_backoffs(cluster: ClusterState, nodes: list[Node]) -> Backoffs:
@@ -171,7 +175,8 @@ def _gang_backoffs(cluster: ClusterState, nodes: list[Node]) -> Backoffs:
     """
     snapshot = cluster.snapshot
     kind = BackoffKind.GANG_REPLACEMENT
-    gangs, started = running_gangs(cluster) if nodes else {}, {}
+    gangs = cluster.once(running_gangs)
+    started = {}
     for pod in (pod for node in nodes for pod in cluster.pods_on.get(node.name, ())):
         name = gang_name(pod)
         if name in gangs and backoffs.active(snapshot, kind, name) is None:

@@ -14,7 +14,7 @@ from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState, waits_for
 from agent.core.lifecycle.replicas import replicas_of
-from agent.core.scheduling.pods import is_pending, is_reschedulable, promised_pods
+from agent.core.scheduling.pods import is_pending, is_reschedulable, name_stem, promised_pods
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
@@ -37,17 +37,28 @@ def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
     rest = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
     periods = dict[str, tuple[datetime, datetime]]()
     for owner, (since, until) in cluster.snapshot.stored.moved.items():
-        replicas = replicas_of(cluster, owner) if until <= now - rest else None
-        if replicas is None or replicas.missing or replicas.unready_successor() is not None:
-            periods[owner] = (since, now.replace(microsecond=0) + LONGEST_BACKOFF if until == ONGOING else until)
+        if until == ONGOING:
+            # The period is closed here, and opened again below if a draining node still has such a pod.
+            periods[owner] = (since, now.replace(microsecond=0) + LONGEST_BACKOFF)
+        elif until > now - rest or replicas_of(cluster, owner).lacks_successor:
+            periods[owner] = (since, until)
     for departure, node in cluster.departures():
+        if departure.since is None:
+            continue
         for pod in cluster.pods_on.get(node.name, ()):
-            # The successor of a pod that was broken before says nothing about the move.
-            is_moved = pod.owner_uid and (pod.ready or pod.owner_uid in periods)
-            if departure.since is not None and is_moved and not (pod.goes_with_node or pod.is_finished):
-                since = periods[pod.owner_uid][0] if pod.owner_uid in periods else departure.since
-                periods[pod.owner_uid] = (min(departure.since, since), ONGOING)
-    return dict(sorted(periods.items(), key=lambda item: (item[1], item[0]))[-MOST_CONTROLLERS:])
+            if not _gets_successor(pod):
+                continue
+            if pod.owner_uid in periods:
+                periods[pod.owner_uid] = (min(departure.since, periods[pod.owner_uid][0]), ONGOING)
+            elif pod.ready:  # the successor of a pod that was broken before says nothing about the move
+                periods[pod.owner_uid] = (departure.since, ONGOING)
+    oldest_first = sorted(periods, key=lambda owner: (periods[owner], owner))
+    return {owner: periods[owner] for owner in oldest_first[-MOST_CONTROLLERS:]}
+
+
+def _gets_successor(pod: Pod) -> bool:
+    """Return whether a controller creates the pod again on another node after its eviction."""
+    return bool(pod.owner_uid) and not (pod.goes_with_node or pod.is_finished)
 
 
 def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resources]]:
@@ -55,10 +66,12 @@ def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resourc
     now = cluster.snapshot.now
     known = {owner: seen for owner, seen in cluster.snapshot.memory.evicted.items() if now - seen[0] < LONGEST_BACKOFF}
     for claim in cluster.snapshot.claims:
-        node = cluster.node_of(claim) if claim.meta.deleted_at is not None else None
-        for pod in cluster.pods_on.get(node.name, ()) if node is not None else ():
-            if pod.owner_uid and not (pod.goes_with_node or pod.is_finished):
-                known[pod.owner_uid] = now, pod.requests.largest(known.get(pod.owner_uid, (now, pod.requests))[1])
+        node = cluster.node_of(claim)
+        if node is None or claim.meta.deleted_at is None:
+            continue
+        for pod in filter(_gets_successor, cluster.pods_on.get(node.name, ())):
+            _, largest = known.get(pod.owner_uid, (now, pod.requests))
+            known[pod.owner_uid] = now, pod.requests.largest(largest)
     return known
 
 
@@ -67,8 +80,9 @@ def failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Re
 
     That happens to pods that are made smaller in place after they start. The same move would fail in the same way.
     """
-    snapshot, started = cluster.snapshot, {}
-    for pod in cluster.unbound if evicted else ():
+    snapshot = cluster.snapshot
+    started = {}
+    for pod in cluster.unbound:
         owner = pod.owner_uid
         if owner not in evicted or not is_pending(pod) or pod.requests.fits_in(evicted[owner][1]):
             continue
@@ -90,7 +104,8 @@ def moves_past_replacements(cluster: ClusterState) -> Backoffs:
 
     The first back-off lasts only as long as moved pods stay anyway, because other room may just have become free.
     """
-    snapshot, started = cluster.snapshot, {}
+    snapshot = cluster.snapshot
+    started = {}
     rest_ends = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
     for replacement, pod in _missed_replacements(cluster):
         before = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
@@ -118,17 +133,25 @@ def _missed_replacements(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod
             there = (*cluster.pods_on.get(node.name, ()), *cluster.pods_on.get(replacement.node_name or node.name, ()))
             if any(map(is_reschedulable, there)):
                 continue
-            # A successor's name differs only in its last part.
-            stems = {key.rpartition("-")[0] for key in promised_pods(replacement)}
-            for pod in cluster.bound:
-                is_new = pod.meta.created_at is not None and pod.meta.created_at >= claim.meta.deleted_at
-                if is_new and pod.owner_uid and pod.key.rpartition("-")[0] in stems:
-                    yield replacement, pod
+            for stem in dict.fromkeys(map(name_stem, promised_pods(replacement))):
+                for pod in cluster.once(_bound_by_stem).get(stem, ()):
+                    if pod.meta.created_at is not None and pod.meta.created_at >= claim.meta.deleted_at:
+                        yield replacement, pod
+
+
+def _bound_by_stem(cluster: ClusterState) -> dict[str, list[Pod]]:
+    """Return the bound pods that have a controller, by the part of the key that they share with their predecessors."""
+    found = dict[str, list[Pod]]()
+    for pod in cluster.bound:
+        if pod.owner_uid:
+            found.setdefault(name_stem(pod.key), []).append(pod)
+    return found
 
 
 def rests_until(cluster: ClusterState, pod: Pod) -> datetime | None:
     """Return when a pod that has just moved may be moved again, or None if it may be moved now."""
-    snapshot, created = cluster.snapshot, pod.meta.created_at
+    snapshot = cluster.snapshot
+    created = pod.meta.created_at
     period = snapshot.stored.moved.get(pod.owner_uid)
     if period is None or created is None or not period[0] <= created <= period[1]:
         return None

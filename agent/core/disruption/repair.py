@@ -6,6 +6,7 @@ Budgets apply, and the replacement is launched first. Repair stops if too many n
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
+from math import ceil
 from typing import Final
 
 import msgspec
@@ -68,13 +69,13 @@ class Unhealthy(Method):
         # Room on other nodes with a problem does not count: the pods would have to move again.
         going, simulation, stuck = self._replaceable(planning, free, sick.keys())
         planning.disrupt(going, self.reason, {c.claim.name: self.why(cluster, c) or "" for c in going}, simulation)
-        for c in going:
-            planning.budgets.take(c.pool)
+        for candidate in going:
+            planning.budgets.take(candidate.pool)
         holds |= {name: found.hold for name, found in stuck.items()}
-        for c in due:
-            hold = holds[c.claim.name] or planning.budgets.hold(c.pool, self.reason)
-            if hold is not None and c.claim.name not in planning.gone:
-                planning.hold(c.node.name, hold, self.reason)
+        for candidate in due:
+            hold = holds[candidate.claim.name] or planning.budgets.hold(candidate.pool, self.reason)
+            if hold is not None and candidate.claim.name not in planning.gone:
+                planning.hold(candidate.node.name, hold, self.reason)
 
 
 def due_for_repair(cluster: ClusterState, candidates: Iterable[Candidate]) -> list[Candidate]:
@@ -94,33 +95,40 @@ def blocked_repairs(planning: Planning) -> Iterator[Notice]:
     """
     yield from _stuck_pool_notices(planning)
     yield from _unrepaired_pool_notices(planning)
-    for c in planning.candidates:
-        found = health.problems(c.node, planning.cluster.snapshot.settings)
+    for candidate in planning.candidates:
+        found = health.problems(candidate.node, planning.cluster.snapshot.settings)
         # That a node is not ready shows everywhere already; these problems show only in its conditions.
-        if found and c.node.ready == "True" and c.node.name not in planning.gone:
-            kept = f"; {names.DO_NOT_REPAIR} keeps it" if health.is_exempt(c.claim, c.node) else ""
-            reason = Reason("NodeUnhealthy", f"node {c.node.name} {found[0]}{kept}")
-            yield Notice("Node", c.node.name, reason, uid=c.node.meta.uid)
+        if found and candidate.node.ready == "True" and candidate.node.name not in planning.gone:
+            kept = f"; {names.DO_NOT_REPAIR} keeps it" if health.is_exempt(candidate.claim, candidate.node) else ""
+            reason = Reason("NodeUnhealthy", f"node {candidate.node.name} {found[0]}{kept}")
+            yield Notice("Node", candidate.node.name, reason, uid=candidate.node.meta.uid)
 
 
 def _stuck_pool_notices(planning: Planning) -> Iterator[Notice]:
     """Yield a warning for each pool in which a repair is overdue, or too many nodes are unhealthy to repair any."""
     cluster = planning.cluster
-    held = {one.node: one for one in planning.blocked if one.reason == Unhealthy.reason}
-    told, braked = set[PoolName](), pools_too_unhealthy(cluster)
+    held = {entry.node: entry for entry in planning.blocked if entry.reason == Unhealthy.reason}
+    told = set[PoolName]()
+    braked = pools_too_unhealthy(cluster)
     repairing = {claim.pool for claim in cluster.snapshot.claims if health.is_under_repair(claim)}
     repairing |= {action.pool for action in planning.actions if action.reason.code == Unhealthy.reason}
-    for c in due_for_repair(cluster, planning.candidates):
-        if c.pool.name in told or c.node.name not in held or health.is_exempt(c.claim, c.node):
+    for candidate in due_for_repair(cluster, planning.candidates):
+        if (
+            candidate.pool.name in told
+            or candidate.node.name not in held
+            or health.is_exempt(candidate.claim, candidate.node)
+        ):
             continue
-        if _is_told_elsewhere(planning, c, held[c.node.name]):
+        if _is_told_elsewhere(planning, candidate, held[candidate.node.name]):
             continue
-        problem = _due_problems(cluster, c.node)[0]
-        is_overdue = c.pool.name not in repairing and cluster.snapshot.now - problem.due_at >= OVERDUE
-        if is_overdue or c.pool.name in braked:
-            told.add(c.pool.name)
-            reason = Reason("NodeRepairBlocked", f"node {c.node.name} {problem}, but {held[c.node.name].message}")
-            yield Notice("NodePool", c.pool.name, reason, uid=c.pool.meta.uid)
+        problem = _due_problems(cluster, candidate.node)[0]
+        is_overdue = candidate.pool.name not in repairing and cluster.snapshot.now - problem.due_at >= OVERDUE
+        if is_overdue or candidate.pool.name in braked:
+            told.add(candidate.pool.name)
+            reason = Reason(
+                "NodeRepairBlocked", f"node {candidate.node.name} {problem}, but {held[candidate.node.name].message}"
+            )
+            yield Notice("NodePool", candidate.pool.name, reason, uid=candidate.pool.meta.uid)
 
 
 def _unrepaired_pool_notices(planning: Planning) -> Iterator[Notice]:
@@ -128,15 +136,18 @@ def _unrepaired_pool_notices(planning: Planning) -> Iterator[Notice]:
 
     They are paid for, and the pods of StatefulSets on them start nowhere else.
     """
-    cluster, snapshot = planning.cluster, planning.cluster.snapshot
+    cluster = planning.cluster
+    snapshot = planning.cluster.snapshot
     dead = dict[PoolName, list[str]]()
-    for c in planning.candidates:
-        if not health.is_long_unready(c.node, snapshot.now) or health.problems(c.node, snapshot.settings):
+    for candidate in planning.candidates:
+        if not health.is_long_unready(candidate.node, snapshot.now) or health.problems(
+            candidate.node, snapshot.settings
+        ):
             continue
-        if c.node.name in planning.gone or health.is_exempt(c.claim, c.node):
+        if candidate.node.name in planning.gone or health.is_exempt(candidate.claim, candidate.node):
             continue
-        if lasting_hold(cluster, c.node) is None:
-            dead.setdefault(c.pool.name, []).append(c.node.name)
+        if lasting_hold(cluster, candidate.node) is None:
+            dead.setdefault(candidate.pool.name, []).append(candidate.node.name)
     for pool, nodes in dead.items():
         which = f"node {nodes[0]} is" if len(nodes) == 1 else f"nodes {', '.join(nodes)} are"
         sentence = f"{which} not ready, and the settings turn repair off; to replace a node, delete its NodeClaim"
@@ -170,22 +181,25 @@ def pools_too_unhealthy(cluster: ClusterState) -> dict[PoolName, Hold]:
     A node with a problem counts even before it is due for repair. Nodes that are starting, or leaving for another
     reason, do not count: it is normal for them not to be ready. Nor do those that their data keeps.
     """
-    total, unhealthy = Counter[PoolName](), Counter[PoolName]()
-    for claim in cluster.snapshot.claims if cluster.unhealthy else ():
+    if not cluster.unhealthy:
+        return {}
+    total = Counter[PoolName]()
+    unhealthy = Counter[PoolName]()
+    for claim in cluster.snapshot.claims:
+        node = cluster.node_of(claim)
         runs = claim.is_true("Initialized") and not claim.is_true("InstanceTerminating")
-        is_counted = runs and (not claim.is_leaving or health.is_under_repair(claim))
-        if is_counted and claim.pool is not None and (node := cluster.node_of(claim)) is not None:
-            total[claim.pool] += 1
-            unhealthy[claim.pool] += bool(health.problems(node, cluster.snapshot.settings)) and not lasting_hold(
-                cluster, node
+        leaves_otherwise = claim.is_leaving and not health.is_under_repair(claim)
+        if node is None or claim.pool is None or not runs or leaves_otherwise:
+            continue
+        total[claim.pool] += 1
+        if health.problems(node, cluster.snapshot.settings) and lasting_hold(cluster, node) is None:
+            unhealthy[claim.pool] += 1
+    held = dict[PoolName, Hold]()
+    for pool, count in unhealthy.items():
+        if count > ceil(total[pool] * MOST_PERCENT / 100):
+            sentence = (
+                f"{count} of {total[pool]} nodes of NodePool {pool} are unhealthy, more than {MOST_PERCENT} %; none is "
+                "replaced, because new nodes would probably share the cause, such as the image or the network"
             )
-    return {
-        pool: Hold(
-            f"NodePool {pool}",
-            f"{count} of {total[pool]} nodes of NodePool {pool} are unhealthy, more than {MOST_PERCENT} %; none is "
-            "replaced, because new nodes would probably share the cause, such as the image or the network",
-            kind=HoldKind.TOO_MANY_UNHEALTHY,
-        )
-        for pool, count in unhealthy.items()
-        if count > -(-total[pool] * MOST_PERCENT // 100)
-    }
+            held[pool] = Hold(f"NodePool {pool}", sentence, kind=HoldKind.TOO_MANY_UNHEALTHY)
+    return held

@@ -35,13 +35,13 @@ def is_replacement(claim: NodeClaim, repair: Backoff) -> bool:
 def record_repairs(cluster: ClusterState, repaired: Iterable[Candidate]) -> Backoffs:
     """Return the back-offs that count the repairs of these nodes. An attempt that is repeated counts only once."""
     records = {}
-    for c in repaired:
-        subject = repair_subject(cluster, c)
+    for candidate in repaired:
+        subject = repair_subject(cluster, candidate)
         last = backoffs.last(cluster.snapshot, BackoffKind.REPAIR, subject)
-        if last is None or last.claim != c.claim.name:
-            before = last if last is not None and is_replacement(c.claim, last) else None
-            reason = Reason(BackoffKind.REPAIR.code, f"node {c.node.name} was replaced")
+        if last is None or last.claim != candidate.claim.name:
+            before = last if last is not None and is_replacement(candidate.claim, last) else None
+            reason = Reason(BackoffKind.REPAIR.code, f"node {candidate.node.name} was replaced")
             records[subject] = backoffs.after_failure(
-                cluster, BackoffKind.REPAIR, before, reason, pool=c.pool, claim=c.claim.name
+                cluster, BackoffKind.REPAIR, before, reason, pool=candidate.pool, claim=candidate.claim.name
             )
     return backoffs.keyed(BackoffKind.REPAIR, records)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from math import ceil
 from typing import Final
 
 import msgspec
@@ -131,9 +132,12 @@ class Savings(msgspec.Struct, frozen=True):
             return ""
         if not self.spot_to_spot:
             return "a cheaper spot node would do, but spotToSpotConsolidation is off"
-        for launch in bought if len(candidates) == 1 else ():
+        if len(candidates) > 1:
+            return ""  # merging nodes cannot go on for ever, unlike the hunt for the cheapest spot type
+        for launch in bought:
             allowed = self.spot_types.get(launch.draft.pool, 2 * SPOT_TYPES)
-            least, found = min(SPOT_TYPES, max(2, -(-allowed // 2))), len(launch.instance_types)
+            least = min(SPOT_TYPES, max(2, ceil(allowed / 2)))
+            found = len(launch.instance_types)
             if found < least:
                 few = f"only {count(found, 'cheaper instance type')} would do"
                 return f"{few}, and a spot node is replaced by spot only if there are {least}"

@@ -52,15 +52,19 @@ class Search(Consolidation):
         All their pods must be in ``inputs``. A scheduling preference that is met now must still be met after a move,
         unless ``is_frugal`` is set.
         """
-        self._cluster, self._budgets, self._replace = cluster, budgets, replace
-        self._as_given, self.savings = (inputs, candidates), Savings.of(cluster)
+        self._cluster = cluster
+        self._budgets = budgets
+        self._replace = replace
+        self._as_given = (inputs, candidates)
+        self.savings = Savings.of(cluster)
         self._met_preferences = {} if is_frugal else met_preferences(cluster, (p for c in candidates for p in c.pods))
         if self._met_preferences:
             inputs = msgspec.structs.replace(inputs, pods=tuple(map(self._with_met_preferences, inputs.pods)))
             candidates = [
                 msgspec.structs.replace(c, pods=tuple(map(self._with_met_preferences, c.pods))) for c in candidates
             ]
-        self._inputs, self.candidates = inputs, candidates
+        self._inputs = inputs
+        self.candidates = candidates
         self._scheduling = start_scheduling(inputs, inputs.pods, Moves)
         self.elsewhere = NewNodePrices.of(self._scheduling)
         group_of = self.elsewhere.group_of
@@ -86,28 +90,28 @@ class Search(Consolidation):
         Records why each failed node stays. This is the fallback after the search for sets of nodes, in which one
         irreplaceable node can spoil a whole set.
         """
-        promising = [
-            (saving, c)
-            for c in self.candidates
-            if not self.savings.too_little((c,), saving := self._best_possible_saving(c))
-        ]
-        for _, c in sorted(promising, key=lambda found: (found[1].job_rank, -found[0], found[1].disturbance))[:ALONE]:
-            found = self._replace((c,), launch=True, closed=self._inputs.closed)
-            objection = found if isinstance(found, str) else self.savings.objection((c,), found)
-            if not objection and not isinstance(found, str):
-                return (c,), found
-            self._objections[c.claim.name] = objection
+        savings = {c: self._best_possible_saving(c) for c in self.candidates}
+        promising = [c for c, saving in savings.items() if not self.savings.too_little((c,), saving)]
+        promising.sort(key=lambda c: (c.job_rank, -savings[c], c.disturbance))
+        for candidate in promising[:ALONE]:
+            found = self._replace((candidate,), launch=True, closed=self._inputs.closed)
+            if isinstance(found, str):
+                self._objections[candidate.claim.name] = found
+            elif objection := self.savings.objection((candidate,), found):
+                self._objections[candidate.claim.name] = objection
+            else:
+                return (candidate,), found
         return None
 
-    def _best_possible_saving(self, c: Candidate) -> float:
+    def _best_possible_saving(self, candidate: Candidate) -> float:
         """Return the most that removing this node alone could save, in nano-dollars per hour.
 
         Assumes that its pods go either to existing nodes or to a single new node.
         """
-        if c.claim.name in self._fitting:
-            return c.price
-        is_hopeless = self.savings.too_little((c,), c.price - self.least(c))
-        return 0.0 if is_hopeless else c.price - self.elsewhere.in_one(self.groups(c))
+        if candidate.claim.name in self._fitting:
+            return candidate.price
+        is_hopeless = self.savings.too_little((candidate,), candidate.price - self.least(candidate))
+        return 0.0 if is_hopeless else candidate.price - self.elsewhere.in_one(self.groups(candidate))
 
     def unwanted(self) -> list[Candidate]:
         """Return the nodes that should take no new pods, so that they can be removed once their pods have finished.
@@ -117,7 +121,8 @@ class Search(Consolidation):
         """
         order = sorted(self.candidates, key=lambda c: (not c.is_finishing, -c.price / c.cost, c.disturbance))
         large = [c for c in order if self.used(c) <= 1 / 2 and self.elsewhere.in_one(self.groups(c)) <= c.price / 2]
-        closed, placement = {c.node.name for c in large}, self._scheduling.placement
+        closed = {c.node.name for c in large}
+        placement = self._scheduling.placement
         placement.nodes = [node for node in placement.nodes if node.name not in closed]
         return [*large, *self.emptied(order)]
 
@@ -129,32 +134,33 @@ class Search(Consolidation):
         without = self._without_preferences() if self._met_preferences else None
         apart = {c.claim.name for c in without[0]} if without is not None else set[ClaimName]()
         others = "the nodes that may take pods now" if self._inputs.closed else "the other nodes"
-        for c in self.candidates:
-            if without is not None and c.claim.name in apart:
-                yield c, _preference_hold(c, *without)
+        for candidate in self.candidates:
+            if without is not None and candidate.claim.name in apart:
+                yield candidate, _preference_hold(candidate, *without)
                 continue
-            fits = c.claim.name in self._fitting
+            fits = candidate.claim.name in self._fitting
             room = "its pods would fit on other nodes, but" if fits else f"{others} have no room for its pods, and"
-            sentence = f"it costs ${c.price / 1e9:.4f}/h, {room} {self._objection(c)}"
-            yield c, Hold(f"Node {c.node.name}", sentence, kind=HoldKind.NO_SAVING)
+            sentence = f"it costs ${candidate.price / 1e9:.4f}/h, {room} {self._objection(candidate)}"
+            yield candidate, Hold(f"Node {candidate.node.name}", sentence, kind=HoldKind.NO_SAVING)
 
-    def _objection(self, c: Candidate) -> str:
+    def _objection(self, candidate: Candidate) -> str:
         """Return why the node is neither removed nor replaced."""
-        if c.claim.name in self._objections:
-            return self._objections[c.claim.name]
-        if c.claim.name not in self._fitting:
-            least = self.least(c)
+        if candidate.claim.name in self._objections:
+            return self._objections[candidate.claim.name]
+        if candidate.claim.name not in self._fitting:
+            least = self.least(candidate)
             if least == inf:
                 return "no new node could be launched for them at present"
-            if c.price - least <= c.price * LEAST_SAVING:
+            if candidate.price - least <= candidate.price * LEAST_SAVING:
                 return f"the cheapest nodes for its pods would cost ${least / 1e9:.4f}/h"
-            if not self.savings.are_worth((c,), c.price - least):
-                moved = count(len(c.pods), "pod")
-                return f"at most ${(c.price - least) / 1e9:.4f}/h could be saved, which is not worth moving {moved}"
-        if (saving := self._best_possible_saving(c)) <= 0:
+            if not self.savings.are_worth((candidate,), candidate.price - least):
+                moved = count(len(candidate.pods), "pod")
+                dollars = (candidate.price - least) / 1e9
+                return f"at most ${dollars:.4f}/h could be saved, which is not worth moving {moved}"
+        if (saving := self._best_possible_saving(candidate)) <= 0:
             return "no cheaper nodes were found for them"
         untried = f"saving ${saving / 1e9:.4f}/h was not tried, because the {ALONE} most promising nodes had to stay"
-        return self.savings.too_little((c,), saving) or untried
+        return self.savings.too_little((candidate,), saving) or untried
 
     def allowed(self, pool: NodePool) -> int:
         """Return how many nodes of the pool the budgets allow to be disrupted as Underutilized."""
@@ -165,7 +171,8 @@ class Search(Consolidation):
 
         The room taken by other pods, such as DaemonSet pods, is subtracted from the node's size first.
         """
-        on, moving = self._cluster.pods_on[candidate.node.name], {pod.key for pod in candidate.pods}
+        on = self._cluster.pods_on[candidate.node.name]
+        moving = {pod.key for pod in candidate.pods}
         others = Resources.total(pod.requests for pod in on if pod.key not in moving and not pod.is_finished)
         room = candidate.node.allocatable - others
         requests = Resources.total(pod.requests for pod in candidate.pods)

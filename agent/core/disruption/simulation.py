@@ -1,10 +1,11 @@
 """Simulates removing nodes: where their pods would go, what would be launched, and which pods would have no place."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
 from agent.core.departures import Urgency, policy_of
@@ -81,61 +82,96 @@ def simulate(
         code: Why they are removed.
         braked: Whether the settings' limits on nodes, price and launch rate apply.
     """
-    settings = inputs.settings if braked else msgspec.structs.replace(inputs.settings, **UNBRAKED)
+    settings = inputs.settings if braked else replace(inputs.settings, **UNBRAKED)
     if policy_of(code).is_saving:  # its replacements lower the price, so maxPricePerHour must not stand in their way
-        settings = msgspec.structs.replace(settings, max_price_nano_usd=None)
-    inputs = msgspec.structs.replace(inputs, decided=before, limits=settings)
+        settings = replace(settings, max_price_nano_usd=None)
+    inputs = replace(inputs, decided=before, limits=settings)
     homes = {pod.key: c for c in going for pod in c.pods if needs_place(cluster, pod)}
     homes |= {key: c for c in going for key in c.headroom}
+
+    # Static pools replace their nodes whatever runs there, so those launches come first, and pods can use them.
     static, notices = missing_replicas(inputs)
-    decided = msgspec.structs.replace(before, launches=(*before.launches, *static))
     moving = {placement.pod for placement in before.placements} | homes.keys()
     pods = tuple(pod for pod in inputs.pods if pod.key in moving)
-    after = schedule(msgspec.structs.replace(inputs, pods=pods, decided=decided))
-    reason, first = Reason(code, _replacement_text([c.node.name for c in going])), len(before.launches)
-    launches = (as_written(launch, cluster.pool[launch.draft.pool]) for launch in after.launches[first:])
-    new = tuple(msgspec.structs.replace(launch, reason=reason) for launch in launches)
-    result = msgspec.structs.replace(
-        after, launches=(*after.launches[:first], *new), refusals=before.refusals, waiting=before.waiting
-    )
+    after = schedule(replace(inputs, pods=pods, decided=replace(before, launches=(*before.launches, *static))))
+    replacement = _replacement(cluster, before, after, Reason(code, _replacement_text([c.node.name for c in going])))
+
     without_place = {refusal.pod: refusal for refusal in after.refusals} | dict.fromkeys(after.waiting)
-    refused = {
-        key: _refusal_for_pod(pod, without_place[key], homes[key])
-        for pod in inputs.pods
-        if (key := pod.key) in homes and key in without_place
-    }
-    stuck = _stuck_static_nodes(going, static, {n.name: n.reason.message for n in notices})
-    tied = {pod.key for pod in inputs.pods if pod.key in refused and why_tied_to_node(pod, homes[pod.key].node.name)}
-    for key in sorted(refused, key=tied.__contains__):
-        if key in homes[key].headroom and _is_bought_afterwards(cluster, refused[key], code):
-            continue
-        found = _stuck_by_pod(homes[key], key, refused[key])
-        stuck.setdefault(homes[key].claim.name, msgspec.structs.replace(found, is_final=key in tied))
+    homeless = [pod for pod in pods if pod.key in homes and pod.key in without_place]
+    refused = {pod.key: _refusal_for_pod(pod, without_place[pod.key], homes[pod.key]) for pod in homeless}
+    tied = {pod.key for pod in homeless if why_tied_to_node(pod, homes[pod.key].node.name)}
     robbed = [refusal for refusal in after.refusals if refusal.pod not in homes]
-    for c in going if robbed else ():
-        sentence = f"its pods would take the place that is kept for pod {robbed[0].pod}"
-        stuck.setdefault(c.claim.name, Stuck(Hold(f"Pod {robbed[0].pod}", sentence), passes=True))
-    for c, pod in ((c, first_lost_pod(c.pods)) for c in going):
-        if pod is not None:
-            sentence = f"its pod {pod.key} is lost: it has no controller that would create it anew"
-            stuck.setdefault(
-                c.claim.name,
-                Stuck(Hold(f"Pod {pod.key}", sentence, kind=HoldKind.NO_CONTROLLER), passes=False, is_final=True),
-            )
-    policy = policy_of(code)
-    has_new_target = any(cluster.target_groups_of(launch.draft.claim(inputs.now)) for launch in new)
-    if policy.urgency < Urgency.REPAIR and not policy.is_ordered:
-        for c in going:
-            hold = None if has_new_target else held_as_last_target(cluster, c, [one.node.name for one in going])
-            if hold := hold or _held_by_rival(cluster, c, before, new):
-                stuck.setdefault(c.claim.name, Stuck(hold, passes=True))
-    uses_whole_rate = bool(new) and len(new) == settings.launches_per_minute
+
+    # Each node keeps its first obstacle. A final one comes last, because a forced disruption does not wait for it.
+    stuck = _stuck_static_nodes(going, static, {notice.name: notice.reason.message for notice in notices})
+    for key in sorted(refused, key=lambda key: key in tied):
+        home = homes[key]
+        if key in home.headroom and _is_bought_afterwards(cluster, refused[key], code):
+            continue
+        stuck.setdefault(home.claim.name, replace(_stuck_by_pod(home, key, refused[key]), is_final=key in tied))
+    for candidate, obstacle in _stuck_by_losses(going, robbed):
+        stuck.setdefault(candidate.claim.name, obstacle)
+    if policy_of(code).urgency < Urgency.REPAIR and not policy_of(code).is_ordered:
+        for candidate, hold in _endless_drains(cluster, going, before, replacement.launches):
+            stuck.setdefault(candidate.claim.name, Stuck(hold, passes=True))
+
+    uses_whole_rate = 0 < len(replacement.launches) == settings.launches_per_minute
     if stuck and uses_whole_rate and _may_be_replaced_in_steps(going, code):
         # No later minute allows more launches. Provisioning buys the rest, and each pod waits for its place.
-        unpaced = msgspec.structs.replace(settings, launches_per_minute=UNBRAKED["launches_per_minute"])
-        stuck = simulate(cluster, msgspec.structs.replace(inputs, limits=unpaced), before, going, code).stuck
-    refusals = (*robbed, *(r for r in refused.values() if r is not None))
-    return Simulation(Replacement(result, new), stuck, refusals, frozenset(refused))
+        unpaced = replace(settings, launches_per_minute=UNBRAKED["launches_per_minute"])
+        stuck = simulate(cluster, replace(inputs, limits=unpaced), before, going, code).stuck
+    return Simulation(replacement, stuck, (*robbed, *filter(None, refused.values())), frozenset(refused))
+
+
+def _replacement(cluster: ClusterState, before: SchedulingResult, after: SchedulingResult, why: Reason) -> Replacement:
+    """Return the launches that ``after`` adds to ``before``, with their reason, and the plan's result with them."""
+    earlier = after.launches[: len(before.launches)]
+    new = list[Launch]()
+    for launch in after.launches[len(earlier) :]:
+        written = as_written(launch, cluster.pool[launch.draft.pool])
+        new.append(replace(written, reason=why))
+    # The simulation left out the pending pods that have no place, so their refusals are carried over.
+    result = replace(after, launches=(*earlier, *new), refusals=before.refusals, waiting=before.waiting)
+    return Replacement(result, tuple(new))
+
+
+def _stuck_by_losses(going: Sequence[Candidate], robbed: Sequence[Refusal]) -> Iterator[tuple[Candidate, Stuck]]:
+    """Yield the nodes whose removal would cost the ``robbed`` pods their planned place, or end a bare pod."""
+    for candidate in going:
+        if robbed:
+            sentence = f"its pods would take the place that is kept for pod {robbed[0].pod}"
+            yield candidate, Stuck(Hold(f"Pod {robbed[0].pod}", sentence), passes=True)
+        elif pod := first_lost_pod(candidate.pods):
+            sentence = f"its pod {pod.key} is lost: it has no controller that would create it anew"
+            hold = Hold(f"Pod {pod.key}", sentence, kind=HoldKind.NO_CONTROLLER)
+            yield candidate, Stuck(hold, passes=False, is_final=True)
+
+
+def _endless_drains(
+    cluster: ClusterState, going: Sequence[Candidate], before: SchedulingResult, new: Sequence[Launch]
+) -> Iterator[tuple[Candidate, Hold]]:
+    """Yield the nodes whose drain would wait for ever, for another target or for room, in spite of the ``new`` ones."""
+    leaving = {candidate.node.name for candidate in going}
+    has_new_target = any(cluster.target_groups_of(launch.draft.claim(cluster.snapshot.now)) for launch in new)
+    rivals = _pods_at_limits(cluster, before, {launch.draft.pool for launch in new})
+    for candidate in going:
+        if not has_new_target and (hold := held_as_last_target(cluster, candidate, leaving)):
+            yield candidate, hold
+            continue
+        # The replacement does not exist yet, so the old node's size stands in for it.
+        rival = next((pod for pod in rivals if pod.requests.fits_in(candidate.node.allocatable)), None)
+        if rival is not None and any(is_replica(cluster, pod) for pod in candidate.pods):
+            sentence = f"pod {rival.key} waits at the pool's limit, and would take the room on its replacement"
+            yield candidate, Hold(f"Pod {rival.key}", sentence, kind=HoldKind.NO_REPLACEMENT)
+
+
+def _pods_at_limits(cluster: ClusterState, scheduled: SchedulingResult, pools: Collection[str]) -> list[Pod]:
+    """Return the pending pods that one of the pools refuses only for its limits. Gangs need more than one node."""
+    refused = set[PodKey]()
+    for refusal in scheduled.refusals:
+        if any(pool in pools and why.code == "LimitExceeded" for pool, why in refusal.reasons):
+            refused.add(refusal.pod)
+    return [pod for pod in cluster.unbound if pod.key in refused and not pod.gang]
 
 
 def _may_be_replaced_in_steps(going: Sequence[Candidate], code: ReasonCode) -> bool:
@@ -154,22 +190,6 @@ def _is_bought_afterwards(cluster: ClusterState, refusal: Refusal | None, code: 
     if "ReservationsFull" in codes and cluster.snapshot.settings.terminate_first:
         return True
     return not codes.isdisjoint({*CAPS, "LimitExceeded"})
-
-
-def _held_by_rival(cluster: ClusterState, c: Candidate, before: SchedulingResult, new: Sequence[Launch]) -> Hold | None:
-    """Return a hold if a pod that waits at a pool's limit would take the replacement, so that the drain never ends."""
-    pools = {launch.draft.pool for launch in new}
-    full = set[PodKey]()
-    for refusal in before.refusals:
-        if any(pool in pools and why.code == "LimitExceeded" for pool, why in refusal.reasons):
-            full.add(refusal.pod)
-    if not full or not any(is_replica(cluster, pod) for pod in c.pods):
-        return None
-    for pod in cluster.unbound:
-        if pod.key in full and not pod.gang and pod.requests.fits_in(c.node.allocatable):
-            sentence = f"pod {pod.key} waits at the pool's limit, and would take the room on its replacement"
-            return Hold(f"Pod {pod.key}", sentence, kind=HoldKind.NO_REPLACEMENT)
-    return None
 
 
 def held_as_last_target(cluster: ClusterState, candidate: Candidate, going: Collection[str]) -> Hold | None:
@@ -194,15 +214,16 @@ def _stuck_static_nodes(
 
     ``static`` are the planned replacements. ``notices`` explains, by pool name, why a pool cannot launch more.
     """
-    bought, stuck = Counter(launch.draft.pool for launch in static), {}
-    for c in going:
-        if c.pool.replicas is None:
+    bought = Counter(launch.draft.pool for launch in static)
+    stuck = {}
+    for candidate in going:
+        if candidate.pool.replicas is None:
             continue
-        bought[c.pool.name] -= 1
-        if bought[c.pool.name] < 0:
-            name = f"NodePool {c.pool.name}"
-            why = notices.get(c.pool.name, f"{name} cannot have another node at the moment")
-            stuck[c.claim.name] = Stuck(
+        bought[candidate.pool.name] -= 1
+        if bought[candidate.pool.name] < 0:
+            name = f"NodePool {candidate.pool.name}"
+            why = notices.get(candidate.pool.name, f"{name} cannot have another node at the moment")
+            stuck[candidate.claim.name] = Stuck(
                 Hold(name, f"nothing can replace it: {why}", kind=HoldKind.NO_REPLACEMENT), passes=True
             )
     return stuck

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from enum import IntEnum, auto
 
 from agent.core import backoffs
 from agent.core.cluster import ClusterState, target
@@ -15,6 +16,20 @@ from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.reasons import Reason
 
 
+class _Rank(IntEnum):
+    """How much a node's removal disturbs. A static pool that shrinks gives up the lowest ranks first."""
+
+    NOT_LAUNCHED = auto()
+    EMPTY = auto()
+    MOVABLE_PODS = auto()
+    PROTECTED = auto()
+    """It has a protection that the shrinking overrides, such as do-not-disrupt on the node."""
+    KEPT_BY_WORK = auto()
+    KEPT = auto()
+    KEPT_FOR_GOOD = auto()
+    """Its data keeps it, or an operator that was asked in vain."""
+
+
 class Static(Method):
     """Shrinks a static pool to its number of replicas. Only ready nodes count against disruption budgets."""
 
@@ -22,6 +37,8 @@ class Static(Method):
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a sentence with the pool's number of replicas if this node is surplus, else None."""
+        if candidate.pool.replicas is None:
+            return None
         return next((why.message for _, claim, why in surplus(cluster) if claim.name == candidate.claim.name), None)
 
     def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:  # noqa: ARG002
@@ -47,42 +64,47 @@ def surplus(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim, Reason
 
     Within a pool, the claims whose removal disturbs least are chosen.
     """
-    for pool in sorted(cluster.snapshot.pools, key=lambda p: p.name):
-        claims = [c for c in cluster.snapshot.claims if c.pool == pool.name and not c.is_trial]
-        # Skip a pool with a busy claim: the action in progress may be the removal that brings the number down.
-        if (
-            pool.replicas is None
-            or pool.faults
-            or pool.meta.deleted_at
-            or any(c.name in cluster.snapshot.busy for c in claims)
-        ):
+    for pool in sorted(cluster.snapshot.pools, key=lambda pool: pool.name):
+        if pool.replicas is None or pool.faults or pool.meta.deleted_at is not None:
             continue
-        active = [c for c in claims if c.meta.deleted_at is None and not c.is_true("DisruptionReason")]
+        claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name and not claim.is_trial]
+        if any(claim.name in cluster.snapshot.busy for claim in claims):
+            continue  # the action in progress may be the removal that brings the number down
+        active = [claim for claim in claims if not claim.is_leaving]
+        if len(active) <= pool.replicas:
+            continue
         reason = Reason("Static", f"NodePool {pool.name} keeps {pool.replicas} of {len(active)} nodes")
-        if len(active) > pool.replicas:
-            active.sort(key=lambda claim: _removal_order(cluster, pool, claim))
-            yield from ((pool, claim, reason) for claim in active[: len(active) - pool.replicas])
+        active.sort(key=lambda claim: _removal_order(cluster, pool, claim))
+        for claim in active[: len(active) - pool.replicas]:
+            yield pool, claim, reason
 
 
-def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> tuple[int, float, str]:
+def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> tuple[_Rank, float, str]:
     """Return a sort key for scaling down a static pool: the claim whose removal disturbs least comes first.
 
-    The ranks are: not launched; empty; with movable pods; annotated do-not-disrupt or with a pod that would be lost;
-    kept by work; kept by anything else; kept by data, or by an operator that was asked in vain.
     Within a rank, the cost of moving the pods decides, weighted by the remaining lifetime.
     """
     node = cluster.node_of(claim)
     if node is None:
-        return int(claim.provider_id is not None), 0.0, claim.name
-    c = as_candidate(cluster, claim, node, pool)
-    if (hold := first_hold(cluster, c, Static.reason)) is not None:
-        was_asked = backoffs.active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, claim.name) is not None
-        rank = 4 if hold.kind is HoldKind.WORK else 5 + (hold.kind is HoldKind.DATA or was_asked)
-    elif c.work or held_by_annotation(cluster, c) or held_by_bare_pod(cluster, c) or held_by_other_pods(cluster, c):
-        rank = 3
-    else:
-        rank = 2 if c.pods else 1
-    return rank, c.cost * _lifetime_left(claim, cluster.snapshot.now), claim.name
+        rank = _Rank.NOT_LAUNCHED if claim.provider_id is None else _Rank.EMPTY
+        return rank, 0.0, claim.name
+    candidate = as_candidate(cluster, claim, node, pool)
+    return _rank(cluster, candidate), candidate.cost * _lifetime_left(claim, cluster.snapshot.now), claim.name
+
+
+def _rank(cluster: ClusterState, candidate: Candidate) -> _Rank:
+    hold = first_hold(cluster, candidate, Static.reason)
+    if hold is None:
+        protections = (held_by_annotation, held_by_bare_pod, held_by_other_pods)
+        if candidate.work or any(find(cluster, candidate) for find in protections):
+            return _Rank.PROTECTED
+        return _Rank.MOVABLE_PODS if candidate.pods else _Rank.EMPTY
+    if hold.kind is HoldKind.WORK:
+        return _Rank.KEPT_BY_WORK
+    failed_switchover = backoffs.active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
+    if hold.kind is HoldKind.DATA or failed_switchover is not None:
+        return _Rank.KEPT_FOR_GOOD
+    return _Rank.KEPT
 
 
 def _lifetime_left(claim: NodeClaim, now: datetime) -> float:

@@ -8,7 +8,7 @@ from agent.core.cluster import ClusterState
 from agent.core.provisioning.refusals import volume_advice
 from agent.core.scheduling.marks import may_be_lost
 from agent.core.scheduling.pods import is_active, is_expendable
-from agent.core.scheduling.volumes import Storage
+from agent.core.scheduling.volumes import storage_of
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
@@ -36,7 +36,7 @@ def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stran
         fine = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.SAFE_TO_EVICT}=true"
         return Stranded(pod.key, why, f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {fine}")
     if any(pod.claims for pod in pods):
-        pods = Storage.of(cluster.snapshot).with_volume_needs(pods)[0]
+        pods = storage_of(cluster).with_volume_needs(pods)[0]
     for pod in pods:
         if tied := why_tied_to_node(pod, node):
             return Stranded(pod.key, f"has no place afterwards: {tied}", _advice(pod, node))

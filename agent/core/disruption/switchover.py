@@ -31,8 +31,11 @@ PATIENCE: Final = timedelta(minutes=10)
 
 def switchovers(planning: Planning) -> tuple[tuple[CordonNode, ...], Backoffs]:
     """Return the actions that cordon and uncordon nodes, and a back-off for each node that is uncordoned."""
-    cluster, now = planning.cluster, planning.cluster.snapshot.now
-    actions, started, cordoned = list[CordonNode](), Backoffs(), Counter[PoolName | None]()
+    cluster = planning.cluster
+    now = planning.cluster.snapshot.now
+    actions = list[CordonNode]()
+    started = Backoffs()
+    cordoned = Counter[PoolName | None]()
     in_use = {c.node.name for c in planning.candidates if c.pods}
     is_switching = False
     for claim, node, since in _cordoned_nodes(cluster):
@@ -54,13 +57,16 @@ def switchovers(planning: Planning) -> tuple[tuple[CordonNode, ...], Backoffs]:
             reason = Reason(kind.code, sentence)
             before = started[claim.name] = backoffs.after_failure(cluster, kind, before, reason, failed_at=since)
         actions.append(CordonNode(before.reason, target(claim.meta), target(node.meta)))
-    for c, why in sorted(_nodes_to_cordon(planning), key=lambda one: policy_of(one[1]).ends_at is None):
+    # Nodes with a deadline of EC2's come first.
+    for candidate, why in sorted(_nodes_to_cordon(planning), key=lambda entry: policy_of(entry[1]).ends_at is None):
         # An operator needs an uncordoned node to switch over to. An empty node has no pod to switch.
-        is_free = not (c.pods and is_switching)
-        if is_free and (not policy_of(why).budget or cordoned[c.pool.name] < planning.budgets.allowed(c.pool, why)[0]):
-            cordoned[c.pool.name] += 1
-            is_switching |= bool(c.pods)
-            actions.append(_cordon(cluster, c, why))
+        if candidate.pods and is_switching:
+            continue
+        allowed, _ = planning.budgets.allowed(candidate.pool, why)
+        if not policy_of(why).budget or cordoned[candidate.pool.name] < allowed:
+            cordoned[candidate.pool.name] += 1
+            is_switching |= bool(candidate.pods)
+            actions.append(_cordon(cluster, candidate, why))
     return tuple(actions), backoffs.keyed(backoffs.BackoffKind.SWITCHOVER, started)
 
 
@@ -71,24 +77,27 @@ def _cordoned_nodes(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Node, da
         if node is not None and names.CORDONED_AT in node.meta.annotations and not claim.is_leaving:
             since = parse_time(node.meta.annotations[names.CORDONED_AT])
             # A kubelet may edit its annotations, so the time may be anything.
-            is_valid = since is not None and since <= cluster.snapshot.now + PATIENCE
-            yield claim, node, since if since and is_valid else cluster.snapshot.now - PATIENCE
+            if since is None or since > cluster.snapshot.now + PATIENCE:
+                since = cluster.snapshot.now - PATIENCE
+            yield claim, node, since
 
 
 def _nodes_to_cordon(planning: Planning) -> Iterator[tuple[Candidate, ReasonCode]]:
     """Yield the nodes that would go now if their pods' budgets opened, each with the reason."""
     cluster = planning.cluster
     reasons = defaultdict[str, list[ReasonCode]](list)
-    for one in planning.blocked:
-        reasons[one.node].append(one.reason)
-    for c in planning.candidates:
-        if c.node.unschedulable or names.CORDONED_AT in c.node.meta.annotations:
+    for entry in planning.blocked:
+        reasons[entry.node].append(entry.reason)
+    for candidate in planning.candidates:
+        if candidate.node.unschedulable or names.CORDONED_AT in candidate.node.meta.annotations:
             continue
-        for why in reasons[c.node.name]:
+        for why in reasons[candidate.node.name]:
             # Whether a node in use is worth its price is not even asked while something keeps it.
-            found = [] if policy_of(why).is_saving and c.pods else list(holds(cluster, c, why))
-            if found and all(opens_when_asked(cluster, c, hold, why) for hold in found):
-                yield c, why
+            if policy_of(why).is_saving and candidate.pods:
+                continue
+            found = list(holds(cluster, candidate, why))
+            if found and all(opens_when_asked(cluster, candidate, hold, why) for hold in found):
+                yield candidate, why
                 break
 
 
@@ -100,5 +109,7 @@ def _cordon(cluster: ClusterState, candidate: Candidate, why: ReasonCode) -> Cor
         f"node {candidate.node.name} should go, but a PodDisruptionBudget keeps it; it is cordoned for "
         f"{duration(PATIENCE.total_seconds())}, so that an operator can move its pods"
     )
-    claim, node, asked = target(candidate.claim.meta), target(candidate.node.meta), (target(p.meta) for p in guarded)
+    claim = target(candidate.claim.meta)
+    node = target(candidate.node.meta)
+    asked = (target(p.meta) for p in guarded)
     return CordonNode(Reason(why, sentence), claim, node, cluster.snapshot.now, tuple(asked))

@@ -20,7 +20,7 @@ from agent.core.disruption.planning import Planning
 from agent.core.disruption.repair import Unhealthy, due_for_repair, pools_too_unhealthy
 from agent.core.disruption.simulation import simulate
 from agent.core.disruption.stranded import stranded_pod
-from agent.core.lifecycle.termination import holds_up_no_other
+from agent.core.lifecycle.drain_steps import holds_up_no_other
 from agent.core.provisioning.provisioner import may_launch, scheduling_input
 from agent.core.scheduling.pods import budgets_of
 from agent.model import names
@@ -65,24 +65,24 @@ class TerminateFirst(Method):
             return
         tries = dict.fromkeys(cluster.pool, TRIES)
         for method in self._methods:
-            for c in _blocked_nodes(planning, method):
-                place = _scarce_slot(cluster, c)
-                if place is None or not tries[c.pool.name] or not _may_go(planning, c, method):
+            for candidate in _blocked_nodes(planning, method):
+                place = _scarce_slot(cluster, candidate)
+                if place is None or not tries[candidate.pool.name] or not _may_go(planning, candidate, method):
                     continue
-                tries[c.pool.name] -= 1
-                if not (_is_settled(planning, c, method) and _needs_own_place(planning, c, method)):
+                tries[candidate.pool.name] -= 1
+                if not (_is_settled(planning, candidate, method) and _needs_own_place(planning, candidate, method)):
                     continue
-                if obstacle := _why_not_emptied(planning, c, method):
-                    _keep(planning, c, method, f"{place}, and it cannot go first: {obstacle}")
+                if obstacle := _why_not_emptied(planning, candidate, method):
+                    _keep(planning, candidate, method, f"{place}, and it cannot go first: {obstacle}")
                     continue
-                tries[c.pool.name] = 0
-                why = f"{method.why(cluster, c)}; it goes before its replacement is launched, because {place}"
-                _terminate(planning, c, Reason(method.reason, why))
+                tries[candidate.pool.name] = 0
+                why = f"{method.why(cluster, candidate)}; it goes before its replacement is launched, because {place}"
+                _terminate(planning, candidate, Reason(method.reason, why))
 
 
 def _blocked_nodes(planning: Planning, method: Method) -> list[Candidate]:
     """Return the nodes that the method wanted to replace and could not."""
-    held = {one.node for one in planning.blocked if one.reason == method.reason} - planning.gone
+    held = {entry.node for entry in planning.blocked if entry.reason == method.reason} - planning.gone
     every = [c for c in planning.candidates if c.node.name in held]
     if not isinstance(method, Unhealthy):
         return every
@@ -137,13 +137,13 @@ def _why_not_emptied(planning: Planning, candidate: Candidate, method: Method) -
     if hold := held_by_other_pods(cluster, candidate) or held_by_work(cluster, candidate):
         return hold.message
     homeless = planning.simulate([candidate], method.reason, into_promised=not method.is_voluntary).homeless
-    for budget in {
-        b.meta.name + b.meta.namespace: b for pod in candidate.pods for b in budgets_of(cluster, pod)
-    }.values():
+    budgets = {budget.key: budget for pod in candidate.pods for budget in budgets_of(cluster, pod)}
+    for budget in budgets.values():
         guarded = [pod.key for pod in candidate.pods if pod.ready and budget in budgets_of(cluster, pod)]
+        # Those without a place are away together, while the others move one at a time.
         away = min(len(guarded), len(homeless.intersection(guarded)) + 1)
         if away > budget.disruptions_allowed:
-            name = f"PodDisruptionBudget {budget.meta.namespace}/{budget.meta.name}"
+            name = f"PodDisruptionBudget {budget.key}"
             return f"{name} does not let {count(away, 'pod')} be away at once"
     return ""
 
@@ -151,12 +151,9 @@ def _why_not_emptied(planning: Planning, candidate: Candidate, method: Method) -
 def _keep(planning: Planning, candidate: Candidate, method: Method, why: str) -> None:
     """Report ``why`` as the reason for which the node stays."""
     advice = "make room for a second node, with limits.nodes or in the reservation"
-    planning.blocked = [
-        msgspec.structs.replace(one, message=f"{why}; {advice}")
-        if (one.node, one.reason) == (candidate.node.name, method.reason)
-        else one
-        for one in planning.blocked
-    ]
+    for position, entry in enumerate(planning.blocked):
+        if entry.node == candidate.node.name and entry.reason == method.reason:
+            planning.blocked[position] = msgspec.structs.replace(entry, message=f"{why}; {advice}")
 
 
 def _is_settled(planning: Planning, candidate: Candidate, method: Method) -> bool:
@@ -165,7 +162,8 @@ def _is_settled(planning: Planning, candidate: Candidate, method: Method) -> boo
     No node of the pool may be starting or leaving. For a repair, that is enough. Otherwise the pool must also not be
     short of nodes, and its reservation must be known to be full.
     """
-    snapshot, pool = planning.cluster.snapshot, candidate.pool
+    snapshot = planning.cluster.snapshot
+    pool = candidate.pool
     own = (c for c in snapshot.claims if c.pool == pool.name)
     claims = [c for c in own if not holds_up_no_other(planning.cluster, c, of_repairs=candidate.node.ready != "True")]
     if any(c.is_leaving or c.name in snapshot.busy or c.name in planning.gone for c in claims):
@@ -217,22 +215,24 @@ def _with_free_place(
     types: Mapping[ClassName, tuple[InstanceType, ...]], reservation: str | None
 ) -> dict[ClassName, tuple[InstanceType, ...]]:
     """Return the instance types with one more free place in the reservation."""
+    if not reservation:
+        return dict(types)
 
     def freed(kind: InstanceType) -> InstanceType:
-        offerings = tuple(
-            msgspec.structs.replace(one, reservation_capacity=one.reservation_capacity + 1)
-            if one.reservation_capacity is not None and one.reservation == reservation
-            else one
-            for one in kind.offerings
-        )
-        return kind if offerings == kind.offerings else msgspec.structs.replace(kind, offerings=offerings)
+        offerings = list(kind.offerings)
+        for position, offering in enumerate(kind.offerings):
+            if offering.reservation == reservation and offering.reservation_capacity is not None:
+                places = offering.reservation_capacity + 1
+                offerings[position] = msgspec.structs.replace(offering, reservation_capacity=places)
+        return msgspec.structs.replace(kind, offerings=tuple(offerings))
 
-    return {name: tuple(map(freed, kinds)) if reservation else kinds for name, kinds in types.items()}
+    return {name: tuple(map(freed, kinds)) for name, kinds in types.items()}
 
 
 def _terminate(planning: Planning, candidate: Candidate, reason: Reason) -> None:
     """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
-    claim, node = candidate.claim, candidate.node
+    claim = candidate.claim
+    node = candidate.node
     planning.actions.append(DisruptNode(reason, target(claim.meta), target(node.meta), candidate.pool.name))
     planning.gone |= {claim.name, node.name}
     planning.budgets.take(candidate.pool)

@@ -73,16 +73,24 @@ class Underutilized(Method):
         A node whose pods must finish is not disrupted. If it is worth removing later, it is added to
         ``planning.finishing``.
         """
-        free, working, empty = list[Candidate](), list[Candidate](), going_empty(planning)
+        free = list[Candidate]()
+        working = list[Candidate]()
+        empty = going_empty(planning)
         first = {c.pool.name: c for c in reversed(empty)}.values()
-        for c in (c for c in candidates if self.why(planning.cluster, c)):
-            hold = self.hold(planning.cluster, c)
-            if hold is not None and hold.kind is HoldKind.WORK and planning.budgets.size(c.pool, self.reason) > 0:
-                working.append(c)
-            elif hold := hold or planning.budgets.hold(c.pool, self.reason) or _held_by_empty(c, first):
-                planning.hold(c.node.name, hold, self.reason)
+        for candidate in candidates:
+            if not self.why(planning.cluster, candidate):
+                continue
+            hold = self.hold(planning.cluster, candidate)
+            if (
+                hold is not None
+                and hold.kind is HoldKind.WORK
+                and planning.budgets.size(candidate.pool, self.reason) > 0
+            ):
+                working.append(candidate)
+            elif hold := hold or planning.budgets.hold(candidate.pool, self.reason) or _held_by_empty(candidate, first):
+                planning.hold(candidate.node.name, hold, self.reason)
             else:
-                free.append(c)
+                free.append(candidate)
         planning.consolidatable = tuple(c.claim.name for c in (*free, *working))
         if not planning.consolidatable:
             return
@@ -98,8 +106,8 @@ class Underutilized(Method):
             going, replacement = command
             check_gangs_stay(planning.cluster, {c.node.name for c in going})
             sentence = _describe_consolidation(going, replacement)
-            for c in going:
-                planning.budgets.take(c.pool)
+            for candidate in going:
+                planning.budgets.take(candidate.pool)
             planning.disrupt(going, self.reason, {c.claim.name: sentence for c in going}, Simulation(replacement))
 
 
@@ -109,7 +117,8 @@ def _held_by_empty(candidate: Candidate, empty: Iterable[Candidate]) -> Hold | N
     It waits for empty nodes in its own pool. It also waits for empty nodes on which its evicted pods could land.
     """
     for other in empty:
-        node, pods = other.node, candidate.pods
+        node = other.node
+        pods = candidate.pods
         suits = (
             tolerates(p.tolerations, node.taints) and p.node_selector.items() <= node.meta.labels.items() for p in pods
         )
@@ -128,14 +137,14 @@ def _going_next(planning: Planning, empty: Iterable[Candidate]) -> frozenset[str
     cluster = planning.cluster
     going = {c.node.name for c in empty}
     queued = {b.node: b.reason for b in planning.blocked if b.kind in OF_THE_POOL and not policy_of(b.reason).is_saving}
-    for c in planning.candidates:
-        end = expires_at(c)
+    for candidate in planning.candidates:
+        end = expires_at(candidate)
         if end is not None and end <= cluster.snapshot.now + EXPIRES_SOON:
-            hold = Expired().hold(cluster, c)
+            hold = Expired().hold(cluster, candidate)
             if hold is None or hold.passes or hold.kind is HoldKind.WORK:
-                going.add(c.node.name)
-        elif c.node.name in queued and planning.budgets.size(c.pool, queued[c.node.name]):
-            going.add(c.node.name)
+                going.add(candidate.node.name)
+        elif candidate.node.name in queued and planning.budgets.size(candidate.pool, queued[candidate.node.name]):
+            going.add(candidate.node.name)
     return frozenset(going)
 
 
@@ -148,11 +157,12 @@ def _passing_room(planning: Planning, free: Sequence[Candidate]) -> frozenset[st
     has_servers = any(pod.restart_policy == "Always" for c in free for pod in c.pods)
     closed = {c.node.name for c in planning.candidates if c.headroom and not _has_more_room(planning, c, free)}
     if has_servers:
-        for c in planning.candidates:
-            if c.pods and all(pod.restart_policy != "Always" for pod in c.pods):
-                lasts_from = min(pod.started_at or now for pod in c.pods) + SHORT_WORK
+        for candidate in planning.candidates:
+            if candidate.pods and all(pod.restart_policy != "Always" for pod in candidate.pods):
+                lasts_from = min(pod.started_at or now for pod in candidate.pods) + SHORT_WORK
                 planning.times.append(lasts_from)
-                closed |= {c.node.name} if now < lasts_from else set()
+                if now < lasts_from:
+                    closed.add(candidate.node.name)
     return frozenset(closed)
 
 
@@ -196,16 +206,16 @@ def _note_unwanted(planning: Planning, working: Sequence[Candidate], going_next:
     """
     search = _create_search(planning, working, going_next | planning.promised())
     planning.finishing = tuple(c.claim.name for c in search.unwanted())
-    for c in working:
-        pod = min(pod.key for pod in c.work or c.long_jobs)
-        what = "cannot be repeated" if c.work else "would have to begin again"
-        sentence = f"it costs ${c.price / 1e9:.4f}/h, and pod {pod} {what}, so it is not moved for a saving"
-        sentence += endless_work_advice(c.unfinished, planning.cluster.snapshot.now)
+    for candidate in working:
+        pod = min(pod.key for pod in candidate.work or candidate.long_jobs)
+        what = "cannot be repeated" if candidate.work else "would have to begin again"
+        sentence = f"it costs ${candidate.price / 1e9:.4f}/h, and pod {pod} {what}, so it is not moved for a saving"
+        sentence += endless_work_advice(candidate.unfinished, planning.cluster.snapshot.now)
         hold = Hold(f"Pod {pod}", sentence, kind=HoldKind.WORK)
-        if c.claim.name not in planning.finishing:
-            planning.unconsolidatable += (hold.of(c.node.name, "Underutilized"),)
+        if candidate.claim.name not in planning.finishing:
+            planning.unconsolidatable += (hold.of(candidate.node.name, "Underutilized"),)
         else:
-            planning.hold(c.node.name, hold, "Underutilized")
+            planning.hold(candidate.node.name, hold, "Underutilized")
 
 
 def _validate_earlier_search(
@@ -216,14 +226,16 @@ def _validate_earlier_search(
     Returns the nodes that can still be removed, with their replacement, or None. The search also explained why other
     nodes stay. Those explanations are copied into ``planning``.
     """
-    snapshot, nodes = planning.cluster.snapshot, {c.node.name for c in (*free, *working)}
+    snapshot = planning.cluster.snapshot
+    nodes = {c.node.name for c in (*free, *working)}
     answer = snapshot.consolidated
     planning.finishing = answer.finishing if answer is not None else ()
     kept = answer.kept if answer is not None else snapshot.memory.unconsolidatable
     planning.unconsolidatable = tuple(blocked for blocked in kept if blocked.node in nodes)
     if answer is None or not answer.going:
         return None
-    going = planning.budgets.within([c for c in free if c.claim.name in answer.going], "Underutilized")
+    chosen = set(answer.going)
+    going = planning.budgets.within([c for c in free if c.claim.name in chosen], "Underutilized")
     return still_valid(planning.cluster, going, planning.pods, planning.result, planning.closed | planning.gone)
 
 
@@ -236,7 +248,8 @@ def _cheaper_replacement(
     simulation = planning.simulate(going, "Underutilized", launch=launch, closed=closed)
     if simulation.stuck:
         return next(iter(simulation.stuck.values())).hold.message
-    replacement, ceiling = simulation.replacement, sum(c.price for c in going)
+    replacement = simulation.replacement
+    ceiling = sum(c.price for c in going)
     new = with_cheaper_fallbacks(replacement.launches, planning.cluster.snapshot.instance_types, ceiling)
     if new is None:
         return f"the nodes that can be bought for them now would cost ${replacement.price / 1e9:.4f}/h"
@@ -246,7 +259,8 @@ def _cheaper_replacement(
 
 def _describe_consolidation(going: Sequence[Candidate], replacement: Replacement) -> str:
     """Return the sentence that explains a consolidation, with the prices."""
-    price, new = sum(c.price for c in going) / 1e9, replacement.price / 1e9
+    price = sum(c.price for c in going) / 1e9
+    new = replacement.price / 1e9
     nodes = count(len(going), "node")
     if not replacement.launches:
         return f"the pods of {nodes} fit on others, which saves ${price:.4f}/h"

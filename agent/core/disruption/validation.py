@@ -119,12 +119,12 @@ def _build_replacement(
         msgspec.structs.replace(with_pods(launches[old], sent[old], requests), id=number)
         for old, number in numbers.items()
     )
-    moved = (
-        msgspec.structs.replace(places[key], launch=numbers[launch])
-        if (launch := places[key].launch) is not None
-        else places[key]
-        for key in moving
-    )
+    moved = list[Placement]()
+    for key in moving:
+        placement = places[key]
+        if placement.launch is not None:
+            placement = msgspec.structs.replace(placement, launch=numbers[placement.launch])
+        moved.append(placement)
     result = msgspec.structs.replace(
         before,
         launches=(*before.launches, *new),

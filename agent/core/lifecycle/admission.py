@@ -113,7 +113,8 @@ def creation_order(request: CertificateRequest) -> tuple[float, int, str]:
 
     Creation times have whole seconds. Within the same second, the resource version decides.
     """
-    created, version = request.meta.created_at, request.meta.resource_version
+    created = request.meta.created_at
+    version = request.meta.resource_version
     return created.timestamp() if created is not None else 0.0, len(version), version
 
 
@@ -169,7 +170,8 @@ def review(request: CertificateRequest, evidence: Evidence) -> Verdict:
     """Return whether to approve, deny or ignore a request for a kubelet's client certificate, with the reason."""
     if verdict := screen(request, evidence):
         return verdict
-    name, machine = asked_name(request), evidence.machine
+    name = asked_name(request)
+    machine = evidence.machine
     if refusal := _superseded(request, evidence):
         return deny(request, refusal)
     if machine is None:

@@ -73,7 +73,8 @@ def recipes(cluster: ClusterState, node_class: NodeClass, script: str) -> dict[s
     An architecture is left out if none of the class's pools can launch it. ``script`` is the digest of the builder's
     script.
     """
-    pools, found = pools_of(cluster, node_class), {}
+    pools = pools_of(cluster, node_class)
+    found = {}
     for plain in sorted(node_class.images, key=lambda image: image.architecture):
         if users := [pool for pool in pools if _can_launch(cluster, pool, plain)]:
             # A node would copy them from its cold root disk to its local disks, which takes longer than to pull them.
@@ -156,7 +157,8 @@ def builders(cluster: ClusterState) -> tuple[Machine, ...]:
         if not unseen and LAUNCHING + node_class.name in cluster.snapshot.busy:
             unseen = [("", "")]
         for number, (kind, zone) in enumerate(unseen):
-            name, tags = InstanceId(f"{LAUNCHING}{node_class.name}/{number}"), {names.TAG_CLASS: str(node_class.name)}
+            name = InstanceId(f"{LAUNCHING}{node_class.name}/{number}")
+            tags = {names.TAG_CLASS: str(node_class.name)}
             found.append(Machine(name, InstanceTypeName(kind), Zone(zone), "pending", cluster.snapshot.now, tags=tags))
     return tuple(found)
 
@@ -184,7 +186,9 @@ def with_short_refusals(cluster: ClusterState) -> tuple[CapacityError, ...]:
     Such a builder is terminated, and the nodes can be launched as soon as it is gone.
     """
     soon = cluster.snapshot.now + QUOTA_RETRY
-    caused = {error for one in cluster.machine.values() if one.bake for error in refusals_behind(cluster, one)}
+    caused = {
+        error for machine in cluster.machine.values() if machine.bake for error in refusals_behind(cluster, machine)
+    }
     return tuple(
         msgspec.structs.replace(error, until=min(error.until, soon)) if error in caused else error
         for error in cluster.snapshot.memory.capacity_errors
@@ -196,8 +200,10 @@ def with_outcome(cluster: ClusterState, baking: Baking, record: BakeRecord) -> B
 
     The record is returned unchanged if the bake is still running.
     """
-    snapshot, replace = cluster.snapshot, msgspec.structs.replace
-    image, builder = image_of(baking, record.bake), builder_of(cluster, record.bake)
+    snapshot = cluster.snapshot
+    replace = msgspec.structs.replace
+    image = image_of(baking, record.bake)
+    builder = builder_of(cluster, record.bake)
     if image is not None and image.state == "available":
         return replace(record, image=image.id)
     if image is not None and image.state != "pending":
@@ -216,7 +222,8 @@ def with_outcome(cluster: ClusterState, baking: Baking, record: BakeRecord) -> B
 
 def _builder_failure(cluster: ClusterState, builder: Machine, console: BuilderConsole) -> str:
     """Return why no image can be made of the builder, or an empty string if it is working or has succeeded."""
-    name, timeout = f"builder {builder.id}", builder_timeout(cluster)
+    name = f"builder {builder.id}"
+    timeout = builder_timeout(cluster)
     if console.failure:
         return f"{name} {console.failure}"
     if not builder.alive or (builder.state == "stopped" and builder.state_reason != POWERED_OFF):
@@ -244,7 +251,8 @@ def with_verdict(cluster: ClusterState, record: BakeRecord, image: BakedImage, p
     A failed start makes the image suspect, and nodes then use the plain one. If one of those becomes ready, the image
     is rejected. If one of them has failed first, the fault lay elsewhere, and the image is used again instead.
     """
-    replace, now = msgspec.structs.replace, cluster.snapshot.now
+    replace = msgspec.structs.replace
+    now = cluster.snapshot.now
     claims = [claim for claim in cluster.snapshot.claims if claim.node_class == image.node_class]
     ready = [claim for claim in claims if claim.is_true("Initialized")]
     starting = [claim for claim in claims if not claim.is_true("Initialized")]
@@ -257,7 +265,9 @@ def with_verdict(cluster: ClusterState, record: BakeRecord, image: BakedImage, p
     if _why_start_failed(cluster, starting, plain.id, is_proven=False):
         return replace(record, suspicion=replace(suspicion, plain_failed=True))
     machines = filter(None, map(cluster.machine_of, ready))
-    if not any(one.image_id == plain.id and one.launched_at >= suspicion.since - CLOCKS_DIFFER for one in machines):
+    if not any(
+        machine.image_id == plain.id and machine.launched_at >= suspicion.since - CLOCKS_DIFFER for machine in machines
+    ):
         return record
     if suspicion.plain_failed:
         return replace(record, suspicion=None)
@@ -288,10 +298,11 @@ def _why_start_failed(cluster: ClusterState, claims: list[NodeClaim], image_id: 
 
 def _launch_refusal(cluster: ClusterState, claim: NodeClaim, image_id: str) -> str:
     """Return EC2's error if it has refused the claim's request for the image, and the image may be the cause."""
-    answer, intent = cluster.snapshot.memory.answers.get(claim.uid), intent_of(claim)
+    answer = cluster.snapshot.memory.answers.get(claim.uid)
+    intent = intent_of(claim)
     if answer is None or intent is None or answer.capacity or answer.code.startswith(_OTHER_CAUSES):
         return ""
-    is_named = intent.attempt == answer.attempt and any(one.image_id == image_id for one in intent.overrides)
+    is_named = intent.attempt == answer.attempt and any(override.image_id == image_id for override in intent.overrides)
     return answer.message if is_named else ""
 
 
@@ -301,6 +312,7 @@ def _failed_to_join(cluster: ClusterState, claim: NodeClaim, image_id: str) -> b
     if machine is None or machine.image_id != image_id or claim.interruption is not None:
         return False
     timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
-    deleted, created = claim.meta.deleted_at, claim.meta.created_at
+    deleted = claim.meta.deleted_at
+    created = claim.meta.created_at
     is_late = deleted is not None and created is not None and deleted - created >= timeout
     return is_late or machine.state_reason in _BOOT_FAILURES

@@ -220,22 +220,26 @@ def _awaits_partition(cluster: ClusterState, claim: NodeClaim, machine: Machine)
     Pods may need the partition label for topology spread.
     """
     kind = cluster.kind(claim.node_class, machine.instance_type)
-    expected = any(r.key == names.PARTITION for r in (kind.requirements if kind else ()))
+    expected = kind is not None and any(label.key == names.PARTITION for label in kind.requirements)
     return expected and not machine.partition and names.PARTITION not in claim.meta.labels
 
 
 def _record_action(cluster: ClusterState, claim: NodeClaim, machine: Machine) -> RecordLaunch:
     """Return the action that records the machine on the claim, with its labels, capacity and allocatable."""
     kind = cluster.kind(claim.node_class, machine.instance_type)
-    labels = {
-        r.key: r.values[0] for r in (kind.requirements if kind else ()) if r.operator == "In" and len(r.values) == 1
-    }
+    labels = dict[str, str]()
+    zone_id = ""
+    if kind is not None:
+        for label in kind.requirements:
+            if label.operator == "In" and len(label.values) == 1:
+                labels[label.key] = label.values[0]
+        zone_id = next((offering.zone_id for offering in kind.offerings if offering.zone == machine.zone), "")
     labels |= {
         names.INSTANCE_TYPE: machine.instance_type,
         names.ZONE: machine.zone,
         names.CAPACITY_TYPE: machine.capacity_type,
     }
-    if zone_id := next((o.zone_id for o in (kind.offerings if kind else ()) if o.zone == machine.zone), ""):
+    if zone_id:
         labels[names.ZONE_ID] = zone_id
     spare = _spare_adapters(cluster, claim, kind)
     if machine.partition:
@@ -411,7 +415,7 @@ def _relabel_after_reservation(claim: NodeClaim, node: Node, machine: Machine | 
 
     For any other node the step is empty.
     """
-    labelled = {one.labels.get(names.CAPACITY_TYPE) for one in (claim.meta, node.meta)}
+    labelled = {meta.labels.get(names.CAPACITY_TYPE) for meta in (claim.meta, node.meta)}
     if machine is None or machine.capacity_type != "on-demand" or "reserved" not in labelled:
         return Step()
     sentence = f"node {node.name} is no longer in a capacity reservation, and is paid for on demand"

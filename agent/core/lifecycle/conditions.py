@@ -33,7 +33,8 @@ def with_ready(conditions: tuple[Condition, ...], generation: int, now: datetime
     Every condition gets ``generation`` as its observedGeneration. That is correct because a claim's spec never changes;
     only deletion raises the generation.
     """
-    wanted, held = ready(conditions), next((c for c in conditions if c.type == "Ready"), None)
+    wanted = ready(conditions)
+    held = next((c for c in conditions if c.type == "Ready"), None)
     since = held.last_transition if held is not None and held.status == wanted.status else now
     listed = (*(c for c in conditions if c.type != "Ready"), msgspec.structs.replace(wanted, last_transition=since))
     return tuple(msgspec.structs.replace(c, observed_generation=generation) for c in listed)

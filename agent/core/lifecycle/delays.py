@@ -5,10 +5,18 @@ from datetime import MAXYEAR, UTC, datetime, timedelta
 
 from agent.core.cluster import ClusterState
 from agent.core.departures import Departure
-from agent.core.lifecycle.draining import Drain, Wait, came_back, deletion_requested_at, deletion_time, patience, stays
+from agent.core.lifecycle.draining import (
+    Drain,
+    Wait,
+    came_back,
+    deletion_requested_at,
+    deletion_time,
+    patience,
+    tolerates_drain_taint,
+)
 from agent.core.scheduling.marks import mark_of
 from agent.core.scheduling.offerings import price_of
-from agent.core.scheduling.pods import budgets_refusing_eviction, protected_until, selects
+from agent.core.scheduling.pods import budgets_refusing_eviction, pods_of_budget, protected_until
 from agent.model import names
 from agent.model.constraints import PodCount
 from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, VolumeAttachment
@@ -78,7 +86,7 @@ def waits_for_pods(cluster: ClusterState, drain: Drain, due: Sequence[Pod]) -> I
     for pod in leaving:
         if came_back(drain.departure, pod):
             clause = f"pod {pod.key} has come back"
-            if stays(pod):
+            if tolerates_drain_taint(pod):
                 yield Wait(f"{clause}; limit its tolerations", overdue_at=drain.since + patience(cluster))
             else:
                 advice = "take nodeName out of its template, or name it in nodePods"
@@ -139,18 +147,27 @@ def _waits_for_budgets(cluster: ClusterState, drain: Drain, leaving: Sequence[Po
     A budget that can never allow an eviction needs a person at once. Others usually open again soon.
     """
     is_late = drain.departure.is_hurried or is_long(drain.since, cluster.snapshot.now)
-    for budget in cluster.snapshot.pdbs:
-        held = [pod for pod in leaving if budget in budgets_refusing_eviction(cluster, pod)]
-        if held and (budget.blocks or is_late):
-            every = [p for p in cluster.snapshot.pods if p.meta.namespace == budget.meta.namespace]
-            ready = sum(p.ready and p.meta.deleted_at is None and selects(budget, p) for p in every)
+    budgets = dict[str, PodDisruptionBudget]()
+    held = dict[str, list[Pod]]()
+    for pod in leaving:
+        for budget in budgets_refusing_eviction(cluster, pod):
+            budgets[budget.key] = budget
+            held.setdefault(budget.key, []).append(pod)
+    for key, budget in sorted(budgets.items()):
+        if budget.blocks or is_late:
             overdue_at = drain.since if budget.blocks else drain.since + patience(cluster)
-            yield Wait(_describe_budget(budget, held, ready), overdue_at=overdue_at)
+            yield Wait(_describe_budget(budget, held[key], cluster.once(_count_ready, key)), overdue_at=overdue_at)
+
+
+def _count_ready(cluster: ClusterState, budget_key: str) -> int:
+    """Return how many pods of the PodDisruptionBudget are ready and not terminating."""
+    return sum(pod.ready and pod.meta.deleted_at is None for pod in pods_of_budget(cluster, budget_key))
 
 
 def _describe_budget(budget: PodDisruptionBudget, held: Sequence[Pod], ready: int) -> str:
     """Return a sentence about the budget that prevents the eviction of the ``held`` pods, with advice."""
-    name, space = budget.meta.name, budget.meta.namespace
+    name = budget.meta.name
+    space = budget.meta.namespace
     rule = (
         f"maxUnavailable {_format_count(budget.max_unavailable)}"
         if budget.max_unavailable is not None
@@ -170,7 +187,9 @@ def _attached(node: Node, attached: Sequence[VolumeAttachment]) -> str:
 
 
 def _format_count(count: PodCount | None) -> str:
-    return "" if count is None else f"{count.amount}{'%' if count.is_percent else ''}"
+    if count is None:
+        return ""
+    return f"{count.amount}%" if count.is_percent else str(count.amount)
 
 
 def _clock(moment: datetime) -> str:

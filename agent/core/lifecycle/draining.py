@@ -6,6 +6,7 @@ deadline overrides a budget. Pods whose work cannot be repeated are not evicted:
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import MAXYEAR, datetime, timedelta
+from functools import cached_property
 
 import msgspec
 
@@ -13,7 +14,14 @@ from agent.core.cluster import ClusterState, target
 from agent.core.departures import Departure
 from agent.core.lifecycle.places import Places
 from agent.core.scheduling.must_finish import came_too_late, must_finish
-from agent.core.scheduling.pods import budgets_of, budgets_refusing_eviction, is_active, protected_until, selects
+from agent.core.scheduling.pods import (
+    budgets_of,
+    budgets_refusing_eviction,
+    is_active,
+    pods_of_budget,
+    protected_until,
+    selects,
+)
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.actions import Action, DeletePod, EvictPod
@@ -39,6 +47,7 @@ class Wait(msgspec.Struct, frozen=True):
     """Something that a drain waits for."""
 
     clause: str
+    """The rest of a sentence that begins with "node NAME waits:"."""
     next_at: datetime | None = None
     """When time alone may end it."""
     action: Action | None = None
@@ -47,7 +56,7 @@ class Wait(msgspec.Struct, frozen=True):
     """From when on it needs a person. None: never, or that is told elsewhere."""
 
 
-class Drain(msgspec.Struct, frozen=True):
+class Drain(msgspec.Struct, frozen=True, dict=True):
     """The drain of one node."""
 
     departure: Departure
@@ -58,7 +67,7 @@ class Drain(msgspec.Struct, frozen=True):
     work: list[Pod]
     """Those of them that may finish their work."""
     places: Places = Places()
-    may_strand: bool = False
+    may_leave_pods_pending: bool = False
     """Whether pods leave even if they have no other place."""
 
     @classmethod
@@ -75,22 +84,23 @@ class Drain(msgspec.Struct, frozen=True):
         """The name of the node's claim; empty for a fixed node."""
         return self.departure.claim.name if self.departure.claim is not None else ClaimName("")
 
-    @property
+    @cached_property
     def moving(self) -> list[Pod]:
         """The waiting pods that are evicted to run elsewhere."""
         return [pod for pod in self.waiting if not pod.goes_with_node and pod not in self.work]
 
     def goes_last(self, pod: Pod) -> bool:
         """Return whether the pod has to leave without another place, and so serves here for as long as it can."""
-        return self.may_strand and pod.key in self.places.nowhere
+        return self.may_leave_pods_pending and pod.key in self.places.nowhere
 
 
 def patience(cluster: ClusterState) -> timedelta:
-    """Return how long a drain waits for evidence before that is trouble."""
+    """Return how long a drain waits, such as for a successor, before a person is told: handOverSeconds."""
+    # Zero turns the waits for successors off. Other waits still need a limit.
     return timedelta(seconds=cluster.snapshot.settings.hand_over_seconds or 600)
 
 
-def stays(pod: Pod, taint: Taint = DISRUPTED) -> bool:
+def tolerates_drain_taint(pod: Pod, taint: Taint = DISRUPTED) -> bool:
     """Return whether the taint does not keep the pod off a node, because it is a mirror pod or tolerates it."""
     return pod.is_mirror or tolerates(pod.tolerations, (taint,))
 
@@ -101,28 +111,31 @@ def is_waited_for(pod: Pod, now: datetime) -> bool:
     The drain does not wait for finished pods, mirror pods, DaemonSet pods that tolerate the disruption taint, or pods
     that are stuck terminating.
     """
-    if pod.is_finished or pod.is_mirror or (pod.is_daemon and stays(pod)):
+    if pod.is_finished or pod.is_mirror or (pod.is_daemon and tolerates_drain_taint(pod)):
         return False
     deleted = pod.meta.deleted_at
     return deleted is None or now < deleted + STUCK_AFTER
 
 
 def came_back(departure: Departure | None, pod: Pod) -> bool:
-    """Return whether the pod came during the drain, as the successor of a pod that tolerates the taint may."""
-    began = departure.since if departure is not None else None
+    """Return whether the pod came to the node during its drain, although the node is tainted and cordoned.
+
+    That happens to the successor of a pod that tolerates the taint, or whose template names the node.
+    """
     created = pod.meta.created_at
-    return began is not None and created is not None and created > began and (stays(pod) or is_pinned(departure, pod))
+    if departure is None or departure.since is None or created is None or created <= departure.since:
+        return False
+    return tolerates_drain_taint(pod) or is_pinned(departure, pod)
 
 
 def is_pinned(departure: Departure | None, pod: Pod) -> bool:
-    """Return whether the pod came in spite of the cordon, so that its template must name the node.
-
-    The cordon's time is from Joinery's clock, which may be behind the one that dates pods and the drain's beginning.
-    """
+    """Return whether the pod came in spite of the cordon, so that its template must name the node."""
     created = pod.meta.created_at
-    if departure is None or departure.cordoned_at is None or created is None or stays(pod):
+    if departure is None or departure.cordoned_at is None or created is None:
         return False
-    return created > max(departure.cordoned_at, departure.since or departure.cordoned_at) + CORDON_SEEN
+    # The cordon is dated by Joinery's clock, which may be behind the API server's. It never precedes the drain.
+    cordoned_at = max(departure.cordoned_at, departure.since or departure.cordoned_at)
+    return created > cordoned_at + CORDON_SEEN and not tolerates_drain_taint(pod)
 
 
 def unfinished_work(cluster: ClusterState, departure: Departure, node: Node) -> list[Pod]:
@@ -131,98 +144,101 @@ def unfinished_work(cluster: ClusterState, departure: Departure, node: Node) -> 
         return []
     work = [pod for pod in cluster.pods_on.get(node.name, ()) if must_finish(cluster.snapshot, pod)]
     if departure.is_saving:
-        return work
+        return work  # no saving is worth lost work
+    # Jobs that ignore the node's taints could follow one another, and keep the node for ever.
     return [pod for pod in work if not (came_too_late(pod, node) or came_back(departure, pod))]
 
 
 def waiting(
     cluster: ClusterState, node: Node, work: Collection[Pod] = (), departure: Departure | None = None
 ) -> list[Pod]:
-    """Return the pods that must be gone from the node before its machine may end. Pods in ``work`` count too.
+    """Return the pods that must be gone from the node before its machine may end. Pods in ``work`` count too."""
+    there = [pod for pod in cluster.pods_on.get(node.name, ()) if is_waited_for(pod, cluster.snapshot.now)]
+    returning = list[Pod]()
+    for pod in there:
+        if is_active(pod) and not pod.is_daemon and (pod.belongs_to_node or came_back(departure, pod)):
+            returning.append(pod)
+    return [pod for pod in there if pod in work or not _ends_with_machine(cluster, departure, pod, returning)]
 
-    A DaemonSet pod simply ends with the machine if that is a fixed one, or if a PodDisruptionBudget refuses its
-    eviction. Such a budget may refuse forever, because Kubernetes cannot compute a share of a DaemonSet's size.
 
-    Node pods, and pods that came during the drain, would come back after an eviction. They end with the machine too,
-    but only once their budgets allow all of them to go at once. The latter also do at the deadline. A pinned pod
-    has no other place, so it keeps the node until the deadline, or until there is no time for care.
+def _ends_with_machine(cluster: ClusterState, departure: Departure | None, pod: Pod, returning: Sequence[Pod]) -> bool:
+    """Return whether the pod may stay until its machine ends, so that the drain neither evicts it nor waits for it.
+
+    ``returning`` are the node's pods whose eviction is useless, because their successors would come back to it.
     """
-    now = cluster.snapshot.now
-    there = [pod for pod in cluster.pods_on.get(node.name, ()) if is_waited_for(pod, now)]
-    active = [pod for pod in there if is_active(pod) and not pod.is_daemon]
-    returning = [pod for pod in active if pod.belongs_to_node or came_back(departure, pod)]
-    is_late = departure is not None and departure.deadline is not None and now >= departure.deadline
-    is_fixed = departure is not None and departure.claim is None
+    if pod.is_daemon:
+        if departure is not None and departure.claim is None:
+            return True  # a fixed node goes on running, and needs its DaemonSets
+        # Such a budget may refuse for ever, because Kubernetes cannot compute a share of a DaemonSet's size.
+        return pod.meta.deleted_at is None and bool(budgets_refusing_eviction(cluster, pod))
+    # An operator's node pod may guard data with its budget, so these two shortcuts do not apply to it.
+    if departure is not None and not pod.belongs_to_node:
+        if pod in returning and departure.deadline is not None and cluster.snapshot.now >= departure.deadline:
+            return True
+        if is_pinned(departure, pod):
+            return departure.is_hurried  # it can run nowhere else, so it keeps the node while there is time
+    return pod in returning and _budgets_spare_all(cluster, pod, returning)
 
-    def must_leave(pod: Pod) -> bool:
-        if is_late and pod in returning and not pod.belongs_to_node:
+
+def _budgets_spare_all(cluster: ClusterState, pod: Pod, ending: Sequence[Pod]) -> bool:
+    """Return whether the pod's PodDisruptionBudgets allow it and the other ``ending`` pods to go at the same time.
+
+    These pods end without an eviction, so the API server never checks their budgets.
+    """
+    if budgets_refusing_eviction(cluster, pod):
+        return False
+    ready = [other for other in ending if other.ready and other.meta.namespace == pod.meta.namespace]
+    for budget in budgets_of(cluster, pod):
+        # The budget's status may lag behind its pods, and still count a replica that has just gone.
+        if pod.ready and budget.is_met and not _serves_elsewhere(cluster, budget, pod.node_name):
             return False
-        if pod.is_daemon:
-            return not is_fixed and (pod.meta.deleted_at is not None or not budgets_refusing_eviction(cluster, pod))
-        if departure is not None and is_pinned(departure, pod) and not pod.belongs_to_node:
-            return not departure.is_hurried
-        if pod not in returning or budgets_refusing_eviction(cluster, pod):
-            return True
-        if pod.ready and any(b.is_met and not _serves_elsewhere(cluster, b, node) for b in budgets_of(cluster, pod)):
-            return True
-        ready = [other for other in returning if other.ready and other.meta.namespace == pod.meta.namespace]
-        return any(sum(selects(b, other) for other in ready) > b.disruptions_allowed for b in budgets_of(cluster, pod))
-
-    return [pod for pod in there if pod in work or must_leave(pod)]
+        if sum(selects(budget, other) for other in ready) > budget.disruptions_allowed:
+            return False
+    return True
 
 
-def _serves_elsewhere(cluster: ClusterState, budget: PodDisruptionBudget, node: Node) -> bool:
-    """Return whether a pod of the budget is ready on another node. The budget's status may lag behind its pods."""
-    others = (pod for pod in cluster.bound if pod.node_name != node.name)
-    in_namespace = (pod for pod in others if pod.meta.namespace == budget.meta.namespace)
-    return any(pod.ready and is_active(pod) and selects(budget, pod) for pod in in_namespace)
+def _serves_elsewhere(cluster: ClusterState, budget: PodDisruptionBudget, node: str | None) -> bool:
+    """Return whether a pod of the budget is ready on a node other than the named one."""
+    pods = pods_of_budget(cluster, budget.key)
+    return any(pod.ready and is_active(pod) and pod.node_name not in {node, None} for pod in pods)
 
 
 def deletion_time(departure: Departure, pod: Pod) -> datetime | None:
     """Return when the pod will be deleted regardless of budgets, or None if it never is.
 
-    That is one grace period before the deadline, so that it can shut down, but budgets get the first half of the
-    drain. When EC2 reclaims the instance, the grace period counts for at most ``LAST_CALL``.
+    That is normally one grace period before the deadline, so that it can shut down.
     """
     deadline = departure.deadline
-    if deadline is None or pod.belongs_to_node or (is_active(pod) and came_back(departure, pod)):
+    if deadline is None:
         return None
+    if pod.belongs_to_node or (is_active(pod) and came_back(departure, pod)):
+        return None  # its successor would come back
     grace = timedelta(seconds=pod.termination_grace_seconds or 0)
     if departure.is_reclaimed:
         grace = min(grace, LAST_CALL)
     if departure.since is not None:
-        grace = min(grace, max(deadline - departure.since, timedelta()) / 2)
+        # Budgets get the first half of the drain. A long grace period would else have all replicas deleted at once.
+        whole_drain = max(deadline - departure.since, timedelta())
+        grace = min(grace, whole_drain / 2)
     return deadline - grace
 
 
 def next_to_leave(waiting: Sequence[Pod], work: Collection[Pod] = ()) -> list[Pod]:
     """Return the pods that leave next, sorted by name: those of the lowest tier among ``waiting``.
 
-    Ordinary pods go first, then DaemonSet pods, then critical pods, then critical DaemonSet pods. The ``work`` holds
-    up only the pods that serve its node.
+    Ordinary pods go first, then DaemonSet pods, then critical pods, then critical DaemonSet pods.
     """
     if work:
-        waiting = [pod for pod in waiting if pod not in work and not pod.goes_with_node] or waiting
-    first = min(map(_tier, waiting), default=0)
-    return sorted((pod for pod in waiting if _tier(pod) == first), key=lambda pod: pod.key)
+        # Work may take hours. It needs the node's DaemonSets meanwhile, but a critical pod need not wait for it.
+        movable = [pod for pod in waiting if pod not in work and not pod.goes_with_node]
+        waiting = movable or waiting
+    lowest = min(map(_tier, waiting), default=0)
+    return sorted((pod for pod in waiting if _tier(pod) == lowest), key=lambda pod: pod.key)
 
 
 def removals(drain: Drain, leaving: Iterable[Pod], now: datetime) -> list[Action]:
     """Return the deletions that the deadline calls for, and the evictions of the ``leaving`` pods that may go now."""
-    departure = drain.departure
-    actions = list[Action]()
-    for pod in sorted(drain.waiting, key=lambda pod: pod.key):
-        deadline = departure.deadline
-        due = deletion_time(departure, pod)
-        if deadline is None or due is None or now < due:
-            continue
-        # For a pod that is already terminating, Kubernetes counts a new grace period from the first deletion.
-        seconds = max(1, int((deadline - deletion_requested_at(pod, now)).total_seconds()))
-        # A terminating pod that ends in time is left alone; a longer grace period is cut short.
-        if pod.meta.deleted_at is None or pod.meta.deleted_at > max(deadline, now + timedelta(seconds=1)):
-            why = f"the termination deadline of NodeClaim {drain.claim_name} is {deadline:%H:%M:%S}"
-            reason = Reason("ClaimDeleted", why)
-            actions.append(DeletePod(reason, target(pod.meta), drain.node.name, drain.claim_name, seconds))
+    actions = list[Action](_forced_deletions(drain, now))
     reason = Reason("ClaimDeleted", f"node {drain.node.name} is being drained")
     for pod in leaving:
         if is_evictable(drain, pod, now):
@@ -230,22 +246,46 @@ def removals(drain: Drain, leaving: Iterable[Pod], now: datetime) -> list[Action
     return actions
 
 
+def _forced_deletions(drain: Drain, now: datetime) -> Iterator[DeletePod]:
+    """Yield a deletion for each pod whose ``deletion_time`` has come, with a grace period that ends at the deadline."""
+    deadline = drain.departure.deadline
+    if deadline is None:
+        return
+    reason = Reason("ClaimDeleted", f"the termination deadline of NodeClaim {drain.claim_name} is {deadline:%H:%M:%S}")
+    for pod in sorted(drain.waiting, key=lambda pod: pod.key):
+        due = deletion_time(drain.departure, pod)
+        if due is None or now < due:
+            continue
+        if pod.meta.deleted_at is not None and pod.meta.deleted_at <= max(deadline, now + TIMESTAMP_PRECISION):
+            continue  # it is terminating, and ends in time
+        # For a pod that is already terminating, Kubernetes counts a new grace period from the first deletion.
+        seconds = int((deadline - deletion_requested_at(pod, now)).total_seconds())
+        # Zero would remove the object at once, and a StatefulSet would start a second copy beside the running one.
+        yield DeletePod(reason, target(pod.meta), drain.node.name, drain.claim_name, max(1, seconds))
+
+
 def is_evictable(drain: Drain, pod: Pod, now: datetime) -> bool:
-    """Return whether the pod is evicted when its turn comes: it is no work, unprotected, and not to be deleted."""
+    """Return whether the pod may be evicted now, if it is its turn. PodDisruptionBudgets are left to the API server."""
     if pod in drain.work or pod.meta.deleted_at is not None or protected_until(pod, now) is not None:
         return False
     if is_pinned(drain.departure, pod) and not pod.goes_with_node:
+        return False  # an eviction would only restart it on this node
+    earliest = _earliest_eviction(drain.departure, pod)
+    if earliest is not None and now < earliest:
         return False
-    due = deletion_time(drain.departure, pod)
-    return now >= (_earliest_eviction(drain.departure, pod) or now) and (due is None or now < due)
+    deleted_from = deletion_time(drain.departure, pod)
+    return deleted_from is None or now < deleted_from
 
 
 def deletion_requested_at(pod: Pod, now: datetime) -> datetime:
     """Return when the pod's deletion was requested, or ``now`` if it is not terminating."""
     if pod.meta.deleted_at is None:
         return now
+    # A pod's deletionTimestamp is the end of its grace period, not the time of the request.
     grace = pod.meta.deletion_grace_seconds
-    return pod.meta.deleted_at - timedelta(seconds=grace if grace is not None else pod.termination_grace_seconds or 0)
+    if grace is None:
+        grace = pod.termination_grace_seconds or 0
+    return pod.meta.deleted_at - timedelta(seconds=grace)
 
 
 def check_times(departure: Departure, waiting: Sequence[Pod], now: datetime) -> Iterator[datetime | None]:
@@ -256,23 +296,22 @@ def check_times(departure: Departure, waiting: Sequence[Pod], now: datetime) -> 
         yield _earliest_eviction(departure, pod)
         if pod.meta.deleted_at is not None:
             yield pod.meta.deleted_at + STUCK_AFTER
-        elif (until := protected_until(pod, now)) is not None and until.year < MAXYEAR:
+        until = protected_until(pod, now)
+        if until is not None and until.year < MAXYEAR:  # the last year stands for "for ever"
             yield until
 
 
 def _earliest_eviction(departure: Departure, pod: Pod) -> datetime | None:
-    """Return the earliest time to evict a pod whose successor may come back to the node, or None for any other pod.
-
-    The first eviction waits until the successor's creation time will show that it came back. After that, the pause
-    doubles with each successor.
-    """
+    """Return the earliest time to evict a pod whose successor may come back to the node, or None for any other pod."""
     created = pod.meta.created_at
     began = departure.since
     if created is None or began is None:
         return None
     if came_back(departure, pod):
+        # Waiting as long as the drain has lasted doubles the pause with each successor.
         return created + max(EVICTED_AGAIN_AFTER, created - began)
-    if stays(pod):
+    # The other two waits make a successor young enough for ``came_back`` and ``is_pinned`` to recognize it.
+    if tolerates_drain_taint(pod):
         return began + TIMESTAMP_PRECISION
     if created >= began and departure.cordoned_at is not None:
         return departure.cordoned_at + 2 * CORDON_SEEN
@@ -281,12 +320,15 @@ def _earliest_eviction(departure: Departure, pod: Pod) -> datetime | None:
 
 def _tier(pod: Pod) -> int:
     """Return the pod's eviction tier: 0 ordinary, 1 DaemonSet, 2 critical, 3 critical DaemonSet."""
-    return 2 * (pod.priority_class in CRITICAL) + pod.goes_with_node
+    if pod.priority_class in CRITICAL:
+        return 3 if pod.goes_with_node else 2
+    return 1 if pod.goes_with_node else 0
 
 
 _BY_CLAIM = ("has_time", "finishing", "is_for_saving", "forced_deletion_time", "departures", "drain_check_times")
 keep_old_names(
     globals(),
+    stays="agent.core.lifecycle.draining:tolerates_drain_taint",
     SPOT_NOTICE="agent.core.departures:SPOT_NOTICE",
     deadline_of="agent.core.departures:deadline_of",
     **{name: f"agent.core.lifecycle.old_names:{name}" for name in _BY_CLAIM},

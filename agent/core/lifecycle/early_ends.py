@@ -11,7 +11,7 @@ from typing import Final
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.backoff import STEADY, ready_since
+from agent.core.lifecycle.launch_backoff import STEADY, ready_since
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import NodeClaim

@@ -27,7 +27,8 @@ class EndingPods:
         deleted = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
         for name in sorted(ended | deleted):
             self._charge(name)
-        for drain in sorted(drains, key=lambda one: (_may_wait(cluster, one), one.node.name)):
+        # Nodes that cannot wait are charged first, so that the others wait for them.
+        for drain in sorted(drains, key=lambda drain: (_may_wait(cluster, drain), drain.node.name)):
             if drain.node.name in ended or not _ends_now(cluster, drain):
                 continue
             if (budget := self._overspent(drain)) is not None:
@@ -39,7 +40,7 @@ class EndingPods:
         """Return a wait if another pod of this pod's budget is ending, else None."""
         if not self._ending or not _serves(pod) or drain.departure.is_hurried:
             return None
-        charged = (budget for budget in budgets_of(self._cluster, pod) if _key(budget) in self._ending)
+        charged = (budget for budget in budgets_of(self._cluster, pod) if budget.key in self._ending)
         return next((self._wait(budget) for budget in charged), None)
 
     def _budgets_on(self, node: NodeName) -> list[PodDisruptionBudget]:
@@ -49,21 +50,21 @@ class EndingPods:
 
     def _charge(self, node: NodeName) -> None:
         for budget in self._budgets_on(node):
-            self._ending[_key(budget)].append(node)
+            self._ending[budget.key].append(node)
 
     def _overspent(self, drain: Drain) -> PodDisruptionBudget | None:
         """Return a budget that cannot spare the node's pods besides those that end already, or None."""
         budgets = self._budgets_on(drain.node.name) if _may_wait(self._cluster, drain) else []
         for budget in budgets:
-            spent = len(self._ending.get(_key(budget), ()))
+            spent = len(self._ending.get(budget.key, ()))
             if spent and spent + budgets.count(budget) > budget.disruptions_allowed:
                 return budget
         return None
 
     def _wait(self, budget: PodDisruptionBudget) -> Wait:
         """Return the wait for the budget's ending pod. If that takes long, the drain of its node tells why."""
-        key = _key(budget)
-        return Wait(f"PodDisruptionBudget {key} still counts a pod that ends with node {self._ending[key][0]}")
+        node = self._ending[budget.key][0]
+        return Wait(f"PodDisruptionBudget {budget.key} still counts a pod that ends with node {node}")
 
 
 def _serves(pod: Pod) -> bool:
@@ -92,7 +93,3 @@ def _ends_now(cluster: ClusterState, drain: Drain) -> bool:
     if drain.waiting or claim is None or cluster.machine_of(claim) is None or cluster.untagged_machine_of(claim):
         return False
     return load_balancers.wait_of(cluster, drain) is None
-
-
-def _key(budget: PodDisruptionBudget) -> str:
-    return f"{budget.meta.namespace}/{budget.meta.name}"

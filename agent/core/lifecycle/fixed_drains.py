@@ -4,9 +4,11 @@ from agent.core.cluster import ClusterState, target
 from agent.core.departures import REPLACED
 from agent.core.lifecycle import delays, draining, load_balancers, turns
 from agent.core.lifecycle.claims import Step
+from agent.core.lifecycle.drain_steps import Drains, pause_step
 from agent.core.lifecycle.draining import Drain, Wait
-from agent.core.lifecycle.places import Places, room_of, suits
-from agent.core.lifecycle.termination import Drains, earliest_after, pause_step, pending_detachments
+from agent.core.lifecycle.places import Places
+from agent.core.lifecycle.termination import pending_detachments
+from agent.core.scheduling.node_fit import fits
 from agent.core.scheduling.pods import displaced
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
@@ -18,34 +20,53 @@ from agent.model.actions import (
 from agent.model.kubernetes import Node
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
+from agent.model.times import earliest_after
 
 
 def next_step(cluster: ClusterState, drains: Drains, node: Node) -> Step:
     """Return the next step of a node that `joinery replace` empties: cordon it, drain it, and label it as drained."""
-    reason = Reason(REPLACED, f"node {node.name} is being drained")
-    if (drain := drains.by_node.get(node.name)) is None:
+    drain = drains.by_node.get(node.name)
+    if drain is None:
         return _open_node_step(cluster, drains.places, node)
-    if (pause := pause_step(cluster, drain) or _reopening(cluster, drain)) is not None:
-        return pause
+    return (
+        pause_step(cluster, drain)
+        or _reopening(cluster, drain)
+        or _exclusion_step(cluster, drain)
+        or drains.step(drain)
+        or _last_step(cluster, drain)
+    )
+
+
+def _exclusion_step(cluster: ClusterState, drain: Drain) -> Step | None:
+    """Return the step that takes the node out of its load balancers, or None if it is out or has to stay in."""
+    node = drain.node
     is_in = load_balancers.is_target(cluster, None, node) and not load_balancers.is_excluded(node)
-    if is_in and load_balancers.keeps_traffic(cluster, drain) is None:
-        return Step((BeginTermination(reason, None, target(node.meta)),))
-    if (step := drains.step(drain)) is not None:
-        return step
-    staying = [pod for pod in cluster.pods_on.get(node.name, ()) if not pod.is_finished]
-    attached = pending_detachments(cluster, node, staying)
+    if not is_in or load_balancers.keeps_traffic(cluster, drain) is not None:
+        return None
+    return Step((BeginTermination(Reason(REPLACED, f"node {node.name} is being drained"), None, target(node.meta)),))
+
+
+def _last_step(cluster: ClusterState, drain: Drain) -> Step:
+    """Return the step that labels an emptied node as drained, or that waits for its volumes and its pods' successors.
+
+    The label tells a person that the machine may be destroyed. Until the successors serve, it is the way back.
+    """
+    node = drain.node
     if node.meta.labels[names.REPLACE] == names.DRAINED:
         return Step()
-    if (wait := turns.wait_for_successors(cluster, drain.since)) is not None and not attached:
-        return Step((), delays.notices(cluster, drain, [wait]))
-    if not attached or node.ready != "True":
-        reason = Reason(REPLACED, f"node {node.name} is drained")
-        return Step((RelabelNode(reason, None, target(node.meta), {names.REPLACE: names.DRAINED}),))
-    clause = f"its volumes are being detached (kubectl describe volumeattachment {attached[0].meta.name})"
-    wait = Wait(clause, overdue_at=drain.since + draining.patience(cluster))
-    return Step(
-        (), delays.notices(cluster, drain, [wait]), next_at=earliest_after(cluster.snapshot.now, wait.overdue_at)
-    )
+    staying = [pod for pod in cluster.pods_on.get(node.name, ()) if not pod.is_finished]
+    attached = pending_detachments(cluster, node, staying)
+    if not attached:
+        wait = turns.wait_for_successors(cluster, drain.since)
+        if wait is not None:
+            return Step((), delays.notices(cluster, drain, [wait]))
+    elif node.ready == "True":  # only a working kubelet unmounts volumes
+        clause = f"its volumes are being detached (kubectl describe volumeattachment {attached[0].meta.name})"
+        wait = Wait(clause, overdue_at=drain.since + draining.patience(cluster))
+        next_at = earliest_after(cluster.snapshot.now, wait.overdue_at)
+        return Step((), delays.notices(cluster, drain, [wait]), next_at=next_at)
+    reason = Reason(REPLACED, f"node {node.name} is drained")
+    return Step((RelabelNode(reason, None, target(node.meta), {names.REPLACE: names.DRAINED}),))
 
 
 def _open_node_step(cluster: ClusterState, places: Places, node: Node) -> Step:
@@ -80,10 +101,9 @@ def _reopening(cluster: ClusterState, drain: Drain) -> Step | None:
         return Step((CordonNode(reason, None, target(node.meta), None),))
     if not any(pod.key in refused for pod in drain.moving):
         return None
-    room = room_of(cluster, node)
     taints = [taint for taint in node.taints if taint.key != UNSCHEDULABLE.key]
     for pod in cluster.unbound:
         is_stuck = pod.key in refused and delays.is_long(pod.meta.created_at, cluster.snapshot.now)
-        if is_stuck and pod.requests.fits_in(room) and suits(cluster, node, taints, pod):
+        if is_stuck and fits(cluster, pod, node, taints):
             return Step((RelabelNode(reason, None, target(node.meta), {names.REPLACE: names.WAITING}),))
     return None

@@ -36,15 +36,16 @@ class Interruption(msgspec.Struct, frozen=True):
 def applies(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """Return whether the pod is handed over when its turn comes, instead of being evicted."""
     settings = cluster.snapshot.settings
-    if (
-        not (settings.hand_over and settings.hand_over_seconds and pod.ready)
-        or names.HANDED_OVER in pod.meta.annotations
-    ):
+    if not (settings.hand_over and settings.hand_over_seconds and pod.ready):
         return False
+    if names.HANDED_OVER in pod.meta.annotations:
+        return False  # it is being handed over, or that has failed once
     if drain.departure.is_hurried or drain.goes_last(pod):
-        return False
+        return False  # no successor would be ready in time
     deployment = _single_deployment(cluster, pod)
-    return not (deployment is None or _obstacle(cluster, pod, deployment) or budgets_refusing_eviction(cluster, pod))
+    if deployment is None or _obstacle(cluster, pod, deployment):
+        return False
+    return not budgets_refusing_eviction(cluster, pod)
 
 
 def begin(cluster: ClusterState, drain: Drain, pod: Pod) -> HandOverPod:
@@ -71,17 +72,19 @@ def wait_of(cluster: ClusterState, drain: Drain, pod: Pod) -> Wait | None:
         grace = pod.termination_grace_seconds if pod.termination_grace_seconds is not None else USUAL_GRACE_SECONDS
         return Wait(why.message, action=DeletePod(why, target(pod.meta), drain.node.name, drain.claim_name, grace))
     successors = replicas_of(cluster, replica_set.meta.uid).pods if replica_set is not None else []
-    available = min(filter(None, (available_at(cluster, one, drain.node) for one in successors)), default=None)
+    available = min(
+        filter(None, (available_at(cluster, successor, drain.node) for successor in successors)), default=None
+    )
     if drain.departure.is_hurried or (available is not None and available <= cluster.snapshot.now):
         return None
-    if any(one.node_name is None and drain.goes_last(one) for one in successors):
+    if any(successor.node_name is None and drain.goes_last(successor) for successor in successors):
         return None
     if replica_set is not None and replica_set.is_over_quota and not successors:
         # Evicted as it is, its end would not wake the ReplicaSet, which is backing off.
         why = Reason("HandOver", f"the quota of ReplicaSet {pod.released_from} allows no pod beside {pod.key}")
         return Wait(why.message, action=ReturnPod(why, target(pod.meta), drain.node.name, template_hash))
     released = parse_time(pod.meta.annotations.get(names.HANDED_OVER, "")) or drain.since
-    is_told = available is not None or any(not one.ready for one in successors)  # by ``halted_moves``
+    is_told = available is not None or any(not successor.ready for successor in successors)  # by ``halted_moves``
     look = f"kubectl describe replicaset -n {pod.meta.namespace} {pod.released_from}"
     clause = f"pod {pod.key} serves until its successor does ({look})"
     return Wait(clause, available, overdue_at=None if is_told else released + patience(cluster))
@@ -107,25 +110,28 @@ def _single_deployment(cluster: ClusterState, pod: Pod) -> Workload | None:
 
 def _obstacle(cluster: ClusterState, pod: Pod, deployment: Workload) -> str:
     """Return why a second pod of the Deployment cannot serve beside this one, or "" if it can."""
-    selectors = [
-        *(s.selector for s in services_of(cluster, pod)),
-        *(b.selector or () for b in budgets_of(cluster, pod)),
-    ]
-    keys = {term.topology_key for term in pod.anti_affinity} | {one.topology_key for one in pod.spread if one.hard}
-    obstacles = (
-        (pod.meta.annotations.get(names.HAND_OVER) == "false", f'its pod is annotated {names.HAND_OVER}: "false"'),
-        (not deployment.may_surge, "its strategy allows no second pod"),
-        (bool(pod.claims or pod.device_claims), "its pod claims a volume or a device"),
-        (bool(pod.gang or pod.affinity or keys - {names.HOSTNAME}), "its pod's place depends on other pods"),
-        (is_expendable(cluster.snapshot, pod), "no node is bought for its pod, whose priority is too low"),
-        (
-            any(entry.key == names.POD_TEMPLATE_HASH for selector in selectors for entry in selector),
-            f"a Service or a PodDisruptionBudget selects its pod by {names.POD_TEMPLATE_HASH}",
-        ),
-    )
-    return next((why for holds, why in obstacles if holds), "")
+    if pod.meta.annotations.get(names.HAND_OVER) == "false":
+        return f'its pod is annotated {names.HAND_OVER}: "false"'
+    if not deployment.may_surge:
+        return "its strategy allows no second pod"
+    if pod.claims or pod.device_claims:
+        return "its pod claims a volume or a device"
+    # A rule about single nodes does no harm, since the successor goes to another node anyway.
+    topology_keys = {term.topology_key for term in pod.anti_affinity}
+    topology_keys |= {constraint.topology_key for constraint in pod.spread if constraint.hard}
+    if pod.gang or pod.affinity or topology_keys - {names.HOSTNAME}:
+        return "its pod's place depends on other pods"
+    if is_expendable(cluster.snapshot, pod):
+        return "no node is bought for its pod, whose priority is too low"
+    # The release takes this label from the pod.
+    selectors = [service.selector for service in services_of(cluster, pod)]
+    selectors += [budget.selector or () for budget in budgets_of(cluster, pod)]
+    for selector in selectors:
+        if any(requirement.key == names.POD_TEMPLATE_HASH for requirement in selector):
+            return f"a Service or a PodDisruptionBudget selects its pod by {names.POD_TEMPLATE_HASH}"
+    return ""
 
 
 def _by_name(cluster: ClusterState) -> dict[tuple[str, str, str], Workload]:
     """Return the workloads by kind, namespace and name."""
-    return {(one.kind, one.meta.namespace, one.meta.name): one for one in cluster.snapshot.workloads.values()}
+    return {(owner.kind, owner.meta.namespace, owner.meta.name): owner for owner in cluster.snapshot.workloads.values()}

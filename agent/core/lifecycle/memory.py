@@ -28,10 +28,12 @@ def next_memory(
 
     Expired entries are dropped, and this cycle's observations are added.
     """
-    snapshot, memory = cluster.snapshot, cluster.snapshot.memory
+    snapshot = cluster.snapshot
+    memory = cluster.snapshot.memory
     alive = {c.uid for c in snapshot.claims}
-    looked = snapshot.machines_at is not None and snapshot.machines is not None
-    fresh = looked and (memory.lookups_at is None or snapshot.machines_at > memory.lookups_at)  # type: ignore[operator]
+    # Many cycles see the same listing of EC2, which counts as one look.
+    listed_at = snapshot.machines_at if snapshot.machines is not None else None
+    fresh = listed_at is not None and (memory.lookups_at is None or listed_at > memory.lookups_at)
     failed_joins = _failed_joins(cluster, steps)
     return msgspec.structs.replace(
         memory,
@@ -111,7 +113,8 @@ def _should_be_listed(cluster: ClusterState, claim: NodeClaim) -> bool:
 
     EC2 may take ``VISIBLE_AFTER`` from the launch request until it lists a new instance.
     """
-    sent, at = cluster.snapshot.memory.sent_at.get(claim.uid), cluster.snapshot.machines_at
+    sent = cluster.snapshot.memory.sent_at.get(claim.uid)
+    at = cluster.snapshot.machines_at
     return sent is None or (at is not None and at - sent >= VISIBLE_AFTER)
 
 
@@ -138,7 +141,8 @@ def _count_join_failures(
     cluster: ClusterState, steps: dict[ClaimName, Step], failed: frozenset[ClaimUid]
 ) -> dict[PoolName, int]:
     """Return how many joins in a row have failed in each pool. A successful join resets the count."""
-    counts, counted = dict(cluster.snapshot.memory.join_failures), cluster.snapshot.memory.given_up
+    counts = dict(cluster.snapshot.memory.join_failures)
+    counted = cluster.snapshot.memory.given_up
     for claim in cluster.snapshot.claims:
         if claim.pool is None:
             continue

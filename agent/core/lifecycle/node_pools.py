@@ -90,7 +90,8 @@ def protect(cluster: ClusterState, failures: dict[PoolName, int], joined: frozen
             why = Reason("ProtectedMode", f"NodePool {pool.name} launches nodes again: " + _why_ended(pool, joined))
             actions.append(SetProtectedMode(reason=why, pool=target(pool.meta), until=None))
             continue
-        failed, before = failures.get(pool.name, 0), cluster.snapshot.memory.join_failures.get(pool.name, 0)
+        failed = failures.get(pool.name, 0)
+        before = cluster.snapshot.memory.join_failures.get(pool.name, 0)
         if held is None or not held.trial:
             if failed >= JOIN_FAILURES:
                 actions.append(_protect_until_trial(cluster, pool, 1, failed))
@@ -132,7 +133,8 @@ def recent_joins(cluster: ClusterState, new: Mapping[PoolName, Sequence[bool]]) 
     """
     recent = {}
     for pool in cluster.snapshot.pools:
-        key, held = _joins_key(cluster, pool), _stored_health(cluster, pool)
+        key = _joins_key(cluster, pool)
+        held = _stored_health(cluster, pool)
         # After a restart only the condition is left of them.
         assumed = (False,) * UNHEALTHY_FAILURES if held is not None and held.status == "False" else ()
         if outcomes := (*cluster.snapshot.memory.recent_joins.get(key, assumed), *new.get(pool.name, ())):

@@ -25,7 +25,8 @@ def seen_allocatable(cluster: ClusterState) -> dict[str, Resources]:
     current = {_class_key(c) for c in cluster.snapshot.classes}
     seen = {k: v for k, v in cluster.snapshot.memory.seen_allocatable.items() if k.rpartition("/")[0] in current}
     for claim in cluster.snapshot.claims:
-        node, kind = cluster.node_of(claim), cluster.kind_of(claim)
+        node = cluster.node_of(claim)
+        kind = cluster.kind_of(claim)
         node_class = cluster.node_class.get(claim.node_class)
         if node is None or kind is None or node_class is None or node.allocatable.memory_bytes <= 0:
             continue
@@ -40,7 +41,8 @@ def seen_allocatable(cluster: ClusterState) -> dict[str, Resources]:
 
 def corrected_types(cluster: ClusterState) -> dict[ClassName, tuple[InstanceType, ...]]:
     """Return the instance types of each class, with allocatable lowered to what their nodes have reported."""
-    seen, memory = seen_allocatable(cluster), cluster.snapshot.memory.seen_memory_bytes
+    seen = seen_allocatable(cluster)
+    memory = cluster.snapshot.memory.seen_memory_bytes
     types = cluster.snapshot.instance_types
     if not (seen or memory):
         return types
@@ -79,14 +81,14 @@ def _with_seen_overhead(
     return kind if more == Resources() else msgspec.structs.replace(kind, overhead=kind.overhead + more)
 
 
-def _min_resources(one: Resources, other: Resources) -> Resources:
+def _min_resources(reported: Resources, other: Resources) -> Resources:
     """Return the smaller of the two amounts for CPU, memory, pods and ephemeral storage.
 
-    Other resources are left out. Zero storage in ``one`` is ignored, because a new node reports its disk late.
+    Other resources are left out. Zero storage in ``reported`` is ignored, because a new node reports its disk late.
     """
     return Resources(
-        min(one.cpu_milli, other.cpu_milli),
-        min(one.memory_bytes, other.memory_bytes),
-        min(one.pods, other.pods),
-        min(one.ephemeral_storage_bytes or other.ephemeral_storage_bytes, other.ephemeral_storage_bytes),
+        min(reported.cpu_milli, other.cpu_milli),
+        min(reported.memory_bytes, other.memory_bytes),
+        min(reported.pods, other.pods),
+        min(reported.ephemeral_storage_bytes or other.ephemeral_storage_bytes, other.ephemeral_storage_bytes),
     )

@@ -33,26 +33,37 @@ _NOT_READY: Final = Taint("node.kubernetes.io/not-ready", "NoSchedule")
 
 def awaited_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
     """Return the pods for which the claim's node was bought, and which are still pending."""
-    promised = {*promised_pods(claim)}
-    return [pod for pod in cluster.unbound if pod.key in promised and is_pending(pod)]
+    positions = cluster.once(_pending_positions)
+    awaited = {positions[key] for key in promised_pods(claim) if key in positions}
+    return [cluster.unbound[position] for position in sorted(awaited)]
+
+
+def _pending_positions(cluster: ClusterState) -> dict[str, int]:
+    """Return the position of each pending pod in ``cluster.unbound``, by its key."""
+    return {pod.key: position for position, pod in enumerate(cluster.unbound) if is_pending(pod)}
 
 
 def cordoned_until(cluster: ClusterState, claim: NodeClaim, node: Node, taints: tuple[Taint, ...]) -> datetime | None:
     """Return until when the starting node, which has these taints, stays cordoned at most. None: it is to be open.
 
-    It is cordoned while it is not ready or has a startup taint. The exceptions are a node for which no pod waits, one
-    with a pod that only the cordon would keep away, and one that somebody has uncordoned.
+    It is cordoned while pods wait for it, and it is not ready or has a startup taint.
     """
     if names.STARTING in node.meta.annotations and not node.unschedulable:
+        return None  # somebody has uncordoned it
+    lasting = lasting_taints(taints, claim)
+    passing = [taint for taint in taints if taint not in lasting and taint.key != names.UNREGISTERED_TAINT]
+    if node.ready != "True":
+        passing.append(_NOT_READY)
+    pods = awaited_pods(cluster, claim)
+    if not passing or not pods:
         return None
-    now, lasting = cluster.snapshot.now, lasting_taints(taints, claim)
-    passing = [t for t in taints if t not in lasting and t.key != names.UNREGISTERED_TAINT]
-    passing += [_NOT_READY] if node.ready != "True" else []
+    for pod in pods:
+        if tolerates(pod.tolerations, passing) and not tolerates(pod.tolerations, [UNSCHEDULABLE]):
+            return None  # only the cordon would keep this pod away, and the node may need it to become ready
+    now = cluster.snapshot.now
     registered = claim.changed_at("Registered") if claim.is_true("Registered") else None
-    until, pods = (registered or now) + LONGEST, awaited_pods(cluster, claim) if passing else []
-    early = (pod for pod in pods if tolerates(pod.tolerations, passing))
-    is_harmless = all(tolerates(pod.tolerations, [UNSCHEDULABLE]) for pod in early)
-    return until if pods and is_harmless and now < until else None
+    until = (registered or now) + LONGEST
+    return until if now < until else None
 
 
 def with_nominations(

@@ -95,7 +95,9 @@ def untagged_nodes(cluster: ClusterState) -> Iterator[Node]:
 
     The instance of one that is not ready may have ended.
     """
-    for node in cluster.snapshot.nodes if cluster.snapshot.machines is not None else ():
+    if cluster.snapshot.machines is None:
+        return
+    for node in cluster.snapshot.nodes:
         is_own = names.NODEPOOL in node.meta.labels and names.TERMINATION_FINALIZER in node.meta.finalizers
         if not is_own or cluster.claim_of(node.name) is not None:
             continue
@@ -196,6 +198,8 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
     pool = cluster.pool.get(machine.pool or PoolName(""))
     node_class = ClassName(machine.tags.get(names.TAG_CLASS, ""))
     kind = cluster.kind(node_class, machine.instance_type)
+    sized = kind or node
+    allocatable = sized.allocatable if sized is not None else ZERO
     present_hashes = hashes(pool, cluster.node_class.get(node_class))
     draft = ClaimDraft(
         name=_free_name(cluster, machine),
@@ -207,7 +211,7 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
             Requirement(names.ZONE, "In", (machine.zone,)),
             Requirement(names.CAPACITY_TYPE, "In", (machine.capacity_type,)),
         ),
-        requests=(kind.allocatable if kind else (node.allocatable if node else ZERO)).without(DEVICES, ALLOCATIONS),
+        requests=allocatable.without(DEVICES, ALLOCATIONS),
         labels=(pool.labels if pool else {}) | _instance_labels(machine),
         annotations={names.ADOPT: machine.id} | present_hashes | _hashes_at_launch(node),
         taints=pool.taints if pool else (),
@@ -232,8 +236,10 @@ def _hashes_at_launch(node: Node | None) -> dict[str, str]:
 
 
 def _free_name(cluster: ClusterState, machine: Machine) -> ClaimName:
-    taken = {c.name for c in cluster.snapshot.claims}
-    return machine.claim if machine.claim and machine.claim not in taken else ClaimName(f"adopted-{machine.id}")
+    """Return the name for the orphan's rebuilt claim: its former one, unless that is taken."""
+    if machine.claim and machine.claim not in cluster.claim:
+        return machine.claim
+    return ClaimName(f"adopted-{machine.id}")
 
 
 def _instance_labels(machine: Machine) -> dict[str, str]:

@@ -7,11 +7,9 @@ import msgspec
 
 from agent.core.cluster import ClusterState
 from agent.core.scheduling.input import SchedulingResult
-from agent.core.scheduling.node_affinity import alternatives
-from agent.core.scheduling.requirements import Requirements, normalized_labels
+from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.taints import tolerates
-from agent.core.scheduling.volumes import Storage
-from agent.model.kubernetes import Node, Pod, Taint
+from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Refusal
 from agent.model.resources import Resources
@@ -42,7 +40,9 @@ class Places(msgspec.Struct, frozen=True):
         refusals = [refusal for refusal in scheduled.refusals if refusal.reasons]
         freed = {cluster.claim[name].pool for name in cluster.undeleted}
         return cls(
-            ready={one.pod: nodes[one.node] for one in scheduled.placements if one.node in nodes},
+            ready={
+                placement.pod: nodes[placement.node] for placement in scheduled.placements if placement.node in nodes
+            },
             refused={refusal.pod: refusal.reasons[0][1].message for refusal in refusals},
             nowhere=frozenset(refusal.pod for refusal in refusals if not _passes(refusal, freed)),
             capped=frozenset(refusal.pod for refusal in refusals if _is_capped(refusal)),
@@ -74,25 +74,6 @@ def _is_capped(refusal: Refusal) -> bool:
 def _codes(refusal: Refusal) -> list[tuple[str, str]]:
     """Return (pool, code) for each pool that refuses. Pools that are not meant for the pod are left out."""
     return [(pool, why.code) for pool, why in refusal.reasons if why.mismatch not in {"labels", "taints"}]
-
-
-def room_of(cluster: ClusterState, node: Node) -> Resources:
-    """Return what the node's pods leave free."""
-    there = cluster.pods_on.get(node.name, ())
-    return node.allocatable - Resources.total(pod.requests for pod in there if not pod.is_finished)
-
-
-def suits(cluster: ClusterState, node: Node, taints: Sequence[Taint], pod: Pod) -> bool:
-    """Return whether the node's labels and these taints allow the pod and its volumes."""
-    labels = Requirements.from_labels(normalized_labels(node.meta.labels))
-    pods, obstacles = cluster.once(_storage).with_volume_needs([pod])
-    if obstacles or not tolerates(pod.tolerations, taints):
-        return False
-    return any(labels.incompatible(one) is None for one in alternatives(pods[0]))
-
-
-def _storage(cluster: ClusterState) -> Storage:
-    return Storage.of(cluster.snapshot)
 
 
 def _fits(pod: Pod, node: Node, room: Resources) -> bool:

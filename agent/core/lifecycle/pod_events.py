@@ -22,8 +22,10 @@ def pod_events(cluster: ClusterState) -> tuple[tuple[RecordPodEvent, ...], dict[
     Also returns a digest of each claim's pods, to be compared in the next cycle. The digest carries the event's time
     until the claim shows it, so that a failed write is retried.
     """
-    now, known = cluster.snapshot.now, cluster.snapshot.memory.pods
-    actions, digests = [], {}
+    now = cluster.snapshot.now
+    known = cluster.snapshot.memory.pods
+    actions = []
+    digests = {}
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is None or not claim.uid or claim.meta.deleted_at is not None:
@@ -33,14 +35,18 @@ def pod_events(cluster: ClusterState) -> tuple[tuple[RecordPodEvent, ...], dict[
         # It is one event when a pod starts terminating, and another when it is gone.
         states = sorted(f"{p.meta.uid} {'ends' if p.meta.deleted_at else ''}" for p in counted)
         digest = hashlib.sha256(" ".join(states).encode()).hexdigest()[:16]
-        last, (seen, _, owed) = claim.last_pod_event_at, known.get(claim.uid, digest).partition(" ")
+        last = claim.last_pod_event_at
+        (seen, _, owed) = known.get(claim.uid, digest).partition(" ")
         at = datetime.fromisoformat(owed) if owed else None
         if claim.name in cluster.snapshot.busy:
             digests[claim.uid] = known.get(claim.uid, digest)
             continue
-        if seen != digest and not (last is not None and now - last < NOT_OFTENER_THAN and counted):
+        # A busy node would be written all the time. The last pod's leaving is always recorded at once.
+        is_throttled = bool(counted) and last is not None and now - last < NOT_OFTENER_THAN
+        if seen != digest and not is_throttled:
             # The API server keeps whole seconds, and drops the rest.
-            seen, at = digest, now.replace(microsecond=0) + timedelta(seconds=now.microsecond > 0)
+            seen = digest
+            at = now.replace(microsecond=0) + timedelta(seconds=now.microsecond > 0)
         if at is None or (last is not None and last >= at):
             digests[claim.uid] = seen
             continue

@@ -1,12 +1,11 @@
 """Finds the Services that send requests to a pod, and says from when on a new pod gets its share of them."""
 
-from collections import defaultdict
 from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.cluster import ClusterState
 from agent.core.scheduling.pods import is_active
-from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.selector_index import SelectorIndex
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Service
 from agent.model.target_groups import TargetGroup, group_name
@@ -15,10 +14,14 @@ ENDPOINTS_SPREAD_SECONDS: Final = 15
 """How long kube-proxy and ingress controllers are given to learn of a new endpoint."""
 
 
-def services_of(cluster: ClusterState, pod: Pod) -> list[Service]:
+def services_of(cluster: ClusterState, pod: Pod) -> tuple[Service, ...]:
     """Return the Services that select the pod."""
-    there = cluster.once(_by_namespace).get(pod.meta.namespace, ())
-    return [one for one in there if matches(one.selector, pod.meta.labels)]
+    return cluster.once(_service_index).selecting(pod)
+
+
+def _service_index(cluster: ClusterState) -> SelectorIndex[Service]:
+    # Unlike a budget, a Service with an empty selector selects no pod.
+    return SelectorIndex(service for service in cluster.snapshot.services if service.selector)
 
 
 def has_node_ports(cluster: ClusterState) -> bool:
@@ -28,9 +31,11 @@ def has_node_ports(cluster: ClusterState) -> bool:
 
 def is_served_by_node(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether load balancers reach the pod only through its own node: by a ``Local`` Service or a host port."""
-    may_be_balanced = cluster.once(has_node_ports)
-    if pod.host_ports and (may_be_balanced or any(one.target_groups for one in cluster.snapshot.classes)):
-        return True
+    if pod.host_ports:
+        # A host port counts only if the cluster shows some sign of a load balancer.
+        has_target_groups = any(node_class.target_groups for node_class in cluster.snapshot.classes)
+        if has_target_groups or cluster.once(has_node_ports):
+            return True
     return any(service.is_local for service in services_of(cluster, pod))
 
 
@@ -40,35 +45,55 @@ def is_cut_off(cluster: ClusterState, pod: Pod) -> bool:
 
 
 def target_groups_of(cluster: ClusterState, pod: Pod) -> dict[str, TargetGroup]:
-    """Return, by ARN, the target groups that may reach the pod through its own node. Unknown ports may be its own."""
+    """Return, by ARN, the target groups that may reach the pod through its own node.
+
+    A group is left out only if its ports and those of the pod are known, and differ.
+    """
     if not is_served_by_node(cluster, pod):
         return {}
-    ports = {one.port for one in pod.host_ports}
+    ports = {host_port.port for host_port in pod.host_ports}
     for service in services_of(cluster, pod):
-        ports.update(service.node_ports if service.is_local else ())
-    groups = cluster.snapshot.target_groups or {}
-    return {arn: one for arn, one in groups.items() if not (ports and one.ports and ports.isdisjoint(one.ports))}
+        if service.is_local:
+            ports.update(service.node_ports)
+    groups = dict[str, TargetGroup]()
+    for arn, group in (cluster.snapshot.target_groups or {}).items():
+        if not ports or not group.ports or ports.intersection(group.ports):
+            groups[arn] = group
+    return groups
 
 
-def why_out_of_reach(cluster: ClusterState, pod: Pod, node: Node, old: Node) -> str:
-    """Return why a load balancer that reaches the pod on the ``old`` node would not on ``node``, or "" if all would."""
+def nodes_out_of_reach(cluster: ClusterState, pod: Pod, old: Node) -> list[tuple[Node, str]]:
+    """Return the nodes on which the pod would miss a load balancer that reaches it on the ``old`` node.
+
+    Each comes with a clause that says why, such as "is not in target group web".
+    """
     if not cluster.snapshot.settings.load_balancer_seconds:
-        return ""
-    if _is_left_out(cluster, pod, node.name, old):
-        return f"has the label {names.EXCLUDE_FROM_LOAD_BALANCERS}"
-    claim = cluster.claim_of(node.name)
-    named = cluster.target_groups_of(claim) if claim is not None else ()
-    instance = cluster.instance_of(node.name)
-    for arn, group in target_groups_of(cluster, pod).items():
-        if cluster.instance_of(old.name) in group.healthy and arn not in named and instance not in group.registered:
-            return f"is not in target group {group_name(arn)}"
-    return ""
+        return []
+    instance = cluster.instance_of(old.name)
+    arns = tuple(arn for arn, group in target_groups_of(cluster, pod).items() if instance in group.healthy)
+    return cluster.once(_nodes_outside, arns, _has_controller_balancer(cluster, pod, old))
 
 
-def _is_left_out(cluster: ClusterState, pod: Pod, node: str | None, old: Node) -> bool:
-    """Return whether a controller's load balancer for the pod leaves out this node for good, but not the old one."""
-    left_out = cluster.once(_nodes_excluded_by_others)
-    if node not in left_out or old.name in left_out:
+def _nodes_outside(cluster: ClusterState, arns: tuple[str, ...], heeds_label: bool) -> list[tuple[Node, str]]:
+    """Return the nodes that one of the target groups lacks, and with ``heeds_label`` also those excluded by label."""
+    groups = cluster.snapshot.target_groups or {}
+    outside = list[tuple[Node, str]]()
+    for node in cluster.snapshot.nodes:
+        if heeds_label and node.name in cluster.once(_nodes_excluded_by_others):
+            outside.append((node, f"has the label {names.EXCLUDE_FROM_LOAD_BALANCERS}"))
+            continue
+        claim = cluster.claim_of(node.name)
+        will_join = cluster.target_groups_of(claim) if claim is not None else ()
+        for arn in arns:
+            if arn not in will_join and cluster.instance_of(node.name) not in groups[arn].registered:
+                outside.append((node, f"is not in target group {group_name(arn)}"))
+                break
+    return outside
+
+
+def _has_controller_balancer(cluster: ClusterState, pod: Pod, old: Node) -> bool:
+    """Return whether a ``Local`` Service of type LoadBalancer reaches such a pod on the ``old`` node."""
+    if old.name in cluster.once(_nodes_excluded_by_others):
         return False
     return any(service.is_local and service.is_load_balancer for service in services_of(cluster, pod))
 
@@ -83,23 +108,32 @@ def available_at(cluster: ClusterState, pod: Pod, old: Node) -> datetime | None:
     if not (pod.ready and is_active(pod)):
         return None
     is_local = bool(snapshot.settings.load_balancer_seconds) and is_served_by_node(cluster, pod)
-    if is_local and pod.node_name != old.name and is_cut_off(cluster, pod):
+    if is_local and not _is_reached(cluster, pod, old):
         return None
-    if is_local and _is_left_out(cluster, pod, pod.node_name, old):
-        return None
-    if is_local and (instance := cluster.instance_of(pod.node_name)):
-        for group in target_groups_of(cluster, pod).values():
-            if cluster.instance_of(old.name) in group.healthy and instance not in group.healthy:
-                return None
     if pod.ready_since is None:
         return snapshot.now
     owner = snapshot.workloads.get(pod.owner_uid)
-    seconds = max(
-        owner.min_ready_seconds if owner is not None else 0,
-        ENDPOINTS_SPREAD_SECONDS if services_of(cluster, pod) else 0,
-        snapshot.settings.load_balancer_seconds if is_local else 0,
-    )
+    seconds = owner.min_ready_seconds if owner is not None else 0
+    if services_of(cluster, pod):
+        seconds = max(seconds, ENDPOINTS_SPREAD_SECONDS)
+    if is_local:
+        seconds = max(seconds, snapshot.settings.load_balancer_seconds)
     return pod.ready_since + timedelta(seconds=seconds)
+
+
+def _is_reached(cluster: ClusterState, pod: Pod, old: Node) -> bool:
+    """Return whether the pod's node is in every load balancer that reaches its replicas on the ``old`` node."""
+    if pod.node_name != old.name and is_cut_off(cluster, pod):
+        return False
+    if pod.node_name in cluster.once(_nodes_excluded_by_others) and _has_controller_balancer(cluster, pod, old):
+        return False
+    instance = cluster.instance_of(pod.node_name)
+    if not instance:
+        return True  # target groups cannot be asked about it, so only the timer applies
+    for group in target_groups_of(cluster, pod).values():
+        if cluster.instance_of(old.name) in group.healthy and instance not in group.healthy:
+            return False
+    return True
 
 
 def _excluded_nodes(cluster: ClusterState) -> set[str]:
@@ -113,12 +147,3 @@ def _nodes_excluded_by_others(cluster: ClusterState) -> set[str]:
         str(node.name) for node in cluster.snapshot.nodes if names.EXCLUDE_FROM_LOAD_BALANCERS in node.meta.labels
     }
     return labelled - cluster.once(_excluded_nodes)
-
-
-def _by_namespace(cluster: ClusterState) -> dict[str, list[Service]]:
-    """Return the Services that have a selector, by namespace."""
-    found = defaultdict[str, list[Service]](list)
-    for service in cluster.snapshot.services:
-        if service.selector:
-            found[service.meta.namespace].append(service)
-    return found

@@ -102,9 +102,9 @@ def _refusal(request: CertificateRequest, machine: Machine) -> str:
     if not request.sans:
         return "it names no host and no address"
     own = {
-        _alternative_name(one)
-        for one in (machine.id, machine.private_dns, machine.private_ip, *machine.addresses)
-        if one
+        _alternative_name(address)
+        for address in (machine.id, machine.private_dns, machine.private_ip, *machine.addresses)
+        if address
     }
     foreign = [name for name in request.sans if name not in own]
     return f"according to EC2, instance {machine.id} does not have {_listed(foreign)}" if foreign else ""

@@ -52,13 +52,16 @@ def startup(claim: NodeClaim, node: Node | None, machine: Machine | None) -> Sta
     last = claim.meta.created_at
     if last is None or names.ADOPT in claim.meta.annotations:
         return None
-    steps, unfinished = dict[str, int](), list[str]()
+    steps = dict[str, int]()
+    unfinished = list[str]()
     for step, end in _step_ends(claim, node, machine):
         unfinished.append(step)
         if end is not None:
             # A step can seem to end before it began, because clocks differ and pods may start early.
             seconds = max(0, int(end.timestamp()) - int(last.timestamp()))
-            steps["+".join(unfinished)], last, unfinished = seconds, max(last, end), []
+            steps["+".join(unfinished)] = seconds
+            last = max(last, end)
+            unfinished = []
     if not steps:
         return None
     is_ready = _true_since(claim, "Initialized") is not None

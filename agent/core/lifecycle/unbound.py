@@ -16,13 +16,13 @@ import msgspec
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.backoff import need_of
+from agent.core.lifecycle.launch_backoff import need_of
 from agent.core.scheduling.pods import is_active, is_pending, promised_pods
 from agent.core.scheduling.taints import awaits_agent, is_new
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, NodeClaim, Pod
-from agent.model.names import NodeName, PodKey, PoolName
+from agent.model.names import NodeName, PodKey
 from agent.model.plan import Backoff, Placed, Placement
 from agent.model.reasons import Reason
 
@@ -59,26 +59,32 @@ def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -
     refused if the scheduler still rejects it after there has been room for ``PATIENCE``, and the DaemonSets of a new
     node have started.
     """
-    now, known = cluster.snapshot.now, cluster.snapshot.memory.placed
+    now = cluster.snapshot.now
+    known = cluster.snapshot.memory.placed
     sent = {p.pod: p.node or p.claim or "" for p in placements if p.launch is None}
     if not sent:
         return Unbound()
-    claims, takes_pods = _claims_by_node(cluster), _taking_pods_since(cluster)
+    claims = _claims_by_node(cluster)
+    takes_pods = _taking_pods_since(cluster)
     # No pod of a gang is bound before all of them have a node.
     incomplete = {
         (pod.meta.namespace, pod.gang)
         for pod in cluster.unbound
         if pod.gang and is_active(pod) and sent.get(pod.key) not in takes_pods
     }
-    waiting, refused, times = dict[PodKey, Placed](), dict[str, Backoff](), list[datetime]()
+    waiting = dict[PodKey, Placed]()
+    refused = dict[str, Backoff]()
+    times = list[datetime]()
     for pod in cluster.unbound:
         where = sent.get(pod.key)
         if where is None or not pod.unschedulable_message or not is_pending(pod):
             continue
-        takes, before = takes_pods.get(where), known.get(pod.key)
+        takes = takes_pods.get(where)
+        before = known.get(pod.key)
         if takes is None or (pod.meta.namespace, pod.gang) in incomplete:
             waiting[pod.key] = Placed(said=pod.unschedulable_message)
         elif before is None or before.since is None:
+            # The wait begins. An unchanged message is no refusal, unless the scheduler wrote it knowing this node.
             said = before.said if before is not None else pod.unschedulable_message
             late = pod.meta.created_at is not None and pod.meta.created_at > takes
             seen = late or (before is None and _has_seen_all_nodes(cluster, pod, takes))
@@ -110,7 +116,8 @@ def pods_to_retry(cluster: ClusterState) -> dict[PodKey, Retry]:
         return {}
     refused = [(pod, known[_subject(pod)]) for pod in cluster.unbound if _subject(pod) in known]
     settled = {need_of(pod) for pod, backoff in refused if backoff.claim}
-    takes_pods, retried = _taking_pods_since(cluster), dict[PodKey, Retry]()
+    takes_pods = _taking_pods_since(cluster)
+    retried = dict[PodKey, Retry]()
     hosts = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in cluster.snapshot.nodes}
     # The oldest refusal first, so that a pod which is refused later does not get a second node for the same owner.
     for pod, backoff in sorted(refused, key=lambda entry: (entry[1].ended_at, entry[0].key)):
@@ -150,7 +157,8 @@ def _claims_by_node(cluster: ClusterState) -> dict[str, NodeClaim]:
 
 def _taking_pods_since(cluster: ClusterState) -> dict[str, datetime]:
     """Return the nodes to which the scheduler can bind pods, and since when it can."""
-    claims, now = _claims_by_node(cluster), cluster.snapshot.now
+    claims = _claims_by_node(cluster)
+    now = cluster.snapshot.now
     since = ((node.name, _takes_pods_since(node, claims.get(node.name), now)) for node in cluster.snapshot.nodes)
     return {name: time for name, time in since if time is not None}
 
@@ -210,7 +218,7 @@ def _refusal_backoff(cluster: ClusterState, pod: Pod, where: str, claim: NodeCla
     kind = BackoffKind.SCHEDULER_REFUSES
     before = backoffs.last(cluster.snapshot, kind, _subject(pod))
     until = backoffs.next_end(cluster.snapshot.now, kind, before)
-    pool = cluster.pool.get(claim.pool or PoolName("")) if claim is not None else None
+    pool = cluster.pool_of(claim) if claim is not None else None
     no_node = "No node" if pod.gang else "Apart from one new node on which such pods are tried, no node"
     sentence = (
         f"there is room for it on node {where}, but {pod.scheduler_name or 'kube-scheduler'} does not bind it: "

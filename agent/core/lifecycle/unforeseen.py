@@ -27,12 +27,12 @@ def with_unforeseen_daemonsets(cluster: ClusterState, current: Backoffs) -> Back
     """Return the back-offs with a record of each DaemonSet that has overfilled a new node. It delays nothing."""
     updated = dict(current)
     kind = BackoffKind.UNFORESEEN_DAEMONSET
-    selective = [one for one in cluster.snapshot.daemonsets if _may_be_unforeseen(one.template)]
+    selective = [daemonset for daemonset in cluster.snapshot.daemonsets if _may_be_unforeseen(daemonset.template)]
     if not selective:
         return updated
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        pool = cluster.pool.get(claim.pool or names.PoolName(""))
+        pool = cluster.pool_of(claim)
         if node is None or pool is None or not claim.is_true("Registered") or not is_new(node, cluster.snapshot.now):
             continue
         for daemonset in _overfilling(cluster, claim, node, selective):
@@ -61,7 +61,10 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
     records = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.UNFORESEEN_DAEMONSET)
     for subject, record in sorted(records.items()):
         pool = cluster.pool.get(record.pool)
-        existing = (f"{record.pool}/{one.meta.namespace}/{one.meta.name}" for one in cluster.snapshot.daemonsets)
+        existing = (
+            f"{record.pool}/{daemonset.meta.namespace}/{daemonset.meta.name}"
+            for daemonset in cluster.snapshot.daemonsets
+        )
         if pool is not None and subject in existing:
             yield Notice("NodePool", pool.name, record.reason, uid=pool.meta.uid, warning=False)
 
@@ -78,9 +81,9 @@ def _may_be_unforeseen(pod: Pod) -> bool:
 def _overfilling(cluster: ClusterState, claim: NodeClaim, node: Node, among: list[DaemonSet]) -> list[DaemonSet]:
     """Return the DaemonSets on the node that its claim did not count, if the planned pods do not fit beside them."""
     requests = {pod.owner_uid: pod.requests for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
-    there = (one for one in among if one.meta.uid in requests)
-    unforeseen = [one for one in there if not _selects(one.template, _planned_labels(claim))]
-    needed = claim.requests + Resources.total(requests[one.meta.uid] for one in unforeseen)
+    there = (daemonset for daemonset in among if daemonset.meta.uid in requests)
+    unforeseen = [daemonset for daemonset in there if not _selects(daemonset.template, _planned_labels(claim))]
+    needed = claim.requests + Resources.total(requests[daemonset.meta.uid] for daemonset in unforeseen)
     room = node.allocatable
     fits = needed.cpu_milli <= room.cpu_milli and needed.memory_bytes <= room.memory_bytes and needed.pods <= room.pods
     return [] if fits else unforeseen

@@ -28,7 +28,8 @@ def wanted_version(pool: NodePool, join_version: str) -> str:
 
 def is_older(version: str, wanted: str) -> bool:
     """Return whether both versions can be read, and the first is of an older minor release."""
-    there, target = minor(version), minor(wanted)
+    there = minor(version)
+    target = minor(wanted)
     return there is not None and target is not None and there < target
 
 
@@ -36,8 +37,9 @@ def failed_upgrades(cluster: ClusterState) -> dict[PoolName, Node]:
     """Return, by pool, a node that was launched for the pool's version and has an older kubelet all the same."""
     failed = {}
     for claim in cluster.snapshot.claims:
-        wanted, node = claim.meta.annotations.get(names.KUBERNETES_VERSION), cluster.node_of(claim)
-        pool = cluster.pool.get(claim.pool) if claim.pool is not None else None
+        wanted = claim.meta.annotations.get(names.KUBERNETES_VERSION)
+        node = cluster.node_of(claim)
+        pool = cluster.pool_of(claim)
         is_current = pool is not None and wanted == pool.meta.annotations.get(names.KUBERNETES_VERSION)
         if wanted and pool and is_current and node is not None and is_older(node.kubelet_version, wanted):
             failed[pool.name] = node

@@ -15,7 +15,7 @@ import msgspec
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.termination import waits_only_for_work
+from agent.core.lifecycle.drain_steps import waits_only_for_work
 from agent.core.provisioning.priority import SCARCE, schedule_by_priority
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import (

@@ -10,7 +10,7 @@ from agent.core import backoffs
 from agent.core.backoffs import Backoffs
 from agent.core.cluster import ClusterState, StateNode
 from agent.core.departures import policy_of
-from agent.core.lifecycle import backoff, failed_joins, unforeseen
+from agent.core.lifecycle import failed_joins, launch_backoff, unforeseen
 from agent.core.lifecycle.bakes import builders
 from agent.core.lifecycle.node_pools import protection
 from agent.core.lifecycle.observed import corrected_types
@@ -56,7 +56,7 @@ def provision(cluster: ClusterState) -> Provisioned:
     If that would repeat a purchase which did not help, it counts as a failure, and its pods wait for their back-off.
     """
     provisioned = _provision(cluster)
-    started = backoff.after_useless_nodes(cluster, provisioned.pods, provisioned.result.placements)
+    started = launch_backoff.after_useless_nodes(cluster, provisioned.pods, provisioned.result.placements)
     if any(one.until > cluster.snapshot.now for one in started.values()):
         snapshot = backoffs.with_backoffs(cluster.snapshot, backoffs.stored(cluster.snapshot) | started)
         provisioned = _provision(replace(cluster, snapshot=snapshot))

@@ -1,7 +1,7 @@
 """Stops buying nodes for pods that earlier purchases did not help.
 
-Some pods are paused for a while (``lifecycle.backoff``). If a taint keeps a pod off its new nodes, at most two nodes
-are bought for it. Otherwise a taint that appears on every new node would cause another purchase in each cycle.
+Some pods are paused for a while (``lifecycle.launch_backoff``). If a taint keeps a pod off its new nodes, at most two
+nodes are bought for it. Otherwise a taint that appears on every new node would cause another purchase in each cycle.
 Karpenter calls this a runaway scale-up.
 """
 
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.backoff import held_back
+from agent.core.lifecycle.launch_backoff import held_back
 from agent.core.scheduling.pods import promised_pods
 from agent.core.scheduling.taints import describe, is_ephemeral, is_new, is_startup_taint, tolerates, untolerated
 from agent.model.kubernetes import Node, NodeClaim, NodePool, Pod, Taint

@@ -5,12 +5,11 @@ ReplicationController). A pod that has neither gets no constraint
 (kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints).
 """
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.selector_index import SelectorIndex
 from agent.model.constraints import Selector, TopologySpread
 from agent.model.kubernetes import LabelSelection, Pod
 
@@ -28,9 +27,9 @@ def with_default_spread(
     """
     if not defaults:
         return tuple(pods)
-    by_kind = defaultdict[tuple[str, str], list[LabelSelection]](list)
-    for selection in selections:
-        by_kind[selection.meta.namespace, selection.kind].append(selection)
+    listed = tuple(selections)
+    index = SelectorIndex(listed)
+    by_uid = {(selection.kind, selection.meta.uid): selection for selection in listed}
     known: dict[object, tuple[TopologySpread, ...]] = {}
 
     def spread(pod: Pod) -> Pod:
@@ -38,7 +37,7 @@ def with_default_spread(
             return pod
         key = (pod.scheduler_name, pod.meta.namespace, pod.owner_kind, pod.owner_uid, *pod.meta.labels.items())
         if key not in known:
-            selector = _default_selector(pod, by_kind)
+            selector = _default_selector(pod, index.selecting(pod), by_uid)
             constraints = defaults[pod.scheduler_name] if selector else ()
             known[key] = tuple(msgspec.structs.replace(one, selector=selector) for one in constraints)
         return msgspec.structs.replace(pod, spread=known[key]) if known[key] else pod
@@ -46,16 +45,15 @@ def with_default_spread(
     return tuple(map(spread, pods))
 
 
-def _default_selector(pod: Pod, by_kind: Mapping[tuple[str, str], Sequence[LabelSelection]]) -> Selector:
+def _default_selector(
+    pod: Pod, selecting: Sequence[LabelSelection], by_uid: Mapping[tuple[str, str], LabelSelection]
+) -> Selector:
     """Return the combined selector of the pod's Services and its owner; empty if it has neither."""
-    services = [one for one in by_kind.get((pod.meta.namespace, "Service"), ()) if _selects(one, pod)]
-    owners = by_kind.get((pod.meta.namespace, pod.owner_kind), ())
-    # Pods and workloads in files have no UIDs.
-    owning = (o for o in owners if (o.meta.uid == pod.owner_uid if pod.owner_uid else _selects(o, pod)))
-    owner = next(owning, None)
-    selecting = (*services, owner) if owner is not None else services
-    return tuple(dict.fromkeys(requirement for one in selecting for requirement in one.selector))
-
-
-def _selects(selection: LabelSelection, pod: Pod) -> bool:
-    return matches(selection.selector, pod.meta.labels)
+    combined = [selection for selection in selecting if selection.kind == "Service"]
+    if pod.owner_uid:
+        owner = by_uid.get((pod.owner_kind, pod.owner_uid))
+    else:  # pods and workloads in files have no UIDs
+        owner = next((selection for selection in selecting if selection.kind == pod.owner_kind), None)
+    if owner is not None:
+        combined.append(owner)
+    return tuple(dict.fromkeys(requirement for selection in combined for requirement in selection.selector))

@@ -13,6 +13,7 @@ from agent.core.local_volumes import LocalVolume
 from agent.core.scheduling.marks import mark_of
 from agent.core.scheduling.must_finish import must_finish, never_started
 from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.selector_index import SelectorIndex
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.durations import readable_duration
@@ -106,6 +107,11 @@ def promised_pods(claim: NodeClaim | None) -> tuple[PodKey, ...]:
         return ()
 
 
+def name_stem(key: PodKey) -> str:
+    """Return the part of a pod's key that it shares with its successor: all but the suffix after the last hyphen."""
+    return key.rpartition("-")[0]
+
+
 def is_active(pod: Pod) -> bool:
     """Return whether the pod is neither finished nor terminating."""
     return not pod.is_finished and pod.meta.deleted_at is None
@@ -196,9 +202,32 @@ def may_be_evicted(cluster: ClusterState, pod: Pod) -> bool:
 
 def budgets_of(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
     """Return the PodDisruptionBudgets that the Eviction API checks for the pod; none if its phase is Pending."""
-    if pod.phase == "Pending":
+    if pod.phase == "Pending" or pod.meta.namespace not in cluster.budgets:
         return []
-    return [budget for budget in cluster.budgets.get(pod.meta.namespace, ()) if selects(budget, pod)]
+    return list(cluster.once(_budget_index).selecting(pod))
+
+
+def _budget_index(cluster: ClusterState) -> SelectorIndex[PodDisruptionBudget]:
+    return SelectorIndex(cluster.snapshot.pdbs)
+
+
+def pods_of_budget(cluster: ClusterState, budget_key: str) -> list[Pod]:
+    """Return all pods that the PodDisruptionBudget selects, whatever their phase."""
+    return cluster.once(_pods_by_budget).get(budget_key, [])
+
+
+def _pods_by_budget(cluster: ClusterState) -> dict[str, list[Pod]]:
+    return pods_by_budget(cluster.snapshot.pdbs, cluster.snapshot.pods)
+
+
+def pods_by_budget(budgets: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> dict[str, list[Pod]]:
+    """Return the pods that each budget selects, by the budget's key. A budget without pods is left out."""
+    index = SelectorIndex(budgets)
+    selected = dict[str, list[Pod]]()
+    for pod in pods:
+        for budget in index.selecting(pod):
+            selected.setdefault(budget.key, []).append(pod)
+    return selected
 
 
 def selects(budget: PodDisruptionBudget, pod: Pod) -> bool:

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from agent.core.cluster import ClusterState
 from agent.core.scheduling.requirements import Requirements, matches
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
@@ -298,3 +299,12 @@ def _count_by_driver(attached: Attached) -> dict[str, int]:
     for driver, _ in attached:
         counts[driver] += 1
     return dict(counts)
+
+
+def storage_of(cluster: ClusterState) -> Storage:
+    """Return the index of the cluster's storage objects."""
+    return cluster.once(_indexed_storage)
+
+
+def _indexed_storage(cluster: ClusterState) -> Storage:
+    return Storage.of(cluster.snapshot)

@@ -18,7 +18,7 @@ from msgspec.structs import astuple
 
 from agent.aws import errors as aws
 from agent.core.backoffs import doubled
-from agent.core.lifecycle import bakes, holds
+from agent.core.lifecycle import bakes, stored_state
 from agent.daemon.act import baking, disrupting, launching, moving, nodes, status, terminating
 from agent.daemon.act.failures import Failures, Postponed, event_reason, subject
 from agent.daemon.act.registry import EffectContext, Fenced
@@ -395,7 +395,7 @@ def object_of(action: Action) -> str:
         case a.DeleteTemplate():
             return action.template_id
         case a.WriteHolds():
-            return holds.OBJECT
+            return stored_state.OBJECT
         case _:
             assert action.claim is not None
             return action.claim.name

@@ -11,6 +11,7 @@ import msgspec
 
 from agent import wire
 from agent.core.disruption.pod_disruption_budgets import with_budget_status as count
+from agent.core.scheduling.pods import pods_by_budget
 from agent.core.scheduling.requirements import normalized_labels
 from agent.manifests.cluster.workloads import DEFAULT_NAMESPACE
 from agent.manifests.faults import Note
@@ -119,8 +120,9 @@ def with_priorities(pods: Iterable[Pod], classes: Iterable[PriorityClass]) -> It
 
 def counted(budgets: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> Iterator[PodDisruptionBudget]:
     """Yield all PodDisruptionBudgets. A missing status is computed from the pods, as Kubernetes would compute it."""
-    listed = tuple(pods)
-    return (budget if budget.is_counted else count(budget, listed) for budget in budgets)
+    listed = tuple(budgets)
+    selected = pods_by_budget((budget for budget in listed if not budget.is_counted), pods)
+    return (budget if budget.is_counted else count(budget, selected.get(budget.key, ())) for budget in listed)
 
 
 def inside_namespace(obj: Mapping[str, Any]) -> Mapping[str, Any]:

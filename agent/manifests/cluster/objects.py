@@ -48,11 +48,10 @@ from agent.manifests.cluster.workloads import (
     Workload,
     as_job,
     claims_of,
-    has_pods,
     is_unusual_hook,
-    labels_by_namespace,
     read_workload,
     selected_pods,
+    selections_with_pods,
     workload_pods,
 )
 from agent.manifests.faults import Fault, Note
@@ -267,13 +266,13 @@ class _Reading(msgspec.Struct):
         it is not ``scaled``. A CronJob without a status is treated as if it were running now.
         """
         present = self.all_of(Pod)
-        given = labels_by_namespace(present) if self._workloads else {}
-        exist = functools.cache(functools.partial(has_pods, pods=given))
+        selections = [source.workload.selection() for source in self._workloads]
+        with_pods = selections_with_pods(selections, present) if selections else set()
         for document, part, workload, inside in self._workloads:
             if document.source == CLUSTER:
                 continue  # it has made their pods
             is_scaled = identity(document) in scaled
-            if workload.is_going or workload.is_owned or (not is_scaled and exist(workload.selection())):
+            if workload.is_going or workload.is_owned or (not is_scaled and workload.selection() in with_pods):
                 continue
             own = selected_pods(workload.selection(), present) if is_scaled else []
             if len(own) > workload.replicas:

@@ -148,6 +148,26 @@ def has_pods(selection: Selection, pods: Mapping[str, Sequence[Mapping[str, str]
     return selected is not None and any(selected.admits(labels) for labels in pods.get(namespace, ()))
 
 
+def selections_with_pods(selections: Iterable[Selection], pods: Iterable[Pod]) -> set[Selection]:
+    """Return the selections that have any of the pods. Each is tried only on the pods with its rarest label."""
+    label_sets = labels_by_namespace(pods)
+    with_label = defaultdict[tuple[str, str, str], list[dict[str, str]]](list)
+    for namespace, in_namespace in label_sets.items():
+        for labels in in_namespace:
+            for key, value in labels.items():
+                with_label[namespace, key, value].append(labels)
+    found = set[Selection]()
+    for selection in set(selections):
+        namespace, selected = selection
+        possible = label_sets.get(namespace, [])
+        for key, values in selected or ():
+            if values.single is not None:
+                possible = min(possible, with_label[namespace, key, values.single], key=len)
+        if has_pods(selection, {namespace: possible}):
+            found.add(selection)
+    return found
+
+
 def selected_pods(selection: Selection, pods: Iterable[Pod]) -> list[Pod]:
     """Return the pods of a workload's selection that have not finished."""
     namespace, selected = selection

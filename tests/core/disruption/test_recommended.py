@@ -6,7 +6,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.disruption.recommendations import REBALANCE
-from agent.core.lifecycle.holds import write
+from agent.core.lifecycle.stored_state import write
 from agent.kube.approvals import AT_RISK, approvals
 from agent.model.ec2 import CapacityError
 from agent.model.plan import Memory, Snapshot

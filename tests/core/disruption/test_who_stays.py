@@ -10,7 +10,7 @@ import pytest
 from agent.core.decide import decide
 from agent.core.explain_node import explain_node
 from agent.core.forecast.carried_out import simulate_plan
-from agent.core.lifecycle import holds
+from agent.core.lifecycle import stored_state
 from agent.core.scheduling.pods import eviction_cost
 from agent.kube.approvals import approvals
 from agent.model import names
@@ -78,7 +78,7 @@ def test_the_deletion_cost_counts_only_without_a_disruption_cost(said: str | Non
 
 
 def test_a_pod_that_has_just_moved_rests_for_an_hour_also_under_a_new_daemon() -> None:
-    (written,) = holds.write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
+    (written,) = stored_state.write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
     stored = approvals(msgspec.json.encode({"data": {"moved": written.moved}}))
     asked = world(own(2, small("new", owner_uid="web"), kind="t3.xlarge"), approvals=stored)
     plan = decide(replace(asked, now=NOW + timedelta(minutes=1)))

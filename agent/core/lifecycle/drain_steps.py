@@ -1,0 +1,255 @@
+"""Decides each drain's next step: which pods leave now, and what the others wait for.
+
+It combines the rules of ``draining``, ``turns``, ``hand_over`` and ``load_balancers``, for Joinery's nodes and for
+fixed ones alike.
+"""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from agent.core import health
+from agent.core.cluster import ClusterState
+from agent.core.departures import SPOT_NOTICE
+from agent.core.lifecycle import delays, draining, hand_over, load_balancers, replicas, turns
+from agent.core.lifecycle.claims import Step
+from agent.core.lifecycle.draining import Drain, Wait
+from agent.core.lifecycle.ending_pods import EndingPods
+from agent.core.lifecycle.placeless_pods import nodes_leaving_pods_pending
+from agent.core.lifecycle.places import Places
+from agent.core.scheduling.input import SchedulingResult
+from agent.core.scheduling.pods import budgets_refusing_eviction, is_active, protected_until
+from agent.model import names
+from agent.model.actions import (
+    Action,
+)
+from agent.model.kubernetes import NodeClaim, Pod
+from agent.model.names import NodeName, PodKey
+from agent.model.times import earliest_after
+
+NOT_READY_TOLERATED = timedelta(minutes=5)
+"""How long a drain pauses while its node is not ready. Kubernetes leaves pods on such a node for as long."""
+PODS_REPORT_WITHIN = timedelta(seconds=30)
+"""How long after a node has recovered its pods may still be marked as unready."""
+
+
+class Drains:
+    """The drains of all nodes in one cycle. They share the places that the plan found, and the turns of replicas."""
+
+    def __init__(self, cluster: ClusterState, scheduled: SchedulingResult | None = None) -> None:
+        self._cluster = cluster
+        self._scheduled = scheduled or SchedulingResult()
+
+    @cached_property
+    def places(self) -> Places:
+        """Where the plan puts the pods that need a node."""
+        return Places.of(self._cluster, self._scheduled)
+
+    @cached_property
+    def by_node(self) -> dict[NodeName, Drain]:
+        """The drain of each node that has one. A node that still waits for its replacement has none."""
+        drains = dict[NodeName, Drain]()
+        for departure, node in self._cluster.departures():
+            if departure.since is not None:
+                drains[node.name] = Drain.of(self._cluster, departure, node, self.places)
+        for name in nodes_leaving_pods_pending(self._cluster, list(drains.values())):
+            drains[name] = replace(drains[name], may_leave_pods_pending=True)
+        return drains
+
+    @cached_property
+    def _ending(self) -> EndingPods:
+        return EndingPods(self._cluster, self.by_node.values())
+
+    @cached_property
+    def _turns(self) -> dict[PodKey, Wait]:
+        """The waits of the replicas, on all draining nodes, whose turn has not come."""
+        cluster = self._cluster
+        due = list[turns.DuePod]()
+        reclaimed = list[Drain]()
+        for drain in self.by_node.values():
+            if drain.departure.is_reclaimed and drain.node.ready == "True":
+                reclaimed.append(drain)
+            if drain.departure.is_hurried:
+                continue  # there is no time for turns, or the node's pods serve nobody
+            for pod in due_pods(cluster, drain):
+                if replicas.is_replica(cluster, pod) and draining.is_evictable(drain, pod, cluster.snapshot.now):
+                    due.append(turns.DuePod(drain, pod))
+        return turns.waits(cluster, due) | turns.last_to_serve(cluster, reclaimed)
+
+    def step(self, drain: Drain) -> Step | None:
+        """Return who leaves the node now, and what the others wait for. None: its pods and requests are gone."""
+        cluster = self._cluster
+        for_balancers = load_balancers.wait_of(cluster, drain)
+        for_budget = self._ending.node_waits.get(drain.node.name)
+        node_waits = [wait for wait in (for_balancers, for_budget) if wait is not None]
+        if not drain.waiting and not node_waits:
+            return None
+
+        free = list[Pod]()
+        pod_waits = list[Wait]()
+        for pod in due_pods(cluster, drain):
+            wait = self._wait_of_pod(drain, pod)
+            if wait is None:
+                free.append(pod)
+            else:
+                pod_waits.append(wait)
+        actions = _moves(cluster, drain, _first_to_leave(cluster, drain, free))
+        actions += [wait.action for wait in pod_waits if wait.action is not None]
+        # The notice names only the first wait, so those that a person can end come first.
+        waits = [*delays.waits_for_pods(cluster, drain, free), *pod_waits, *node_waits]
+        next_at = earliest_after(cluster.snapshot.now, *_check_times(cluster, drain, waits))
+        return Step(tuple(actions), delays.notices(cluster, drain, waits), next_at=next_at)
+
+    def _wait_of_pod(self, drain: Drain, pod: Pod) -> Wait | None:
+        """Return the first thing that a pod waits for although it is next to leave its node, or None."""
+        cluster = self._cluster
+        # A pod that is being handed over has left its workload, and so takes no turn.
+        turn = hand_over.wait_of(cluster, drain, pod) if hand_over.is_released(pod) else self._turns.get(pod.key)
+        return (
+            turn
+            or turns.wait_of_unready(cluster, drain, pod)
+            or load_balancers.wait_of_pod(cluster, drain, pod)
+            or self._ending.wait_of(drain, pod)
+        )
+
+
+def _moves(cluster: ClusterState, drain: Drain, leaving: Sequence[Pod]) -> list[Action]:
+    """Return an eviction or a hand-over for each ``leaving`` pod, and the deletions that the deadline calls for."""
+    evicted = list[Pod]()
+    hand_overs = list[Action]()
+    for pod in leaving:
+        if hand_over.applies(cluster, drain, pod):
+            hand_overs.append(hand_over.begin(cluster, drain, pod))
+        else:
+            evicted.append(pod)
+    return draining.removals(drain, evicted, cluster.snapshot.now) + hand_overs
+
+
+def _check_times(cluster: ClusterState, drain: Drain, waits: Sequence[Wait]) -> Iterator[datetime | None]:
+    """Yield the times at which the drain's step or its notice may change without any event. Some may be None."""
+    now = cluster.snapshot.now
+    yield from draining.check_times(drain.departure, drain.waiting, now)
+    for problem in health.problems(drain.node, cluster.snapshot.settings):
+        yield problem.due_at  # a node that is due for repair gets a deadline
+    for wait in waits:
+        yield wait.next_at
+        yield wait.overdue_at
+    for pod in drain.waiting:
+        if pod.meta.deleted_at is not None:
+            yield delays.told_at(draining.deletion_requested_at(pod, now))
+    yield delays.told_at(drain.since)
+    if drain.departure.deadline is not None:
+        yield drain.departure.deadline - SPOT_NOTICE  # so close to EC2's deadline, the drain hurries
+
+
+def pause_step(cluster: ClusterState, drain: Drain) -> Step | None:
+    """Return a step that only waits, if the node has stopped being ready during its drain and may recover, else None.
+
+    Its pods count as unready meanwhile, and for a moment after. Without the pause, all would be evicted at once.
+    """
+    node = drain.node
+    departure = drain.departure
+    changed_at = node.ready_since
+    if changed_at is None or changed_at <= drain.since or not drain.waiting:
+        return None
+    if departure.claim is not None and names.FAILED_CHECK in departure.claim.meta.annotations:
+        return None  # EC2 says that the machine is dead
+    has_recovered = node.ready == "True"
+    until = changed_at + (PODS_REPORT_WITHIN if has_recovered else NOT_READY_TOLERATED)
+    if cluster.snapshot.now >= until:
+        return None
+    if departure.deadline is not None and departure.deadline - until < NOT_READY_TOLERATED:
+        return None  # too little time would be left for the drain
+    wait = Wait("it was not ready, and may recover")
+    return Step((), delays.notices(cluster, drain, [wait]), next_at=until)
+
+
+def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
+    """Return the pods that are next to leave the node. Whether their workloads can spare them is not asked here."""
+    gets_requests = load_balancers.wait_of(cluster, drain) is not None
+    placeless = [pod for pod in drain.moving if drain.goes_last(pod)]
+    pods = drain.waiting
+    if gets_requests or placeless:
+        # DaemonSets and node pods carry the traffic, and serve the pods that stay to the last.
+        pods = [pod for pod in pods if not pod.goes_with_node]
+    if gets_requests or len(placeless) < len(drain.moving):
+        # A pod without another place is down from its eviction on, so it stays until nothing else keeps the node.
+        pods = [pod for pod in pods if pod not in placeless]
+
+    tier = draining.next_to_leave(pods, drain.work)
+    # A webhook goes last in its tier, because the successors of the others may need it.
+    due = [pod for pod in tier if not replicas.may_be_sole_webhook(cluster, pod)] or tier
+    if drain.departure.deadline is not None:
+        # Replicas need time to take turns, which a slow pod of a lower tier could use up.
+        due += [pod for pod in pods if pod not in due and replicas.is_replica(cluster, pod)]
+    return due
+
+
+def _first_to_leave(cluster: ClusterState, drain: Drain, due: Sequence[Pod]) -> list[Pod]:
+    """Return the evictable ones of the ``due`` pods, without those that could take the only room of another one.
+
+    These are held back only in the drain's first minute, because a webhook may refuse the other's eviction for ever.
+    """
+    now = cluster.snapshot.now
+    pods = [pod for pod in due if draining.is_evictable(drain, pod, now)]
+    if drain.departure.is_hurried or delays.is_long(drain.since, now):
+        return pods
+    rivals = [pod for pod in pods if pod.key in drain.places.ready and not budgets_refusing_eviction(cluster, pod)]
+    first = drain.places.with_fewest_places(cluster, rivals)
+    return [pod for pod in pods if pod in first or pod not in rivals]
+
+
+def waits_only_for_work(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether the claim's drain has no pod left to move, and waits for pods to finish their work."""
+    drain = _drain_of(cluster, claim)
+    return drain is not None and bool(drain.work) and not drain.moving
+
+
+def holds_up_no_other(cluster: ClusterState, claim: NodeClaim, *, of_repairs: bool = False) -> bool:
+    """Return whether the claim's drain only waits, so that it need not count against the pool's disruption budgets.
+
+    It may wait for work, for load balancers, or for protected pods. ``of_repairs`` asks about the budget for repairs.
+    """
+    drain = _drain_of(cluster, claim)
+    if drain is None:
+        return False
+    if not drain.moving:
+        return bool(drain.work) or load_balancers.wait_of(cluster, drain) is not None
+    if not all(_is_protected(cluster, pod) for pod in drain.moving):
+        return False
+    if drain.departure.deadline is None:
+        return True
+    # The deadline will delete protected pods, which must not happen on many nodes at once. But a repair cannot wait
+    # for that, so only another repair holds it up.
+    return of_repairs and not health.is_under_repair(claim)
+
+
+def _is_protected(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod is annotated to stay, or its PodDisruptionBudget is closed although all replicas serve."""
+    if protected_until(pod, cluster.snapshot.now) is not None:
+        return True
+    if not is_active(pod) or not budgets_refusing_eviction(cluster, pod):
+        return False
+    # A budget that only waits for a successor opens by itself.
+    return cluster.once(_all_replicas_serve, pod.owner_uid)
+
+
+def _all_replicas_serve(cluster: ClusterState, owner_uid: str) -> bool:
+    """Return whether the workload has all its pods, and each has been ready for so long that its budget counts it."""
+    workload = replicas.replicas_of(cluster, owner_uid)
+    for pod in workload.pods:
+        since = pod.ready_since or pod.meta.created_at
+        is_recent = since is not None and cluster.snapshot.now - since < PODS_REPORT_WITHIN
+        if is_recent or not (pod.ready and is_active(pod)):
+            return False
+    return len(workload.pods) >= workload.size
+
+
+def _drain_of(cluster: ClusterState, claim: NodeClaim) -> Drain | None:
+    """Return the drain of a deleted claim's node, or None. It knows no places, since the plan is not made yet."""
+    node = cluster.node_of(claim)
+    if node is None or claim.meta.deleted_at is None:
+        return None
+    return cluster.once(Drains).by_node.get(node.name)

@@ -1,0 +1,87 @@
+"""Decides which drains evict pods that have no other place. Such pods are pending afterwards.
+
+Normally a pod stays until its place is ready. The exceptions are a node that a person has ordered to go, and a node
+whose replacement is refused by maxNodes or maxPricePerHour until the node itself has ended.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+
+from agent.core.cluster import ClusterState
+from agent.core.lifecycle.draining import Drain
+from agent.core.lifecycle.replicas import is_replica, replicas_of, workload_of
+from agent.core.lifecycle.services import available_at
+from agent.core.scheduling.pods import budgets_of
+from agent.model.kubernetes import Pod
+from agent.model.names import NodeName
+
+
+def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -> set[NodeName]:
+    """Return the nodes whose pods leave even without another place. That is so for all pods of a node, or for none."""
+    draining = {drain.node.name for drain in drains}
+    unhurried = [drain for drain in drains if not drain.departure.is_hurried]
+    away = _count_placeless_replicas(cluster, drains)
+    found = set[NodeName]()
+    for drain in unhurried:
+        has_to = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
+        if has_to and _budgets_allow(cluster, drain, away):
+            found.add(drain.node.name)
+    if found:
+        return found
+
+    # Nodes that were ordered to go may fill the cap together. One then makes room, while the replicas of others serve.
+    ending = {drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline}
+    for drain in unhurried:
+        has_to = drain.departure.is_ordered and _frees_cap(cluster, drain, ending)
+        if has_to and _budgets_allow(cluster, drain, _count_placeless_replicas(cluster, [drain])):
+            return {drain.node.name}
+    return set()
+
+
+def placeless_pods(drain: Drain) -> list[Pod]:
+    """Return the node's pods for which no other place will come by itself."""
+    return [pod for pod in drain.moving if pod.key in drain.places.nowhere]
+
+
+def _count_placeless_replicas(cluster: ClusterState, drains: Sequence[Drain]) -> Counter[str]:
+    """Return, by workload, how many replicas on these nodes have no other place."""
+    counts = Counter[str]()
+    for drain in drains:
+        for pod in placeless_pods(drain):
+            if is_replica(cluster, pod):
+                counts[workload_of(cluster, pod.owner_uid)] += 1
+    return counts
+
+
+def _budgets_allow(cluster: ClusterState, drain: Drain, away: Counter[str]) -> bool:
+    """Return whether the budgets of the node's placeless replicas let as many go at once as ``away`` has by workload.
+
+    No successor becomes ready, so a budget will not open again. The drain would get stuck with half the pods down.
+    """
+    for pod in placeless_pods(drain):
+        if not is_replica(cluster, pod):
+            continue
+        needed = away[workload_of(cluster, pod.owner_uid)]
+        if any(needed > budget.disruptions_allowed for budget in budgets_of(cluster, pod)):
+            return False
+    return True
+
+
+def _frees_cap(cluster: ClusterState, drain: Drain, leaving: Collection[NodeName]) -> bool:
+    """Return whether the node's end would get its placeless pods a node, without an outage meanwhile.
+
+    Each of them must wait at a cap, and have a replica that serves on another node which is not ``leaving``.
+    """
+    pods = placeless_pods(drain)
+    if not pods or drain.departure.claim is None:  # a fixed node counts against no cap
+        return False
+    if drain.work or any(pod.released_from for pod in drain.moving):
+        return False  # work or a hand-over would keep the node, so the evicted pods would stay pending
+    for pod in pods:
+        if pod.key not in drain.places.capped:
+            return False
+        replicas = replicas_of(cluster, pod.owner_uid).pods
+        staying = (other for other in replicas if other.node_name != pod.node_name and other.node_name not in leaving)
+        if not any(available_at(cluster, other, drain.node) for other in staying):
+            return False
+    return True
