@@ -18,6 +18,7 @@ from benchmarks import (
     nominating,
     planning,
     replaying,
+    scaling,
     syncing,
 )
 from benchmarks.chart import chart
@@ -51,6 +52,7 @@ ALONE: dict[str, Callable[[], Iterable[Row]]] = {
     "moves": moving.requests,
     "moves-waiting": moving.waiting,
     "plan": planning.measure,
+    "scale": scaling.measure,
     "replay": replaying.measure,
     "interrupt": interruptions.measure,
     "status": looking.measure,

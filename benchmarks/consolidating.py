@@ -143,7 +143,7 @@ def _fleet(count: int, chance: random.Random) -> Snapshot:
 
 def _picked(number: int, shapes: list[mixes.Shape], chance: random.Random) -> Pod:
     cpu, mib, _ = chance.choices(shapes, [weight for *_, weight in shapes])[0]
-    return pending_pod(number, cpu, mib)
+    return msgspec.structs.replace(pending_pod(number, cpu, mib), owner_uid=f"app-{cpu}-{mib}")
 
 
 def _node(number: int, kind: InstanceType, zone: int) -> tuple[NodeClaim, Node]:

@@ -65,13 +65,13 @@ def measure() -> Iterator[Row]:
     small = world(pending(SMALL_PENDING), SMALL_NODES)
     with tempfile.TemporaryDirectory(prefix="joinery-bench-") as folder:
         file = _written_down(small, Path(folder))
-        plan = _plan(file)
-        _run(plan, Path(folder))  # compiles the modules
-        took = tuple(_run(plan, Path(folder)).seconds for _ in range(RUNS))
-        plan = _plan(_written_down(large, Path(folder)))
-        runs = [_run(plan, Path(folder)) for _ in range(RUNS)]
+        plan = plan_arguments(file)
+        run_process(plan, Path(folder))  # compiles the modules
+        took = tuple(run_process(plan, Path(folder)).seconds for _ in range(RUNS))
+        plan = plan_arguments(_written_down(large, Path(folder)))
+        runs = [run_process(plan, Path(folder)) for _ in range(RUNS)]
         at_once = {
-            what: tuple(_run(("-m", "agent", *arguments), Path(folder)).processor_seconds for _ in range(RUNS))
+            what: tuple(run_process(("-m", "agent", *arguments), Path(folder)).processor_seconds for _ in range(RUNS))
             for what, arguments in _at_once(Path(folder)).items()
         }
     what = f"joinery plan, {POD_COUNT:,} pods, micro"
@@ -86,7 +86,7 @@ def _at_once(folder: Path) -> dict[str, tuple[str, ...]]:
     """Commands that people expect to answer at once, with their arguments."""
     pool, pods = (("-f", str(EXAMPLES / name)) for name in ("worker-scalable.yaml", "five-scan-workers.yaml"))
     snapshot = str(folder / "snapshot.json")
-    _run(("-m", "agent", "plan", *pool, *pods, "--save", snapshot), folder)
+    run_process(("-m", "agent", "plan", *pool, *pods, "--save", snapshot), folder)
     return {
         "joinery --help": ("--help",),
         "joinery types": ("types",),
@@ -114,11 +114,11 @@ class Run:
     """Resident memory at its highest."""
 
 
-def _plan(file: Path) -> tuple[str, ...]:
+def plan_arguments(file: Path) -> tuple[str, ...]:
     return ("-m", "agent", "plan", "-f", str(file), "-o", "json", *UNBRAKED)
 
 
-def _run(arguments: tuple[str, ...], folder: Path) -> Run:
+def run_process(arguments: tuple[str, ...], folder: Path) -> Run:
     report = folder / "report.json"
     # Modules are compiled once, as an installation has them, wherever and however the benchmarks run.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}

@@ -1,0 +1,80 @@
+"""How `joinery plan` and the daemon's decision grow from 500 to 5,000 nodes, in a cluster that is in use."""
+
+import gc
+import json
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.aws.shipped import price_table
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import EvictPod
+from agent.model.ec2 import Machine
+from agent.model.plan import Snapshot
+from agent.report import saved
+from agent.report.summary import summary
+from benchmarks import busy_cluster
+from benchmarks.planning import plan_arguments, run_process
+from benchmarks.report import Row
+from benchmarks.workloads import NOW
+
+SMALL, LARGE = 500, 5_000
+RUNS = 3
+PLAN_TIMES = 12
+CYCLE_TIMES = 15
+"""Unlike a process, a cycle has no fixed start to hide that larger tables miss the processor's caches more often."""
+
+
+def measure() -> Iterator[Row]:
+    """Measure both sizes in turns, so that a machine which slows down affects both alike."""
+    with tempfile.TemporaryDirectory(prefix="joinery-bench-") as name:
+        folder = Path(name)
+        commands = [write_cluster(folder, nodes) for nodes in (SMALL, LARGE)]
+        snapshots = [daemon_snapshot(folder, command) for command in commands]
+        plans = [[run_process(command, folder) for command in commands] for _ in range(RUNS)]
+    cycles = [[cycle_seconds(snapshot) for snapshot in snapshots] for _ in range(RUNS)]
+    size = f"{LARGE:,} nodes + {len(snapshots[1].pods):,} pods"
+    against = f"against {SMALL} nodes"
+    times = tuple(large.processor_seconds / small.processor_seconds for small, large in plans)
+    memory = tuple(large.peak_mib / small.peak_mib for small, large in plans)
+    yield Row(f"joinery plan, {size}: processor time", tuple(large.processor_seconds for _, large in plans), "s")
+    yield Row(f"joinery plan, {size}: time {against}", times, "times", PLAN_TIMES, 1)
+    yield Row(f"joinery plan, {size}: memory {against}", memory, "times", PLAN_TIMES, 1)
+    yield Row(f"a cycle with drains, {size}: processor time", tuple(large for _, large in cycles), "s")
+    ratios = tuple(large / small for small, large in cycles)
+    yield Row(f"a cycle with drains, {size}: time {against}", ratios, "times", CYCLE_TIMES, 1)
+
+
+def write_cluster(folder: Path, nodes: int) -> tuple[str, ...]:
+    """Write a cluster's objects to a file, and return the arguments of Python that plan for it."""
+    file = folder / f"objects-{nodes}.json"
+    file.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": list(busy_cluster.objects(nodes))}))
+    return (*plan_arguments(file), "--now", NOW.isoformat())
+
+
+def daemon_snapshot(folder: Path, command: tuple[str, ...]) -> Snapshot:
+    """Return the cluster as the daemon's loop sees it: with EC2's instances, and without the search for savings."""
+    file = folder / "snapshot.json"
+    run_process((*command, "--what", "provision", "--save", str(file)), folder)
+    snapshot = saved.decode(file.read_bytes())
+    cluster = snapshot.cluster
+    tags = {names.TAG_CLUSTER: cluster.name, names.TAG_CLUSTER_UID: cluster.uid, names.TAG_MANAGED: "true"}
+    machines = tuple(
+        Machine(node.name, busy_cluster.INSTANCE_TYPE, node.meta.labels[names.ZONE], "running", NOW, tags=tags)
+        for node in snapshot.nodes
+    )
+    return replace(snapshot, machines=machines, disrupt=True, consolidate=False)
+
+
+def cycle_seconds(snapshot: Snapshot) -> float:
+    """Return the processor time of one decision, and of the status that is made from it."""
+    gc.collect()
+    began = time.process_time()
+    plan = decide(snapshot)
+    summary(snapshot, plan, price_table(snapshot.cluster.region))
+    assert any(isinstance(action, EvictPod) for action in plan.actions), "no drain was measured"
+    return time.process_time() - began
