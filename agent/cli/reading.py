@@ -95,7 +95,7 @@ def plan_sources(question: Question, *, disrupt: bool, heed_pause: bool = False)
     settings = _load_settings(question)
     loaded = _load(question, settings)
     approvals = loaded.approvals if heed_pause else msgspec.structs.replace(loaded.approvals, paused=False)
-    read, types = _parse_or_exit(objects(loaded.documents, loaded.scaled), loaded, question.catalog, settings)
+    read, types = _parse_or_exit(objects(loaded.documents, loaded.scaled), loaded, question.catalog)
     del loaded  # the text of files is larger than all that is made of it
     provided = shipped_types(_zones(read), settings.region)
     snapshot = _build_snapshot(question, read, types if types is not None else provided, settings, approvals)
@@ -123,7 +123,7 @@ def with_edits(question: Question, edits: Edits) -> Edited:
     applied, scaling = autoscaled(applied, peak=question.peak)
     changed, notes = simulate_edits(documents, applied, edits.removed)
     edited = _Input(changed, [*loaded.faults, *more])
-    after, types = _parse_or_exit(objects(changed, loaded.scaled), edited, question.catalog, settings)
+    after, types = _parse_or_exit(objects(changed, loaded.scaled), edited, question.catalog)
     say(map(str, (*scaling, *notes)))
     before = objects(documents, loaded.scaled)
     # The same zones for both, so that nothing differs but the edits.
@@ -223,7 +223,7 @@ def _read_files(files: Iterable[str]) -> tuple[list[Document], list[str]]:
 
 
 def _parse_or_exit(
-    read: Objects, loaded: _Input, catalog: str | None, settings: Settings
+    read: Objects, loaded: _Input, catalog: str | None
 ) -> tuple[Objects, tuple[InstanceType, ...] | None]:
     """Parse the catalogue file, print the notes on what was read, and return (objects, instance types).
 
@@ -244,8 +244,7 @@ def _parse_or_exit(
         else:
             types = listed.types
             faults += [str(fault) for fault in listed.faults]
-    used = {"Service"} if settings.default_spread_constraints else set()
-    say(str(note) for note in read.notes if note.kind not in used)
+    say(str(note) for note in read.notes)
     for fault in faults:
         click.echo(fault, err=True)
     if faults:

@@ -88,6 +88,12 @@ def test_default_spread_constraints_spread_a_request(tmp_path: Path) -> None:
     assert (len({launch["zone"] for launch in launches(result)}), "ignored" in result.stderr) == (3, False)
 
 
+def test_a_service_is_not_called_ignored_since_moves_depend_on_it(tmp_path: Path) -> None:
+    service = made("v1", "Service", spec={"selector": {"app": "job"}})
+    result = run(tmp_path, [*as_deployment(template({"requests": {"cpu": "1"}})), service])
+    assert "ignored" not in result.stderr
+
+
 def test_a_pod_group_with_a_topology_constraint_gets_one_zone(tmp_path: Path) -> None:
     zonal = {"topology": [{"key": "topology.kubernetes.io/zone"}]}
     spec = {"schedulingPolicy": {"gang": {"minCount": 1}}, "schedulingConstraints": zonal}

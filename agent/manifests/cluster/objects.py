@@ -85,7 +85,6 @@ from agent.wire.jobs import job
 
 _WHY: Final = {
     "InstanceTypeCatalog": "only `joinery plan --catalog` reads catalogues",
-    "Service": "only the setting defaultSpreadConstraints makes their selectors count",
 }
 _VERSIONS: Final = {
     kind: f"{group}/v1" if group else "v1"
@@ -249,7 +248,7 @@ class _Reading(msgspec.Struct):
             elif kind in OPERATED:
                 self._take_operated(document)
             elif (
-                kind not in {*BUFFERED, *AUTOSCALERS, PROVISIONING_REQUEST}
+                kind not in {*BUFFERED, *AUTOSCALERS, PROVISIONING_REQUEST, ("", "Service")}
                 and document.source != CLUSTER
                 and document.obj.get("kind")
                 and (document.source, document.kind, document.name) not in self.faulty
