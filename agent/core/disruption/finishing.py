@@ -22,12 +22,12 @@ from agent.core.disruption.simulation import SCARCE
 from agent.core.disruption.static import Static
 from agent.core.disruption.underutilization import Underutilized
 from agent.core.lifecycle.delays import may_never_end, when_finished
+from agent.core.scheduling.node_fit import fits
 from agent.model import names
 from agent.model.actions import SetFinishing
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimName, PoolName
 from agent.model.reasons import Blocked, Reason, ReasonCode
-from agent.model.resources import Resources
 
 WAITING: Final[tuple[Method, ...]] = (
     Rebalance(),
@@ -111,7 +111,7 @@ def _nodes_to_taint(planning: Planning) -> dict[ClaimName, tuple[Candidate, Reas
             used = tainted[pool.name, method.reason] if method.reason == Drifted.reason else 0
             if method.is_voluntary and planning.budgets.size(pool, method.reason) <= used:
                 continue
-            if pending and (policy_of(method.reason).is_saving or _has_room(planning, candidate, pending)):
+            if pending and (policy_of(method.reason).is_saving or _could_take_any(planning, candidate, pending)):
                 continue  # the pool can buy nothing for its pending pods, so they need this node
             if _is_disrupted_later(planning, method, candidate, kept):
                 wanted[candidate.claim.name] = candidate, method.reason
@@ -132,11 +132,10 @@ def _pods_without_capacity(planning: Planning) -> dict[str, list[Pod]]:
     return short
 
 
-def _has_room(planning: Planning, candidate: Candidate, pods: Iterable[Pod]) -> bool:
-    """Return whether the requests of one of the pods fit in what is free on the node."""
-    there = planning.cluster.pods_on.get(candidate.node.name, ())
-    free = candidate.node.allocatable - Resources.total(pod.requests for pod in there if not pod.is_finished)
-    return any(pod.requests.fits_in(free) for pod in pods)
+def _could_take_any(planning: Planning, candidate: Candidate, pods: Iterable[Pod]) -> bool:
+    """Return whether one of the pods would fit on the node, if that had no finishing taint."""
+    # The pool's taints are asked, so that this one does not come and go with the node's passing taints.
+    return any(fits(planning.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
 
 
 def _working_or_tainted_nodes(planning: Planning) -> Iterator[Candidate]:

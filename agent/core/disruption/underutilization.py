@@ -32,8 +32,9 @@ from agent.core.disruption.validation import still_valid
 from agent.core.lifecycle.delays import endless_work_advice
 from agent.core.provisioning.node_claims import with_cheaper_fallbacks
 from agent.core.provisioning.provisioner import scheduling_input
-from agent.core.scheduling.taints import tolerates
+from agent.core.scheduling.node_fit import room_of, suits
 from agent.core.verification.gangs import check_gangs_stay
+from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.reasons import count
 from agent.model.resources import Resources
@@ -76,18 +77,21 @@ class Underutilized(Method):
         free = list[Candidate]()
         working = list[Candidate]()
         empty = going_empty(planning)
-        first = {c.pool.name: c for c in reversed(empty)}.values()
+        # One empty node stands for all of its pool and zone.
+        first = dict[tuple[str, str | None], Candidate]()
+        for candidate in empty:
+            first.setdefault((candidate.pool.name, candidate.node.meta.labels.get(names.ZONE)), candidate)
         for candidate in candidates:
             if not self.why(planning.cluster, candidate):
                 continue
             hold = self.hold(planning.cluster, candidate)
-            if (
-                hold is not None
-                and hold.kind is HoldKind.WORK
-                and planning.budgets.size(candidate.pool, self.reason) > 0
-            ):
+            has_work = hold is not None and hold.kind is HoldKind.WORK
+            if has_work and planning.budgets.size(candidate.pool, self.reason) > 0:
                 working.append(candidate)
-            elif hold := hold or planning.budgets.hold(candidate.pool, self.reason) or _held_by_empty(candidate, first):
+                continue
+            hold = hold or planning.budgets.hold(candidate.pool, self.reason)
+            hold = hold or _held_by_empty(planning.cluster, candidate, first.values())
+            if hold is not None:
                 planning.hold(candidate.node.name, hold, self.reason)
             else:
                 free.append(candidate)
@@ -111,19 +115,14 @@ class Underutilized(Method):
             planning.disrupt(going, self.reason, {c.claim.name: sentence for c in going}, Simulation(replacement))
 
 
-def _held_by_empty(candidate: Candidate, empty: Iterable[Candidate]) -> Hold | None:
+def _held_by_empty(cluster: ClusterState, candidate: Candidate, empty: Iterable[Candidate]) -> Hold | None:
     """Return an obstacle if the candidate must wait until one of the ``empty`` nodes is removed, else None.
 
     It waits for empty nodes in its own pool. It also waits for empty nodes on which its evicted pods could land.
     """
     for other in empty:
-        node = other.node
-        pods = candidate.pods
-        suits = (
-            tolerates(p.tolerations, node.taints) and p.node_selector.items() <= node.meta.labels.items() for p in pods
-        )
-        if other.pool is candidate.pool or any(suits):
-            sentence = f"node {node.name} is empty, and goes before any pod is moved"
+        if other.pool is candidate.pool or any(suits(cluster, pod, other.node) for pod in candidate.pods):
+            sentence = f"node {other.node.name} is empty, and goes before any pod is moved"
             return Hold(f"NodePool {other.pool.name}", sentence, kind=HoldKind.EMPTY_FIRST)
     return None
 
@@ -168,9 +167,8 @@ def _passing_room(planning: Planning, free: Sequence[Candidate]) -> frozenset[st
 
 def _has_more_room(planning: Planning, spare: Candidate, free: Iterable[Candidate]) -> bool:
     """Return whether the ``spare`` node would keep its headroom even with all pods of one ``free`` node."""
-    there = [pod for pod in planning.cluster.pods_on.get(spare.node.name, ()) if not pod.is_finished]
-    there += [pod for pod in planning.pods if pod.key in spare.headroom]
-    room = spare.node.allocatable - _requests(there)
+    headroom = _requests(pod for pod in planning.pods if pod.key in spare.headroom)
+    room = room_of(planning.cluster, spare.node) - headroom
     return any(_requests(c.pods).fits_in(room) for c in free if c is not spare)
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle.claims import intent_of
+from agent.core.lifecycle.failed_launches import failed_launch
 from agent.core.lifecycle.startup import CLOCKS_DIFFER
 from agent.core.scheduling.daemonsets import daemon_tolerates
 from agent.core.scheduling.node_affinity import node_affinity
@@ -311,8 +312,5 @@ def _failed_to_join(cluster: ClusterState, claim: NodeClaim, image_id: str) -> b
     machine = cluster.machine_of(claim)
     if machine is None or machine.image_id != image_id or claim.interruption is not None:
         return False
-    timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
-    deleted = claim.meta.deleted_at
-    created = claim.meta.created_at
-    is_late = deleted is not None and created is not None and deleted - created >= timeout
-    return is_late or machine.state_reason in _BOOT_FAILURES
+    failure = failed_launch(cluster, claim)
+    return failure is not None and (failure.failed_to_start or machine.state_reason in _BOOT_FAILURES)

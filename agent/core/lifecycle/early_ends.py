@@ -5,13 +5,12 @@ Otherwise it is one type in one zone. What is avoided is still used for pods tha
 """
 
 from collections.abc import Iterator
-from datetime import datetime
 from typing import Final
 
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState
-from agent.core.lifecycle.launch_backoff import STEADY, ready_since
+from agent.core.lifecycle.failed_launches import STEADY, failed_launches, ready_since
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import NodeClaim
@@ -30,22 +29,24 @@ def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
     has lasted.
     """
     updated = _without_disproved(cluster, current)
-    for claim in cluster.snapshot.claims:
-        if (ended := _ended_early(cluster, claim)) is None:
+    for failure in failed_launches(cluster):
+        claim = failure.claim
+        if not failure.is_ended_by_ec2 or names.CAPACITY_TYPE not in claim.meta.labels:
             continue
         key = BackoffKind.EARLY_END.key(_subject(claim))
         before = updated.get(key)
-        if backoffs.is_new_failure(before, claim, ended):
+        if backoffs.is_new_failure(before, claim, failure.ended_at):
             instance = (claim.provider_id or "").rpartition("/")[2]
             reason = Reason(BackoffKind.EARLY_END.code, f"EC2 keeps ending new instances, last {instance}")
             pool = cluster.pool[claim.pool or names.PoolName("")]
             updated[key] = backoffs.after_failure(
-                cluster, BackoffKind.EARLY_END, before, reason, pool=pool, failed_at=ended
+                cluster, BackoffKind.EARLY_END, before, reason, pool=pool, failed_at=failure.ended_at
             )
     return _without_disproved(cluster, updated)
 
 
 def _without_disproved(cluster: ClusterState, current: Backoffs) -> Backoffs:
+    """Return the back-offs without those of early ends whose capacity has since given a node that lasts."""
     kept = dict(current)
     for subject, backoff in backoffs.of_kind(current, BackoffKind.EARLY_END).items():
         lasting = (claim for claim in cluster.snapshot.claims if _has_lasted(cluster, claim, backoff))
@@ -62,20 +63,6 @@ def suspects(cluster: ClusterState) -> Iterator[tuple[CapacityError, Reason]]:
             pool, capacity_type, kind, zone = parts
             error = CapacityError(capacity_type, backoff.until, kind, zone, code=backoff.reason.code, pool=pool)
             yield error, backoff.reason
-
-
-def _ended_early(cluster: ClusterState, claim: NodeClaim) -> datetime | None:
-    """Return when EC2 ended the claim's instance or gave notice of that, if the node had not been ready for long."""
-    ended = min(filter(None, (claim.interruption, claim.meta.deleted_at)), default=None)
-    if ended is None or claim.is_trial or claim.pool not in cluster.pool:
-        return None
-    machine = cluster.machine_of(claim)
-    cause = machine.state_reason if machine is not None else ""
-    is_spot = claim.meta.labels.get(names.CAPACITY_TYPE) == "spot"
-    is_taken_back = is_spot and claim.interruption is not None and not cause.startswith("Client.")
-    is_by_ec2 = is_taken_back or cause.startswith("Server.") or names.FAILED_CHECK in claim.meta.annotations
-    is_early = ended - (ready_since(claim) or ended) < STEADY
-    return ended if is_by_ec2 and is_early and names.CAPACITY_TYPE in claim.meta.labels else None
 
 
 def _has_lasted(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:

@@ -7,13 +7,14 @@ that can run nowhere else. ``avoided`` and ``notices`` include what ``early_ends
 
 from collections import defaultdict
 from collections.abc import Iterator
-from datetime import datetime, timedelta
-from typing import Final
+from datetime import timedelta
+from typing import Final, NamedTuple
 
 from agent.core import backoffs
 from agent.core.backoffs import BackoffKind, Backoffs
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle import early_ends
+from agent.core.lifecycle.failed_launches import failed_launches
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import NodeClaim
@@ -22,7 +23,14 @@ from agent.model.reasons import Reason
 
 SUSPECT_TRIES: Final = 3
 """After this many failures in one zone, the instance type is avoided too."""
-_PLACE: Final = (names.NODEPOOL, names.ZONE, names.INSTANCE_TYPE)
+
+
+class _Place(NamedTuple):
+    """Where a machine was launched. Joined by slashes, it is the subject of a back-off."""
+
+    pool: str
+    zone: str
+    instance_type: str
 
 
 def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
@@ -31,18 +39,19 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
     One starts or grows when a claim ends without a ready node. It ends when such a node becomes ready after all.
     """
     updated = dict(current)
-    for claim in cluster.snapshot.claims:
-        if (ended := claim.meta.deleted_at) is None or not _has_failed(cluster, claim, ended):
+    for failure in failed_launches(cluster):
+        claim = failure.claim
+        if not failure.failed_to_start or not all(_place(claim)):
             continue
         key = BackoffKind.FAILED_JOIN.key("/".join(_place(claim)))
         before = updated.get(key)
-        if backoffs.is_new_failure(before, claim, ended):
+        if backoffs.is_new_failure(before, claim, failure.ended_at):
             instance = (claim.provider_id or "").rpartition("/")[2]
             what = "joined, but did not become ready" if claim.is_true("Registered") else "did not join"
             reason = Reason(BackoffKind.FAILED_JOIN.code, f"instance {instance} {what}")
             pool = cluster.pool[claim.pool or names.PoolName("")]
             updated[key] = backoffs.after_failure(
-                cluster, BackoffKind.FAILED_JOIN, before, reason, pool=pool, failed_at=ended
+                cluster, BackoffKind.FAILED_JOIN, before, reason, pool=pool, failed_at=failure.ended_at
             )
     for subject, backoff in backoffs.of_kind(updated, BackoffKind.FAILED_JOIN).items():
         if any("/".join(place) == subject for place in _ready_places(cluster, backoff)):
@@ -70,39 +79,33 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
 
 def _suspects(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
     """Return what is avoided now, each with the failure for which it is avoided longest."""
-    failures = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.FAILED_JOIN)
-    places = {subject: place for subject in failures if len(place := subject.split("/")) == len(_PLACE)}
-    found = dict[tuple[str, str, str], Backoff]()
-    for subject, (pool, zone, kind) in sorted(places.items(), key=lambda entry: (failures[entry[0]].until, entry[0])):
-        backoff = failures[subject]
+    failures = dict[_Place, Backoff]()
+    for subject, backoff in backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.FAILED_JOIN).items():
+        parts = subject.split("/")
+        if len(parts) == len(_Place._fields):
+            failures[_Place(*parts)] = backoff
+    found = dict[tuple[str, str, str], Backoff]()  # by pool, instance type and zone; "" stands for all
+    for place in sorted(failures, key=lambda place: (failures[place].until, place)):
+        backoff = failures[place]
         if backoff.until <= cluster.snapshot.now:
             continue
-        ready = [place for place in _ready_places(cluster, backoff) if place[0] == pool]
-        if not (is_zone_well := any(place[1] == zone for place in ready)):
-            found[pool, "", zone] = backoff
-        zones = sum((place[0], place[2]) == (pool, kind) for place in places.values())
-        is_suspect = is_zone_well or zones > 1 or backoff.tries >= SUSPECT_TRIES
-        if is_suspect and not any(place[2] == kind for place in ready):
-            found[pool, kind, ""] = backoff
+        ready = [other for other in _ready_places(cluster, backoff) if other.pool == place.pool]
+        zone_works = any(other.zone == place.zone for other in ready)
+        type_works = any(other.instance_type == place.instance_type for other in ready)
+        failed_zones = sum(
+            other.pool == place.pool and other.instance_type == place.instance_type for other in failures
+        )
+        if not zone_works:
+            found[place.pool, "", place.zone] = backoff
+        if not type_works and (zone_works or failed_zones > 1 or backoff.tries >= SUSPECT_TRIES):
+            found[place.pool, place.instance_type, ""] = backoff
     return [
-        (CapacityError("", one.until, kind, zone, code=one.reason.code, pool=pool), one.reason)
-        for (pool, kind, zone), one in sorted(found.items())
+        (CapacityError("", backoff.until, kind, zone, code=backoff.reason.code, pool=pool), backoff.reason)
+        for (pool, kind, zone), backoff in sorted(found.items())
     ]
 
 
-def _has_failed(cluster: ClusterState, claim: NodeClaim, ended: datetime) -> bool:
-    """Return whether the deleted claim's machine had its chance to become a ready node, and did not.
-
-    It had the chance if it ran until the registration timeout, or gave up and powered itself off.
-    """
-    if claim.is_true("Initialized") or claim.is_trial or claim.pool not in cluster.pool or not all(_place(claim)):
-        return False
-    machine = cluster.machine_of(claim)
-    has_given_up = machine is not None and "InstanceInitiatedShutdown" in machine.state_reason
-    return has_given_up or ended - (claim.meta.created_at or ended) >= _timeout(cluster)
-
-
-def _ready_places(cluster: ClusterState, backoff: Backoff) -> Iterator[tuple[str, ...]]:
+def _ready_places(cluster: ClusterState, backoff: Backoff) -> Iterator[_Place]:
     """Yield pool, zone and type of each node that became ready while the failed machine tried to, or later."""
     since = backoff.ended_at - _timeout(cluster)
     for claim in cluster.snapshot.claims:
@@ -110,9 +113,10 @@ def _ready_places(cluster: ClusterState, backoff: Backoff) -> Iterator[tuple[str
             yield _place(claim)
 
 
-def _place(claim: NodeClaim) -> tuple[str, ...]:
+def _place(claim: NodeClaim) -> _Place:
     """Return the claim's pool, zone and instance type; each is empty if it is not known."""
-    return tuple(claim.meta.labels.get(key, "") for key in _PLACE)
+    labels = claim.meta.labels
+    return _Place(labels.get(names.NODEPOOL, ""), labels.get(names.ZONE, ""), labels.get(names.INSTANCE_TYPE, ""))
 
 
 def _timeout(cluster: ClusterState) -> timedelta:

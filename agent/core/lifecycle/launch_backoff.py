@@ -7,7 +7,7 @@ API server's clock decides whether a claim is newer than the last failure.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Final
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from agent.core.backoffs import (
     trimmed,
 )
 from agent.core.cluster import ClusterState
-from agent.core.departures import REASONS, Urgency
+from agent.core.lifecycle.failed_launches import STEADY, failed_launches, ready_since
 from agent.core.scheduling.pods import is_reschedulable, name_stem, promised_pods
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
@@ -35,10 +35,6 @@ from agent.model.plan import Backoff, Placement, StoredState
 from agent.model.reasons import Reason, duration
 from agent.model.times import earliest_after
 
-STEADY: Final = timedelta(minutes=5)
-"""A node that was ready for this long counts as a successful launch, whatever happens to it later."""
-NOT_WANTED: Final = frozenset(code for code, policy in REASONS.items() if policy.urgency < Urgency.REPAIR)
-"""Reasons for which a node goes because Joinery decided so."""
 NOT_SERVED: Final = "NotServed"
 """The code of the failure that a new node cannot take its pod."""
 
@@ -53,7 +49,7 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
     successfully.
     """
     current = remembered(cluster, stored(cluster.snapshot))
-    ended = [claim for claim in cluster.snapshot.claims if _ended_unused(cluster, claim)]
+    ended = [failure.claim for failure in failed_launches(cluster)]
     if not (current or ended):
         return current
     pods = {pod.key: pod for pod in cluster.snapshot.pods}
@@ -209,39 +205,12 @@ def need_of(pod: Pod) -> str:
     return pod.owner_uid or pod.meta.uid or pod.key
 
 
-def _ended_unused(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the claim's instance ended too early, which counts as a failed launch.
-
-    Too early means before the node had been ready for ``STEADY``. A node that Joinery removed on purpose, for example
-    because it was empty, has not failed.
-    """
-    ends = _end_time(claim)
-    why = claim.condition("DisruptionReason")
-    if ends is None or claim.pool not in cluster.pool:
-        return False
-    if why is not None and why.status == "True" and why.reason in NOT_WANTED:
-        return False
-    if claim.provider_id is None and cluster.machine_of(claim) is None:
-        return False
-    if (ready := ready_since(claim)) is not None:
-        return ends - ready < STEADY
-    # A rebuilt claim can end before it records that its node has long been ready.
-    node = cluster.node_of(claim) if names.ADOPT in claim.meta.annotations else None
-    return node is None or names.INITIALIZED not in node.meta.labels
-
-
 def _end_time(claim: NodeClaim) -> datetime | None:
     """Return when the claim was deleted, or else when it was interrupted. Return None if neither has happened.
 
     An interruption counts as the end because the replacement is launched at that moment.
     """
     return claim.meta.deleted_at or claim.interruption
-
-
-def ready_since(claim: NodeClaim) -> datetime | None:
-    """Return when the claim's node was initialized, or None if it has not been."""
-    initialized = claim.condition("Initialized")
-    return initialized.last_transition if initialized is not None and initialized.status == "True" else None
 
 
 def _served_needs(

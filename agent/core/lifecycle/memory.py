@@ -7,6 +7,7 @@ import msgspec
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle.bakes import with_short_refusals
 from agent.core.lifecycle.claims import VISIBLE_AFTER, Step, intent_of
+from agent.core.lifecycle.failed_launches import failed_launch
 from agent.core.lifecycle.node_pools import recent_joins
 from agent.core.lifecycle.observed import seen_allocatable
 from agent.core.lifecycle.orphans import BRAKE_WINDOW, Sweep
@@ -123,18 +124,14 @@ def _failed_joins(cluster: ClusterState, steps: dict[ClaimName, Step]) -> frozen
 
     Claims that Joinery disrupted, and trial claims of `joinery try`, do not count.
     """
-    going = (
-        claim
-        for claim in cluster.snapshot.claims
-        if claim.meta.deleted_at is not None
-        or (claim.name in steps and any(isinstance(action, DeleteClaim) for action in steps[claim.name].actions))
-    )
-    return frozenset(
-        claim.uid
-        for claim in going
-        if not (claim.is_true("Registered") or claim.is_true("DisruptionReason") or claim.is_trial)
-        if claim.provider_id is not None or cluster.machine_of(claim) is not None
-    )
+    failed = set[ClaimUid]()
+    for claim in cluster.snapshot.claims:
+        if claim.is_true("Registered") or claim.is_true("DisruptionReason") or claim.is_trial:
+            continue
+        is_given_up = any(isinstance(action, DeleteClaim) for action in steps.get(claim.name, Step()).actions)
+        if failed_launch(cluster, claim, is_given_up=is_given_up) is not None:
+            failed.add(claim.uid)
+    return frozenset(failed)
 
 
 def _count_join_failures(

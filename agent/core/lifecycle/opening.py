@@ -15,9 +15,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState, target
-from agent.core.scheduling.node_affinity import alternatives
+from agent.core.scheduling.node_fit import suits
 from agent.core.scheduling.pods import is_pending, promised_pods
-from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.core.scheduling.taints import UNSCHEDULABLE, lasting_taints, tolerates, without_starting_cordon
 from agent.model import names
 from agent.model.actions import Action, OpenNode
@@ -96,7 +95,7 @@ def _waves(cluster: ClusterState, opened: Mapping[str, Sequence[Pod]]) -> dict[s
     """
     nodes = [node for node in cluster.snapshot.nodes if node.name in opened]
     kinds = _pod_kinds(opened)
-    alone = [node.name for node in nodes if not _suits_other_pods(node, kinds)]
+    alone = [node.name for node in nodes if not _suits_other_pods(cluster, node, kinds)]
     waves: dict[str, int] = {name: number for number, name in enumerate(alone)}
     priorities = {name: max((pod.priority for pod in pods), default=0) for name, pods in opened.items()}
     pods_ahead = 0
@@ -112,13 +111,12 @@ def _pod_kinds(opened: Mapping[str, Sequence[Pod]]) -> list[tuple[Pod, set[str]]
     for name, pods in opened.items():
         for pod in pods:
             key = (pod.tolerations, tuple(pod.node_selector.items()), pod.affinity_terms, pod.volume_terms)
-            kinds.setdefault(key, (pod, set()))[1].add(name)
+            # Each pod has its own volumes. Leaving them out keeps the kinds few, and errs towards a common wave.
+            kinds.setdefault(key, (replace(pod, claims=()), set()))[1].add(name)
     return list(kinds.values())
 
 
-def _suits_other_pods(node: Node, kinds: Iterable[tuple[Pod, set[str]]]) -> bool:
+def _suits_other_pods(cluster: ClusterState, node: Node, kinds: Iterable[tuple[Pod, set[str]]]) -> bool:
     """Return whether the node's labels and taints allow a pod that is nominated to another node."""
-    taints = without_starting_cordon(node).taints
-    labels = Requirements.from_labels(normalized_labels(node.meta.labels))
-    others = (pod for pod, nodes in kinds if nodes != {node.name} and tolerates(pod.tolerations, taints))
-    return any(labels.incompatible(wanted) is None for pod in others for wanted in alternatives(pod))
+    opened = without_starting_cordon(node)
+    return any(suits(cluster, pod, opened) for pod, nodes in kinds if nodes != {node.name})

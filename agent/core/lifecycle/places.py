@@ -7,12 +7,10 @@ import msgspec
 
 from agent.core.cluster import ClusterState
 from agent.core.scheduling.input import SchedulingResult
-from agent.core.scheduling.node_fit import room_of
-from agent.core.scheduling.taints import tolerates
+from agent.core.scheduling.node_fit import fits
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Refusal
-from agent.model.resources import Resources
 
 _PASSING: Final = frozenset({"LaunchRate", "InsufficientCapacity", "BackOff", "ProtectedMode", "NodeClassNotReady"})
 """Codes of refusals that end by themselves or are faults, so that a place may still come."""
@@ -54,10 +52,9 @@ class Places(msgspec.Struct, frozen=True):
         They are evicted first, because kube-scheduler might give their only room to a pod that has a choice.
         """
         nodes = {self.ready[pod.key].name: self.ready[pod.key] for pod in pods}
-        rooms = [(node, room_of(cluster, node)) for node in nodes.values()]
         counts = dict[PodKey, int]()
         for pod in pods:
-            counts[pod.key] = sum(_fits(pod, node, room) for node, room in rooms)
+            counts[pod.key] = sum(fits(cluster, pod, node) for node in nodes.values())
         fewest = min(counts.values(), default=0)
         return [pod for pod in pods if counts[pod.key] == fewest]
 
@@ -74,8 +71,3 @@ def _is_capped(refusal: Refusal) -> bool:
 def _codes(refusal: Refusal) -> list[tuple[str, str]]:
     """Return (pool, code) for each pool that refuses. Pools that are not meant for the pod are left out."""
     return [(pool, why.code) for pool, why in refusal.reasons if why.mismatch not in {"labels", "taints"}]
-
-
-def _fits(pod: Pod, node: Node, room: Resources) -> bool:
-    is_selected = pod.node_selector.items() <= node.meta.labels.items()
-    return is_selected and pod.requests.fits_in(room) and tolerates(pod.tolerations, node.taints)

@@ -1,0 +1,41 @@
+"""Whether a pod fits on a node depends on room, taints, selectors, affinity and volumes alike."""
+
+import pytest
+
+from agent.core.cluster import ClusterState
+from agent.core.lifecycle.places import Places
+from agent.core.scheduling.node_fit import fits, suits
+from agent.model import names
+from agent.model.constraints import Requirement
+from agent.model.kubernetes import Meta, Taint
+from agent.model.volumes import Volume, VolumeClaim
+from tests.build import machine, meta, node, pod, snapshot
+
+IN_A = ((Requirement(names.ZONE, "In", ("a",)),),)
+A, B = (
+    node(machine(number), meta=meta(zone, labels={names.ZONE: zone}), taints=()) for number, zone in enumerate("ab", 1)
+)
+NEEDS_OF_ZONE_A = [{"node_selector": {names.ZONE: "a"}}, {"affinity_terms": IN_A}, {"claims": ("data",)}]
+
+
+def cluster(*pods):
+    volume = Volume(Meta("disk"), terms=IN_A, driver="ebs.csi.aws.com")
+    claim = VolumeClaim(Meta("data", pod().meta.namespace), volume="disk", phase="Bound")
+    return ClusterState.of(snapshot(nodes=(A, B), pods=pods, volumes=(volume,), volume_claims=(claim,)))
+
+
+@pytest.mark.parametrize("need", NEEDS_OF_ZONE_A)
+def test_a_drain_first_evicts_the_pod_that_only_one_node_suits(need):
+    choosy, easy = pod("choosy", **need), pod("easy")
+    places = Places(ready={choosy.key: A, easy.key: B})
+    assert places.with_fewest_places(cluster(), [easy, choosy]) == [choosy]
+
+
+def test_a_full_node_suits_a_pod_that_does_not_fit():
+    full = cluster(pod("large", cpu=f"{A.allocatable.cpu_milli}m", node=A.name))
+    assert (suits(full, pod(), A), fits(full, pod(), A), fits(full, pod(), B)) == (True, False, True)
+
+
+def test_given_taints_replace_those_of_the_node():
+    tainted = node(machine(), taints=(Taint("leaving", "NoSchedule"),))
+    assert (fits(cluster(), pod(), tainted), fits(cluster(), pod(), tainted, taints=())) == (False, True)
