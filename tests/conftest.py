@@ -1,5 +1,6 @@
 """What tests of several folders share."""
 
+import gc
 import os
 from collections.abc import Iterator
 
@@ -9,12 +10,19 @@ from hypothesis import HealthCheck, settings
 from tests.sim.server import Server
 
 # How long a machine that is busy with other work takes to make an example says nothing about the test.
-settings.register_profile("busy", suppress_health_check=[HealthCheck.too_slow], deadline=None)
-settings.load_profile("busy")
+settings.register_profile("fresh", suppress_health_check=[HealthCheck.too_slow], deadline=None, derandomize=False)
+# Each run tries the same examples, so that only a change can fail it. `make test-release` draws more, and new ones.
+settings.register_profile("seeded", settings.get_profile("fresh"), derandomize=True, max_examples=40)
+settings.load_profile(os.environ.get("JOINERY_TEST_EXAMPLES", "seeded"))
 
 # A command that looks for AWS credentials finds none but those that its test gives it.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 os.environ["AWS_SHARED_CREDENTIALS_FILE"] = os.environ["AWS_CONFIG_FILE"] = os.devnull
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from walking through all modules and tests again and again."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -51,8 +51,13 @@ class Night:
         """Of the NodeClaims."""
         return {c.get("status", {}).get("providerID", "").rpartition("/")[2] for c in claims(self.api)}
 
+    def nodes_in_use(self) -> set[str]:
+        return {pod["spec"].get("nodeName") for pod in items(self.api, paths.pods("default"))}
+
     def is_well(self, workers: int) -> None:
         wait_until(f"{workers} workers run", lambda: self.running() == workers)
+        # Pods that came in different batches may leave a node empty, which the next night must not count on.
+        wait_until("every node has a worker", lambda: self.instances() == self.nodes_in_use())
         wait_until("all is well", lambda: self.runs("status").startswith("All is well"))
 
 
@@ -100,9 +105,15 @@ def the_control_plane_machine_died(night: Night) -> None:
 def nodes_do_not_join(night: Night) -> None:
     night.sandbox.ec2.fault("GetParameter", code="AccessDeniedException", status=400, times=-1)
     night.scales(3)
-    wait_until("a machine that tries", lambda: len(night.instances() - {""}) > 1)
-    [new] = [c["metadata"]["name"] for c in claims(night.api) if not _is_true(c, "Registered")]
-    told = _until(lambda: night.asks("nodes do not join", NODECLAIM=new), "AccessDenied")
+
+    def log_of_a_joining_machine() -> str:
+        # The two new pods get one machine or two, and a machine that gives up is replaced.
+        for claim in claims(night.api):
+            if _is_true(claim, "Launched") and not _is_true(claim, "Registered"):
+                return night.asks("nodes do not join", NODECLAIM=claim["metadata"]["name"])
+        return ""
+
+    told = _until(log_of_a_joining_machine, "AccessDenied")
     assert "cannot read the bootstrap token" in told
     night.sandbox.ec2.heal()
     night.is_well(3)
