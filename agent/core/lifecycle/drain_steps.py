@@ -188,9 +188,9 @@ def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
 
 
 def _first_to_leave(cluster: ClusterState, drain: Drain, due: Sequence[Pod]) -> list[Pod]:
-    """Return the evictable ones of the ``due`` pods, without those that could take the only room of another one.
+    """Return the ``due`` pods to evict now. A pod that fits on many nodes waits for those that fit on fewer.
 
-    These are held back only in the drain's first minute, because a webhook may refuse the other's eviction for ever.
+    That order holds only in the drain's first minute, because a webhook may refuse an eviction for ever.
     """
     now = cluster.snapshot.now
     pods = [pod for pod in due if draining.is_evictable(drain, pod, now)]

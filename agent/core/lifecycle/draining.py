@@ -152,8 +152,12 @@ def unfinished_work(cluster: ClusterState, departure: Departure, node: Node) -> 
 def waiting(
     cluster: ClusterState, node: Node, work: Collection[Pod] = (), departure: Departure | None = None
 ) -> list[Pod]:
-    """Return the pods that must be gone from the node before its machine may end. Pods in ``work`` count too."""
+    """Return the pods that the drain waits for: they must be gone from the node before its machine may end.
+
+    ``work`` are the pods that are left to finish, such as those of Jobs. They are always waited for.
+    """
     there = [pod for pod in cluster.pods_on.get(node.name, ()) if is_waited_for(pod, cluster.snapshot.now)]
+    # Evicting these is useless, since their successors come back. They end with the machine if budgets spare them all.
     returning = list[Pod]()
     for pod in there:
         if is_active(pod) and not pod.is_daemon and (pod.belongs_to_node or came_back(departure, pod)):

@@ -223,7 +223,7 @@ def _served_needs(
     if names.ADOPT in claim.meta.annotations:
         return  # a rebuilt claim looks new, but its node may be an old one
     if all(ready <= backoff.ended_at for backoff in current.values()):
-        return  # so it is for most nodes, whose pods need not be looked at
+        return  # a shortcut for the many nodes that are older than every failure
     for need in _needs(cluster, claim, pods):
         backoff = current.get(need)
         if backoff is None or ready <= backoff.ended_at:

@@ -112,14 +112,14 @@ def keeps_traffic(cluster: ClusterState, drain: Drain) -> Wait | None:
     """Return why the draining node stays in its load balancers for now, or None if it may leave them."""
     if not _leaves_with_care(cluster, drain) or is_excluded(drain.node):
         return None
-    latest = _latest_exclusion(cluster, drain)
+    latest = _exclusion_deadline(cluster, drain)
     if latest is not None and cluster.snapshot.now >= latest:
         return None
     overdue_at = drain.since + patience(cluster)
 
-    # Pods without another place leave only after the load balancers have let go, so they cannot be waited for.
+    # DaemonSet pods, and pods that are to be left pending, leave only after the load balancers have let go.
     pods = [pod for pod in drain.waiting if not pod.goes_with_node and not drain.goes_last(pod)]
-    if any(is_served_by_node(cluster, pod) and not _can_lose_requests(cluster, drain, pod) for pod in pods):
+    if any(is_served_by_node(cluster, pod) and not _may_stop_serving(cluster, drain, pod) for pod in pods):
         return Wait("it stays in its load balancers until its pods have moved", latest)
     if any(arn not in (cluster.snapshot.target_groups or ()) for arn in _joined_groups(drain)):
         return Wait("its target groups have not been read yet", latest, overdue_at=overdue_at)
@@ -201,7 +201,7 @@ def _deregistration_advice(cluster: ClusterState, node: Node, pod: Pod) -> str:
     return ""
 
 
-def _can_lose_requests(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
+def _may_stop_serving(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """Return whether the node may leave its load balancers although requests reach the pod only through it.
 
     That takes the pod out of service, as an eviction would. So the pod must be free to move, and all other replicas
@@ -219,7 +219,7 @@ def _can_lose_requests(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     needed = max(1, replicas_of(cluster, pod.owner_uid).size - 1)
     staying = cluster.once(_ready_replicas_in_use, pod.owner_uid)
     if len(staying) < needed:
-        return False  # saves each of many draining replicas a walk through all the others
+        return False  # a shortcut, because many draining replicas ask this
     times = (available_at(cluster, other, drain.node) for other in staying)
     return sum(time is not None and time <= now for time in times) >= needed
 
@@ -281,7 +281,7 @@ def _leaves_with_care(cluster: ClusterState, drain: Drain) -> bool:
     return not drain.departure.is_hurried and is_target(cluster, drain.departure.claim, drain.node)
 
 
-def _latest_exclusion(cluster: ClusterState, drain: Drain) -> datetime | None:
+def _exclusion_deadline(cluster: ClusterState, drain: Drain) -> datetime | None:
     """Return when the node must leave its load balancers to meet its deadline, or None without a deadline."""
     deadline = drain.departure.deadline
     if deadline is None:

@@ -214,7 +214,10 @@ def _reopening_step(cluster: ClusterState, claim: NodeClaim, drain: Drain) -> St
 
 
 def _pod_stuck_at_cap(cluster: ClusterState, drain: Drain) -> Pod | None:
-    """Return one of the pods that are next to leave, if a cap refuses a place to all that need one; else None."""
+    """Return one of the pods that are next to leave, if a cap keeps all of them from a new node; else None.
+
+    The caps are the settings maxNodes and maxPricePerHour, not a pool's limits.
+    """
     if not drain.places.capped:
         return None
     if drain.may_leave_pods_pending or drain.departure.is_hurried or drain.departure.is_ordered:
