@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from agent.core.backoffs import Backoffs
 from agent.core.cluster import ClusterState
-from agent.core.departures import Urgency
 from agent.core.disruption import recommendations
+from agent.core.disruption.deleted_claims import hold_of_deleted, unblock_pool_deletions, with_kept_nodes
 from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.holds import Hold, lasting_hold
 from agent.core.disruption.recent_moves import evicted_requests, failed_moves, moves_past_replacements, recent_moves
@@ -96,17 +96,8 @@ def _prepare(seen: Snapshot, parts: FaultBarrier) -> ClusterState:
     snapshot = stored_state.with_unwritten_state(seen)
     snapshot = parts.run("offerings at risk", snapshot, recommendations.with_risky_offerings, snapshot)
     cluster = ClusterState.of(snapshot)
-    cluster = parts.run("nodes that their data keeps", cluster, _with_kept_nodes, cluster)
+    cluster = parts.run("nodes that their data keeps", cluster, with_kept_nodes, cluster)
     return parts.run("pauses between purchases", cluster, stored_state.with_backoffs, cluster)
-
-
-def _with_kept_nodes(cluster: ClusterState) -> ClusterState:
-    """Return the cluster with its ``kept`` nodes, whose pods need no other place and take no replica's turn."""
-    deleted = (claim for claim in cluster.snapshot.claims if claim.meta.deleted_at is not None)
-    nodes = [cluster.node_of(claim) for claim in deleted if _hold_of_deleted(cluster, claim) is not None]
-    return (
-        replace(cluster, kept=frozenset(node.name for node in filter(None, nodes)), _computed={}) if nodes else cluster
-    )
 
 
 def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
@@ -130,6 +121,7 @@ def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
         statuses=(
             *parts.run("target groups", (), target_registration.target_group_changes, cluster),
             *parts.run("protected mode", (), node_pools.protect, cluster, memory.join_failures, joined),
+            *parts.run("deleted pools", (), unblock_pool_deletions, cluster),
             *events,
             *parts.run("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
         ),
@@ -265,20 +257,9 @@ def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
 
 def _end_step(cluster: ClusterState, drains: Drains, claim: NodeClaim) -> claims.Step:
     node = cluster.node_of(claim)
-    if node is not None and (hold := _hold_of_deleted(cluster, claim)) is not None:
+    if node is not None and (hold := hold_of_deleted(cluster, claim)) is not None:
         return _kept(node, f"node {node.name} stays although its NodeClaim is deleted", hold)
     return termination.next_step(cluster, claim, drains)
-
-
-def _hold_of_deleted(cluster: ClusterState, claim: NodeClaim) -> Hold | None:
-    """Return what keeps the node of a deleted claim, or None."""
-    departure = cluster.departure(claim)
-    machine = cluster.machine_of(claim)
-    node = cluster.node_of(claim)
-    is_forced = departure is None or departure.policy.urgency is Urgency.FORCED or claim.interruption is not None
-    if is_forced or node is None or machine is None or not machine.alive:
-        return None
-    return lasting_hold(cluster, node, is_dead=machine.state != "running")
 
 
 def _fixed_step(cluster: ClusterState, drains: Drains, node: Node) -> claims.Step:

@@ -214,6 +214,13 @@ class StampClaim(Act, frozen=True, gc=False, omit_defaults=True, tag="stampClaim
     annotations: dict[str, str]
 
 
+class UnblockPoolDeletion(Act, frozen=True, gc=False, omit_defaults=True, tag="unblockPoolDeletion"):
+    """Let a pool's deletion in the foreground end without waiting for this claim, so that the pool can come back."""
+
+    claim: Target
+    pool: Target
+
+
 class AddFinalizer(Act, frozen=True, gc=False, omit_defaults=True, tag="addFinalizer"):
     """Add the finalizer to a claim that lacks it, so that deleting the claim terminates its instance."""
 
@@ -548,6 +555,7 @@ Action = (
     | SetCondition
     | WriteClaimStatus
     | StampClaim
+    | UnblockPoolDeletion
     | AddFinalizer
     | DisruptNode
     | UndisruptNode

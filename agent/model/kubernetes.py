@@ -262,6 +262,10 @@ class NodeClaim(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """From the label karpenter.sh/nodepool; a claim made by hand may have none."""
     interruption: datetime | None = None
     """When EC2 gave notice that it will reclaim the instance, or that the instance cannot keep running as it is."""
+    pool_uid: str = ""
+    """The UID of the NodePool that owns it, which tells that pool from a later one of its name. Empty: none does."""
+    blocks_pool_deletion: bool = False
+    """Whether a deletion of that pool in the foreground waits for this claim."""
 
     @property
     def name(self) -> ClaimName:

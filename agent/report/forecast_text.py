@@ -112,8 +112,12 @@ def _summary(before: Forecast, after: Forecast, difference: Difference) -> str:
         return f"The edits change nothing within {DAYS} days: {money(then)} with and without them."
     bought = sum(isinstance(event.action, Launch) for event in difference.added)
     end = "in the end" if after.rests else "after the last decision that was looked at, and it goes on changing"
+    staying = {blocked.node for blocked in difference.blocked}
+    left_over = f"Nodes that should go and stay: {len(staying)}. " if staying else ""
+    if difference.refusals:
+        left_over += f"Pods that get no node: {len(difference.refusals)}. "
     return (
         f"The edits launch {count(bought, 'node')} and disrupt {len(difference.added) - bought}. "
-        f"Pods that move: {len(after.moved)} with them, {len(before.moved)} without. "
+        f"Pods that move: {len(after.moved)} with them, {len(before.moved)} without. {left_over}"
         f"{money(then)} {end}, {money(now)} without them ({money(then - now, sign=True)})."
     )

@@ -143,6 +143,7 @@ def claim_model(wire: WireClaim) -> NodeClaim:
     """Convert a NodeClaim to its model."""
     spec, status, meta = wire.spec or _ClaimSpec(), wire.status or _ClaimStatus(), wire.metadata.model()
     pool = meta.labels.get(names.NODEPOOL)
+    owner = next((owner for owner in wire.metadata.owner_references or () if owner.kind == "NodePool"), Owner())
     return NodeClaim(
         meta=meta,
         node_class=ClassName((spec.node_class_ref and spec.node_class_ref.name) or ""),
@@ -161,7 +162,15 @@ def claim_model(wire: WireClaim) -> NodeClaim:
         last_pod_event_at=status.last_pod_event_time,
         pool=PoolName(pool) if pool else None,
         interruption=parse_time(meta.annotations.get(names.INTERRUPTION, "")),
+        pool_uid=owner.uid or "",
+        blocks_pool_deletion=bool(owner.block_owner_deletion),
     )
+
+
+def pool_reference(name: str, uid: str, *, blocks_deletion: bool) -> dict[str, object]:
+    """Return the owner reference from a NodeClaim to its NodePool."""
+    version = f"{names.KARPENTER_GROUP}/v1"
+    return {"apiVersion": version, "kind": "NodePool", "name": name, "uid": uid, "blockOwnerDeletion": blocks_deletion}
 
 
 def claim_manifest(draft: ClaimDraft) -> dict[str, object]:
@@ -176,15 +185,7 @@ def claim_manifest(draft: ClaimDraft) -> dict[str, object]:
         "finalizers": [names.TERMINATION_FINALIZER],
     }
     if draft.pool_uid:
-        metadata["ownerReferences"] = [
-            {
-                "apiVersion": f"{names.KARPENTER_GROUP}/v1",
-                "kind": "NodePool",
-                "name": draft.pool,
-                "uid": draft.pool_uid,
-                "blockOwnerDeletion": True,
-            }
-        ]
+        metadata["ownerReferences"] = [pool_reference(draft.pool, draft.pool_uid, blocks_deletion=True)]
     spec: dict[str, object] = {
         "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": draft.node_class},
         "requirements": requirements(draft.requirements),

@@ -32,6 +32,7 @@ class Owner(msgspec.Struct, gc=False, rename="camel"):
     kind: str | None = None
     uid: str | None = None
     controller: bool | None = None
+    block_owner_deletion: bool | None = None
 
 
 class WireMeta(msgspec.Struct, gc=False, rename="camel"):

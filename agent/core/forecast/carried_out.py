@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from agent.core.cluster import ClusterState
+from agent.core.disruption.deleted_claims import kept_although_deleted
 from agent.core.scheduling.offerings import is_allowed
 from agent.core.scheduling.pods import is_reschedulable
 from agent.core.scheduling.requirements import Requirements
@@ -34,6 +35,7 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     made = {launch.id: expected_node(cluster, launch, now) for launch in plan.launches}
     gone = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
     gone |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
+    gone -= kept_although_deleted(cluster).keys()
     left = {node.name for claim in snapshot.claims if claim.name in gone and (node := cluster.node_of(claim))}
     places: dict[PodKey, NodeName] = {}
     for placement in plan.placements:

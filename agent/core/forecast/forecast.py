@@ -9,6 +9,7 @@ import msgspec
 
 from agent.core.cluster import ClusterState, target
 from agent.core.decide import decide
+from agent.core.disruption.deleted_claims import kept_although_deleted
 from agent.core.forecast.carried_out import simulate_plan
 from agent.core.scheduling.offerings import price_of
 from agent.model import names
@@ -62,11 +63,14 @@ class Forecast(msgspec.Struct, frozen=True):
     """The instance types of the nodes at the end."""
     rests: bool
     """False if the cluster still changes after ``MOST_DECISIONS`` decisions."""
+    kept: tuple[Blocked, ...] = ()
+    """The nodes that stay for their data although their NodeClaim is deleted."""
 
     @property
     def blocked(self) -> tuple[Blocked, ...]:
         """The nodes whose disruption is still blocked at the end. Nodes not worth consolidating are left out."""
-        return tuple(blocked for blocked in self.last.blocked if blocked not in self.last.memory.unconsolidatable)
+        well_packed = set(self.last.memory.unconsolidatable)
+        return (*self.kept, *(blocked for blocked in self.last.blocked if blocked not in well_packed))
 
     @property
     def refusals(self) -> tuple[Refusal, ...]:
@@ -101,6 +105,7 @@ def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
         price_nano_usd=sum(price_of(cluster, claim) for claim in snapshot.claims),
         types=tuple(sorted(claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims)),
         rests=then >= until,
+        kept=tuple(kept_although_deleted(cluster).values()),
     )
 
 
@@ -153,8 +158,9 @@ def _unmatched_events(events: Iterable[Event], others: Iterable[Event]) -> tuple
 
 def _deleted_claim_disruptions(cluster: ClusterState) -> Iterator[DisruptNode]:
     """Yield a disruption action for each claim that is already being deleted, so that the forecast lists it."""
+    kept = kept_although_deleted(cluster)
     for claim in cluster.snapshot.claims:
-        if claim.meta.deleted_at is not None:
+        if claim.meta.deleted_at is not None and claim.name not in kept:
             node, reason = cluster.node_of(claim), Reason("ClaimDeleted", f"NodeClaim {claim.name} is deleted")
             named = target(node.meta) if node is not None else None
             yield DisruptNode(reason, target(claim.meta), named, claim.pool or PoolName(""))

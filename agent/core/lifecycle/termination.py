@@ -59,7 +59,7 @@ def next_step(cluster: ClusterState, claim: NodeClaim, drains: Drains | None = N
         if node is not None:
             step = _drain_step(cluster, drains, claim, node) or step
         return Step(step.actions, (lost_tags_notice(cluster, claim, untagged),), next_at=step.next_at)
-    if not cluster.is_listed(claim) and not _surely_absent(cluster, claim):
+    if not cluster.is_listed(claim) and not is_surely_absent(cluster, claim):
         return Step()  # EC2's list lags behind, and the instance must not outlive its claim
     if machine is None or not machine.alive:
         return _clean_up_step(cluster, claim, node, machine)
@@ -113,7 +113,7 @@ def _worker_node(cluster: ClusterState, claim: NodeClaim) -> Node | None:
     return None if node is None or cluster.is_control_plane(node) else node
 
 
-def _surely_absent(cluster: ClusterState, claim: NodeClaim) -> bool:
+def is_surely_absent(cluster: ClusterState, claim: NodeClaim) -> bool:
     """Return whether it is certain that the claim has no instance. Call this only if EC2 lists none for it.
 
     It is certain if no launch was requested, or if EC2 refused the launch. Otherwise the instance must be missing from

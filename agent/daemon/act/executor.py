@@ -43,6 +43,7 @@ CARRIERS: dict[type, Callable[..., None]] = {
     a.SetCondition: nodes.condition,
     a.WriteClaimStatus: status.write_claim_status,
     a.StampClaim: status.stamp_claim,
+    a.UnblockPoolDeletion: status.unblock_pool_deletion,
     a.AddFinalizer: terminating.add_finalizer,
     a.RecordPodEvent: nodes.write_pod_event,
     a.DisruptNode: disrupting.disrupt,
@@ -381,6 +382,9 @@ def object_of(action: Action) -> str:
         case a.WritePoolStatus() | a.SetProtectedMode() | a.WriteOverlayStatus() | a.WriteClassStatus():
             kind, name = event_object(action)
             return f"{kind.lower()}/{name}"
+        case a.UnblockPoolDeletion():
+            # Not the claim's key: if this write keeps failing, its back-off must not hold up the drain.
+            return f"nodeclaim/{action.claim.name}/owner"
         case a.WriteClaimStatus():
             return f"nodeclaim/{action.claim.name}/status"
         case a.WriteBufferStatus():

@@ -18,6 +18,7 @@ from agent.model.actions import (
     ReviewCertificate,
     SetProtectedMode,
     StampClaim,
+    UnblockPoolDeletion,
     WriteBufferStatus,
     WriteClaimStatus,
     WriteClassStatus,
@@ -31,6 +32,7 @@ from agent.model.overlays import NodeOverlay
 from agent.model.reasons import Reason
 from agent.model.requests import ProvisioningRequest
 from agent.model.resources import CPU, EPHEMERAL_STORAGE, MEMORY, PODS
+from agent.wire.cluster import pool_reference
 
 POOLS = "nodepools"
 CLAIMS = "nodeclaims"
@@ -80,6 +82,15 @@ def stamp_claim(context: EffectContext, action: StampClaim) -> None:
     """Annotate the claim with hashes of the current version, unless it is gone."""
     with suppress(kube.NotFound):
         body = {"metadata": {"annotations": action.annotations}}
+        context.cache.wrote(CLAIMS, context.api.merge_patch(paths.node_claims(action.claim.name), body))
+
+
+@effect
+def unblock_pool_deletion(context: EffectContext, action: UnblockPoolDeletion) -> None:
+    """Clear blockOwnerDeletion on the claim, unless it is gone. The reference stays, and shows why it was deleted."""
+    owner = pool_reference(action.pool.name, action.pool.uid, blocks_deletion=False)
+    with suppress(kube.NotFound):
+        body = {"metadata": {"uid": action.claim.uid, "ownerReferences": [owner]}}
         context.cache.wrote(CLAIMS, context.api.merge_patch(paths.node_claims(action.claim.name), body))
 
 

@@ -1,0 +1,64 @@
+"""Keeps the node of a deleted NodeClaim for its data, unless a person has deleted that very claim.
+
+Claims are also deleted by the garbage collector, when their pool is, and by Joinery itself.
+"""
+
+from msgspec.structs import replace
+
+from agent.core.cluster import ClusterState, target
+from agent.core.departures import POOL_DELETED, Urgency
+from agent.core.disruption.holds import Hold, lasting_hold
+from agent.core.lifecycle.draining import patience
+from agent.core.lifecycle.termination import is_surely_absent
+from agent.model.actions import UnblockPoolDeletion
+from agent.model.kubernetes import NodeClaim
+from agent.model.reasons import Blocked, Reason
+
+
+def hold_of_deleted(cluster: ClusterState, claim: NodeClaim) -> Hold | None:
+    """Return what keeps the node of a deleted claim, or None."""
+    departure = cluster.departure(claim)
+    node = cluster.node_of(claim)
+    if claim.meta.deleted_at is None or departure is None or node is None:
+        return None
+    if departure.policy.urgency is Urgency.FORCED or claim.interruption is not None:
+        return None
+    machine = cluster.machine_of(claim)
+    if machine is None:
+        # A plan from files knows no instances, nor does a daemon that cannot read EC2.
+        return None if is_surely_absent(cluster, claim) else lasting_hold(cluster, node)
+    return lasting_hold(cluster, node, is_dead=machine.state != "running") if machine.alive else None
+
+
+def kept_although_deleted(cluster: ClusterState) -> dict[str, Blocked]:
+    """Return, by the name of each deleted claim whose node stays, that node and what keeps it."""
+    kept = dict[str, Blocked]()
+    for departure, node in cluster.departures():
+        if departure.claim is not None and (hold := hold_of_deleted(cluster, departure.claim)) is not None:
+            kept[departure.claim.name] = hold.of(node.name, departure.reason.code)
+    return kept
+
+
+def with_kept_nodes(cluster: ClusterState) -> ClusterState:
+    """Return the cluster with its ``kept`` nodes, whose pods need no other place and take no replica's turn."""
+    kept = frozenset(entry.node for entry in kept_although_deleted(cluster).values())
+    return replace(cluster, kept=kept, _computed={}) if kept else cluster
+
+
+def unblock_pool_deletions(cluster: ClusterState) -> tuple[UnblockPoolDeletion, ...]:
+    """Return an action for each claim that would hold up its pool's deletion for good.
+
+    Argo CD deletes in the foreground. Until that has ended, the pool buys nothing and cannot be created again. So it
+    must not wait for a node that its data keeps, nor for a drain that may need a node of that very pool.
+    """
+    actions = list[UnblockPoolDeletion]()
+    for claim in cluster.snapshot.claims:
+        pool = cluster.pool_of(claim)
+        if not claim.blocks_pool_deletion or claim.meta.deleted_at is None:
+            continue
+        if pool is None or pool.meta.deleted_at is None or pool.meta.uid != claim.pool_uid:
+            continue
+        if claim.node_name in cluster.kept or cluster.snapshot.now >= claim.meta.deleted_at + patience(cluster):
+            reason = Reason(POOL_DELETED, f"the deletion of NodePool {pool.name} does not wait for {claim.name}")
+            actions.append(UnblockPoolDeletion(reason, target(claim.meta), target(pool.meta)))
+    return tuple(actions)
