@@ -15,6 +15,7 @@ from agent.core.disruption.candidates import Candidate, idle_since
 from agent.core.disruption.holds import held_by_time
 from agent.core.lifecycle import claims, delays
 from agent.core.lifecycle.conditions import INFORMING, ready
+from agent.core.lifecycle.data_records import record_update
 from agent.core.lifecycle.startup import first_pod_condition
 from agent.model import names
 from agent.model.actions import AddFinalizer, StampClaim, WriteClaimStatus
@@ -35,7 +36,7 @@ def claim_writes(snapshot: Snapshot) -> tuple[AddFinalizer | StampClaim | WriteC
 
 
 def _due_writes(cluster: ClusterState) -> Iterator[AddFinalizer | StampClaim | WriteClaimStatus]:
-    """Yield a write for each missing finalizer or former hash, then for each claim with outdated conditions.
+    """Yield a write for each missing finalizer, outdated record of data or former hash, then for conditions.
 
     Claims with an action still in progress are skipped.
     """
@@ -44,6 +45,8 @@ def _due_writes(cluster: ClusterState) -> Iterator[AddFinalizer | StampClaim | W
         if claim.meta.deleted_at is None and names.TERMINATION_FINALIZER not in claim.meta.finalizers:
             reason = Reason("StatusChanged", f"NodeClaim {claim.name} lacks {names.TERMINATION_FINALIZER}")
             yield AddFinalizer(reason, target(claim.meta))
+        elif (update := record_update(cluster, claim)) is not None:
+            yield update
         elif not claim.is_leaving and (hashes := _current_hashes(cluster, claim)):
             reason = Reason("StatusChanged", f"NodeClaim {claim.name} has hashes of {names.FORMER_HASH_VERSION}")
             yield StampClaim(reason, target(claim.meta), hashes)

@@ -159,6 +159,7 @@ class ClusterState(msgspec.Struct, frozen=True):
                 snapshot.storage_classes,
                 bound,
                 workloads=snapshot.workloads,
+                node_claims=snapshot.claims,
             ),
             untagged={m.id: m for m in snapshot.machines or () if m.alive and missing_tags(m, snapshot.cluster)},
         )

@@ -20,6 +20,7 @@ from agent.core.disruption.recent_moves import evicted_requests, failed_moves, m
 from agent.core.health import UNHEALTHY
 from agent.core.lifecycle import (
     claims,
+    data_records,
     fixed_drains,
     launch_backoff,
     load_balancers,
@@ -130,6 +131,7 @@ def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
             *(notice for step in steps.values() for notice in step.notices),
             *swept.notices,
             *parts.run("nodes without a NodeClaim", (), orphans.stray_nodes, cluster),
+            *parts.run("unused data", (), data_records.notices, cluster),
             *parts.run("faults of manifests", (), node_pools.notices, cluster),
             *parts.run("target groups", (), target_registration.notices, cluster),
             *parts.run("serving certificates", (), serving_notices, cluster),

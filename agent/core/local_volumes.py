@@ -1,17 +1,24 @@
-"""Finds the data that is, or may be, on the disks of nodes. It is the one list for Joinery's nodes and fixed ones."""
+"""Finds the data that is, or may be, on the disks of nodes. It is the one list for Joinery's nodes and fixed ones.
+
+Some data shows only by the pod that uses it, and Kubernetes deletes the pods of a node that is away for five minutes.
+So such data is recorded on the node's claim, and counts from then on, until a person gives it up.
+"""
 
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.constraints import Requirement
-from agent.model.kubernetes import Node, Pod, Workload
+from agent.model.kubernetes import Node, NodeClaim, Pod, Workload
 from agent.model.labels import DECIDED
 from agent.model.names import NodeName, PodKey
+from agent.model.times import parse_time
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
 
 
@@ -57,6 +64,10 @@ class LocalVolume(msgspec.Struct, frozen=True):
     """``namespace/name`` of its claim, if a pod that uses the claim can run only on this node."""
     is_disposable: bool = False
     """Whether its claim or its StorageClass says that the data may be lost."""
+    record: str = ""
+    """Its key in the claim's annotation joinery.sh/data. Empty: it is not to be recorded."""
+    is_unused: bool = False
+    """Whether only that record shows it, and no pod any more."""
 
 
 def local_volumes(
@@ -67,12 +78,13 @@ def local_volumes(
     pods: Sequence[Pod] = (),
     *,
     workloads: Mapping[str, Workload] | None = None,
+    node_claims: Sequence[NodeClaim] = (),
 ) -> dict[NodeName, list[LocalVolume]]:
     """Return the data of each node that has any.
 
     A bound volume is on the nodes that its affinity names, or on the fixed node that is its NFS server. Otherwise a
     folder is where its pods are, and a volume of ``NODE_STORAGE`` may be wherever that storage runs. Pods also write to
-    folders without a claim.
+    folders without a claim. The ``node_claims`` add the data that their records name.
     """
     by_name = {volume.meta.name: volume for volume in volumes}
     disposable = {one.meta.name for one in classes if one.is_disposable}
@@ -94,20 +106,114 @@ def local_volumes(
             continue
         if (server := at_address.get(_host(volume.nfs_server))) is not None:
             data = _of_claim(claim)
-            found[server].append(msgspec.structs.replace(data, where=f"{data.where}, and is served by NFS"))
+            found[server].append(replace(data, where=f"{data.where}, and is served by NFS"))
         elif volume.host_folder:
-            host_paths[claim.meta.namespace, claim.meta.name] = _of_claim(claim)
+            host_paths[claim.meta.namespace, claim.meta.name] = replace(_of_claim(claim), record=f"claim:{_key(claim)}")
         elif volume.driver in NODE_STORAGE:
             copied.setdefault(volume.driver, claim)
     node_named = {node.name: node for node in nodes}
     lasting = with_lasting_folder(pods, workloads or {})
+    records = {node_claim.node_name: recorded_data(node_claim) for node_claim in node_claims}
+    writers = [pod for pod in pods if pod.host_folder and not pod.goes_with_node]
+    recorded = {pod.key for pod in writers if _folder_record(pod) in records.get(pod.node_name, ())}
+    folders = _Folders(lasting, recorded | _with_sure_folder(writers, lasting, workloads or {}))
     for pod in pods:
         may_have_data = pod.host_folder or (host_paths and pod.claims) or copied
         if may_have_data and pod.node_name is not None and pod.node_name in node_named:
-            for data in _of_pod(pod, node_named[pod.node_name], host_paths, copied, lasting):
+            for data in _of_pod(pod, node_named[pod.node_name], host_paths, copied, folders):
                 if data not in found[pod.node_name]:
                     found[pod.node_name].append(data)
-    return dict(found)
+
+    given_up = {(pod.node_name, _folder_record(pod)) for pod in writers if _gives_folder_up(pod)}
+    for node_claim in node_claims:
+        node = node_named.get(node_claim.node_name or NodeName(""))
+        if node is None or node.meta.annotations.get(names.DISPOSABLE) == "true":
+            continue
+        for record in records[node.name]:
+            is_shown = any(data.record == record for data in found[node.name])
+            if not is_shown and (node.name, record) not in given_up:
+                found[node.name] += _of_record(record, node_claim, node, host_paths, copied)
+    return {name: there for name, there in found.items() if there}
+
+
+def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
+    """Return the records in the claim's annotation joinery.sh/data, each with the time since which no pod uses it.
+
+    A record is ``folder:NAMESPACE:PATH``, ``claim:NAMESPACE/NAME`` or ``copies:DRIVER``.
+    """
+    text = claim.meta.annotations.get(names.SEEN_DATA)
+    if not text:
+        return {}
+    try:
+        written = msgspec.json.decode(text, type=dict[str, str | None])
+    except msgspec.DecodeError:
+        return {"unreadable": None}  # there was data, and nobody has given it up
+    return {record: parse_time(since or "") for record, since in written.items()}
+
+
+def _of_record(
+    record: str,
+    claim: NodeClaim,
+    node: Node,
+    host_paths: Mapping[tuple[str, str], LocalVolume],
+    copied: Mapping[str, VolumeClaim],
+) -> Iterator[LocalVolume]:
+    """Yield the data that a record names, unless its PersistentVolumeClaims are gone or marked as disposable."""
+    kind, _, subject = record.partition(":")
+    way_out = f"to give that up for good: kubectl annotate nodeclaim {claim.name} {names.SEEN_DATA}-"
+    data: LocalVolume | None
+    if kind == "claim":
+        namespace, _, name = subject.partition("/")
+        data = host_paths.get((namespace, name))
+    elif kind == "copies":
+        data = _of_storage(subject, copied[subject], node) if subject in copied else None
+    elif kind == "folder":
+        namespace, _, folder = subject.partition(":")
+        data = LocalVolume(f"Node {node.name}", f"a pod of namespace {namespace} wrote to {folder} on its disk", "")
+    else:
+        data = LocalVolume(f"Node {node.name}", f"the annotation {names.SEEN_DATA} of its NodeClaim names data", "")
+    if data is not None:
+        yield replace(data, way_out=way_out, record=record, is_unused=True)
+
+
+class _Folders(NamedTuple):
+    """The pods whose hostPath folder is data on a node of Joinery's."""
+
+    lasting: Collection[PodKey]
+    sure: Collection[PodKey]
+    """Those of them for which that is recorded."""
+
+
+def _with_sure_folder(
+    pods: Sequence[Pod], lasting: Collection[PodKey], workloads: Mapping[str, Workload]
+) -> set[PodKey]:
+    """Return the ``lasting`` pods whose folder is to be recorded, and so keeps the node even after the pod.
+
+    Replicas look like single ones for a moment while their Deployment is scaled down, rolled out or deleted. That must
+    not keep their nodes for good.
+    """
+    writing = [pod for pod in pods if pod.host_folder and not pod.is_finished]
+    siblings = Counter(pod.owner_uid for pod in writing if pod.owner_uid)
+    found = set[PodKey]()
+    for pod in writing:
+        if pod.key not in lasting or pod.phase != "Running":
+            continue
+        is_alone = siblings[pod.owner_uid] <= 1 and pod.meta.deleted_at is None
+        # ``workloads`` lacks a ReplicaSet that wants no pods. It is empty if workloads cannot be read.
+        is_retired = pod.owner_kind == "ReplicaSet" and bool(workloads) and pod.owner_uid not in workloads
+        if pod.owner_kind == "StatefulSet" or (is_alone and not is_retired):
+            found.add(pod.key)
+    return found
+
+
+def _folder_record(pod: Pod) -> str:
+    return f"folder:{pod.meta.namespace}:{pod.host_folder}"
+
+
+def _gives_folder_up(pod: Pod) -> bool:
+    """Return whether an annotation of the pod says that its hostPath folder may be lost."""
+    is_safe_to_evict = pod.meta.annotations.get(names.SAFE_TO_EVICT) == "true" and pod.owner_kind != "StatefulSet"
+    return is_safe_to_evict or pod.meta.annotations.get(names.DISPOSABLE) == "true"
 
 
 def with_lasting_folder(pods: Sequence[Pod], workloads: Mapping[str, Workload]) -> set[PodKey]:
@@ -121,12 +227,10 @@ def with_lasting_folder(pods: Sequence[Pod], workloads: Mapping[str, Workload]) 
     replicas = Counter(pod.owner_uid for pod in writing if pod.owner_uid and pod.meta.deleted_at is None)
     found = set[PodKey]()
     for pod in writing:
-        said = pod.meta.annotations
         owner = workloads.get(pod.owner_uid)
         wanted = workloads.get(owner.owner_uid, owner).replicas if owner is not None else replicas[pod.owner_uid]
         is_single = pod.restart_policy == "Always" and wanted <= 1
-        has_data = pod.owner_kind == "StatefulSet" or (is_single and said.get(names.SAFE_TO_EVICT) != "true")
-        if has_data and said.get(names.DISPOSABLE) != "true":
+        if (is_single or pod.owner_kind == "StatefulSet") and not _gives_folder_up(pod):
             found.add(pod.key)
     return found
 
@@ -164,33 +268,45 @@ def _of_pod(
     node: Node,
     host_paths: Mapping[tuple[str, str], LocalVolume],
     copied: Mapping[str, VolumeClaim],
-    lasting: Collection[PodKey],
+    folders: _Folders,
 ) -> Iterator[LocalVolume]:
     """Yield the data that a pod shows to be on its node.
 
     ``host_paths`` has the volumes that are folders by namespace and claim, and ``copied`` one claim for each driver of
-    ``NODE_STORAGE`` that is in use. On Joinery's nodes only the folders of the ``lasting`` pods count. On fixed nodes
-    those of finished pods count too, such as last night's backup.
+    ``NODE_STORAGE`` that is in use. On Joinery's nodes only the lasting ``folders`` count. On fixed nodes those of
+    finished pods count too, such as last night's backup.
     """
+    if node.meta.annotations.get(names.DISPOSABLE) == "true":
+        return
     for driver, claim in copied.items():
-        storage = NODE_STORAGE[driver]
-        if storage.runs_in(pod) and node.meta.annotations.get(names.DISPOSABLE) != "true":
-            yield LocalVolume(
-                f"PersistentVolumeClaim {_key(claim)}",
-                f"{storage.name} may keep the only copy of a volume on its disks, such as that of {_key(claim)}",
-                f"once {storage.name} has none there: kubectl annotate node {node.name} {names.DISPOSABLE}=true",
-            )
+        if NODE_STORAGE[driver].runs_in(pod):
+            yield _of_storage(driver, claim, node)
     if pod.goes_with_node:
         return
     for name in pod.claims:
         if (data := host_paths.get((pod.meta.namespace, name))) is not None:
             yield data
-    is_lasting = pod.key in lasting or names.NODEPOOL not in node.meta.labels
+    is_lasting = pod.key in folders.lasting or names.NODEPOOL not in node.meta.labels
     if pod.host_folder and is_lasting and pod.meta.annotations.get(names.DISPOSABLE) != "true":
-        annotate = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.DISPOSABLE}=true"
-        where = f"pod {pod.key} writes to {pod.host_folder} on its disk"
-        way_out = f"to give that up: {annotate} (for its successors, annotate its template too)"
-        yield LocalVolume(f"Pod {pod.key}", where, way_out)
+        yield _of_folder(pod, _folder_record(pod) if pod.key in folders.sure else "")
+
+
+def _of_folder(pod: Pod, record: str) -> LocalVolume:
+    annotate = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.DISPOSABLE}=true"
+    where = f"pod {pod.key} writes to {pod.host_folder} on its disk"
+    way_out = f"to give that up: {annotate} (for its successors, annotate its template too)"
+    return LocalVolume(f"Pod {pod.key}", where, way_out, record=record)
+
+
+def _of_storage(driver: str, example: VolumeClaim, node: Node) -> LocalVolume:
+    """Return the copies that a driver of ``NODE_STORAGE`` may keep on the node."""
+    storage = NODE_STORAGE[driver]
+    return LocalVolume(
+        f"PersistentVolumeClaim {_key(example)}",
+        f"{storage.name} may keep the only copy of a volume on its disks, such as that of {_key(example)}",
+        f"once {storage.name} has none there: kubectl annotate node {node.name} {names.DISPOSABLE}=true",
+        record=f"copies:{driver}",
+    )
 
 
 class _NodesByLabel:

@@ -319,7 +319,7 @@ class Interruptions:
             return ""
         context = self._context
         kinds = (PODS, BUDGETS, VOLUMES, VOLUME_CLAIMS, STORAGE_CLASSES)
-        objects: dict[str, Any] = {kind.field: context.cache.items(kind.key) for kind in kinds}
+        objects: dict[str, Any] = {kind.field: context.cache.items(kind.key) for kind in kinds} | {"claims": (claim,)}
         seen = Snapshot(
             context.clock(), context.cluster, self._settings.for_decisions, nodes=context.cache.items(NODES), **objects
         )

@@ -208,7 +208,7 @@ class WriteClaimStatus(Act, frozen=True, gc=False, omit_defaults=True, tag="writ
 
 
 class StampClaim(Act, frozen=True, gc=False, omit_defaults=True, tag="stampClaim"):
-    """Replace a claim's hashes of the former version with the current ones, since its node has not drifted."""
+    """Set annotations of a claim: its record of data, or hashes of the current version in place of former ones."""
 
     claim: Target
     annotations: dict[str, str]

@@ -100,8 +100,10 @@ POD_TEMPLATE_HASH: Final = "pod-template-hash"
 DISPOSABLE: Final = "joinery.sh/disposable"
 """On a PersistentVolumeClaim, a StorageClass or a pod: ``true`` if its data may be lost with a node.
 
-On a Node: it has no copy that LINSTOR or Mayastor needs.
+On a Node: its hostPath folders may be lost, and it has no copy that LINSTOR or Mayastor needs.
 """
+SEEN_DATA: Final = "joinery.sh/data"
+"""On a NodeClaim: the data that pods have shown to be on its node, in JSON. Removing it gives up what no pod uses."""
 POD_ANNOTATIONS: Final = frozenset(
     {DO_NOT_DISRUPT, DO_NOT_EVICT, DO_NOT_CONSOLIDATE, SAFE_TO_EVICT, SCALE_DOWN_DISABLED, DELETION_COST}
 ) | {DISRUPTION_COST, INDEX_FAILURES, DAEMONSET_POD, HAND_OVER, HANDED_OVER, DISPOSABLE}

@@ -50,6 +50,8 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
 def _kept_for_long(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
     """Return a warning if the node should have gone long ago, and is not kept on purpose; else None."""
     name = candidate.node.name
+    if any(data.is_unused for data in cluster.local_volumes.get(name, ())):
+        return None  # ``data_records`` has warned of it from the start
     started = min(filter(None, (pod.started_at for pod in candidate.unfinished)), default=None)
     due = _due(cluster, candidate, started)
     if due is None:

@@ -79,7 +79,7 @@ def stamp_pool_hash(context: EffectContext, action: WritePoolStatus) -> None:
 
 @effect
 def stamp_claim(context: EffectContext, action: StampClaim) -> None:
-    """Annotate the claim with hashes of the current version, unless it is gone."""
+    """Annotate the claim, unless it is gone."""
     with suppress(kube.NotFound):
         body = {"metadata": {"annotations": action.annotations}}
         context.cache.wrote(CLAIMS, context.api.merge_patch(paths.node_claims(action.claim.name), body))
