@@ -101,7 +101,7 @@ class TemplateContent(msgspec.Struct, frozen=True):
     dedicated: bool | UnsetType = UNSET
     """Whether instances run on hardware that no other account uses."""
     stops: bool | UnsetType = UNSET
-    """Whether instances stop when they power off, as builders do. Unset: they terminate."""
+    """Whether instances stop when they power off. Unset: they terminate."""
     key_name: str | UnsetType = UNSET
     """The name of the key pair for SSH."""
 
@@ -152,6 +152,17 @@ def template_content(
         network_interfaces=network_interfaces(spec) or UNSET,
         placement_group=resolved.placement_group.id if resolved.placement_group is not None else UNSET,
     )
+
+
+def for_capacity_type(content: TemplateContent, capacity_type: str) -> TemplateContent:
+    """Return the content for a node of this capacity type. Where EC2 allows it, a node stops when it powers off.
+
+    `sudo poweroff` must not destroy a disk with data. The daemon terminates stopped instances that have none, such as
+    those that failed to join. A spot instance of a fleet cannot stop, and other markets are treated like spot.
+    """
+    if capacity_type == "spot" or content.market:
+        return content
+    return msgspec.structs.replace(content, stops=True)
 
 
 def _disk_from_manifest(mapping: BlockDeviceMapping) -> Disk:
@@ -287,10 +298,7 @@ class Templates:
 
 
 def launch_template_data(content: TemplateContent) -> "RequestLaunchTemplateDataTypeDef":
-    """Return the ``LaunchTemplateData`` parameter of CreateLaunchTemplate.
-
-    Nodes are set to terminate when they power off. An instance that fails to join thus stops costing money.
-    """
+    """Return the ``LaunchTemplateData`` parameter of CreateLaunchTemplate."""
     data: RequestLaunchTemplateDataTypeDef = {
         "ImageId": content.image_id,
         "UserData": base64.b64encode(content.user_data.encode()).decode(),

@@ -15,7 +15,7 @@ from msgspec import UNSET
 from agent.aws.classes import ResolvedClass, Resolver
 from agent.aws.errors import AwsError, Invalid
 from agent.aws.images import ami_statuses
-from agent.aws.templates import TemplateContent, template_content
+from agent.aws.templates import TemplateContent, for_capacity_type, template_content
 from agent.core.windows import window_open
 from agent.join import ecr
 from agent.join.errors import TemplateFault
@@ -177,8 +177,12 @@ class Classes:
         """Return the hashes of the launch templates that the classes use now, including those for reservations."""
         with self._lock:
             held = [(h.content, h.resolved.reservations) for h in self._by_name.values() if h.content is not None]
-        own = {content.hash for content, _ in held}
-        return frozenset(own | {_with_reservation(content, r.id, found).hash for content, found in held for r in found})
+        used = list[TemplateContent]()
+        for content, reservations in held:
+            used += [for_capacity_type(content, "spot"), for_capacity_type(content, "on-demand")]
+            for reservation in reservations:
+                used.append(for_capacity_type(_with_reservation(content, reservation.id, reservations), "reserved"))
+        return frozenset(content.hash for content in used)
 
     def models(self) -> tuple[NodeClass, ...]:
         """Return every class with its resolved values, sorted by name.

@@ -12,7 +12,14 @@ from agent.aws.errors import FREE_PLAN, AwsError, CapacityUnavailable, Denied, I
 from agent.aws.fleet import fleet_request
 from agent.aws.offline import types_of_class
 from agent.aws.shipped import price_table
-from agent.aws.templates import VERSION, TemplateContent, Templates, launch_template_data, template_content
+from agent.aws.templates import (
+    VERSION,
+    TemplateContent,
+    Templates,
+    for_capacity_type,
+    launch_template_data,
+    template_content,
+)
 from agent.core.provisioning.offerings import BASE_RESOURCES, OfferingIndex, Sources
 from agent.core.scheduling.offerings import Candidates, best_subnets, overrides
 from agent.join.errors import TemplateFault
@@ -127,7 +134,7 @@ def _dry_run_launch(
         return
     offering = bought.overrides[0] if bought.overrides else _small_offering(resolved)
     own: list[TagTypeDef] = [{"Key": key, "Value": value} for key, value in spec.tags.items()]
-    request = _run_instances_request(content, offering, [*tags, *own])
+    request = _run_instances_request(for_capacity_type(content, bought.capacity_type), offering, [*tags, *own])
     if bought.capacity_type == "spot":
         request["InstanceMarketOptions"] = {"MarketType": "spot"}
     ec2 = site.session.once()

@@ -250,7 +250,8 @@ class Trial:
             if machine is not None:
                 self._launched_at, seen.instance_pending = machine.launched_at, machine.state == "pending"
             # The daemon terminates the instance of a claim that has failed for another reason.
-            if machine is not None and not machine.alive and not (seen.claim_gone and _was_ended_by_user(machine)):
+            is_off = machine is not None and machine.state not in {"pending", "running"}
+            if machine is not None and is_off and not (seen.claim_gone and _was_ended_by_user(machine)):
                 seen.instance_end = f"is {machine.state} ({machine.state_reason or 'EC2 gives no reason'})"
             seen.console, seen.console_error = self._ec2.console_output(seen.instance) or seen.console, ""
         except AwsError as error:

@@ -291,9 +291,10 @@ def _why_ended(cluster: ClusterState, claim: NodeClaim) -> Reason:
     """Return why the claim's node ended early, quoting EC2 where possible."""
     machine = cluster.machine_of(claim)
     instance = machine.id if machine is not None else (claim.provider_id or "").rpartition("/")[2]
-    if machine is not None and not machine.alive:
+    if machine is not None and machine.state not in {"pending", "running"}:
+        what = "has stopped" if machine.alive else "was terminated"
         cause = f" ({machine.state_reason})" if machine.state_reason else ""
-        return Reason("InstanceGone", f"instance {instance} was terminated{cause}")
+        return Reason("InstanceGone", f"instance {instance} {what}{cause}")
     if claim.interruption is not None:
         return Reason("Interrupted", f"EC2 gave notice that it takes instance {instance} back")
     if not claim.is_true("Registered"):

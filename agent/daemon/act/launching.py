@@ -14,7 +14,7 @@ from agent import wire
 from agent.aws import errors as aws
 from agent.aws import fleet
 from agent.aws.fleet import FleetAnswer, FleetError, LaunchedInstance, client_token, offerings_to_leave_out
-from agent.aws.templates import TemplateContent, interfaces_with_efa
+from agent.aws.templates import TemplateContent, for_capacity_type, interfaces_with_efa
 from agent.core.backoffs import doubled
 from agent.core.lifecycle.conditions import with_ready
 from agent.daemon.act.registry import EffectContext, effect
@@ -187,6 +187,7 @@ def _buy(
     kubelet = candidates[0].kubelet if candidates else ()
     candidates = tuple(msgspec.structs.replace(one, kubelet=()) for one in candidates if one.kubelet == kubelet)
     content = _with_claim_needs(context.blueprint(attempt.node_class, attempt.reservation, kubelet), claim)
+    content = for_capacity_type(content, capacity_type)
     try:
         template_id, version = ensure_template(context, content)
     except aws.AwsError as error:
