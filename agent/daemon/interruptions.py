@@ -315,8 +315,10 @@ class Interruptions:
         """Return why the node stays despite the notice, or "" if it goes."""
         if found.kind == "impaired" and health.is_exempt(claim, node):
             return f'it is annotated {names.DO_NOT_REPAIR}: "true"'
-        if node is None or found.kind not in {"state", "impaired"} or claim.meta.deleted_at is not None:
+        if found.kind not in {"state", "impaired"} or claim.meta.deleted_at is not None:
             return ""
+        if node is None:
+            return "it was adopted" if claim.is_adopted_without_node else ""
         context = self._context
         kinds = (PODS, BUDGETS, VOLUMES, VOLUME_CLAIMS, STORAGE_CLASSES)
         objects: dict[str, Any] = {kind.field: context.cache.items(kind.key) for kind in kinds} | {"claims": (claim,)}

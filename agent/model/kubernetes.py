@@ -297,6 +297,11 @@ class NodeClaim(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return max(self.requests.amount(names.EFA), self.requests.amount(DEVICES + names.EFA_DRIVER))
 
     @property
+    def is_adopted_without_node(self) -> bool:
+        """Whether it was rebuilt for an instance whose node has not registered, as by `joinery adopt`."""
+        return names.ADOPT in self.meta.annotations and not self.is_true("Registered")
+
+    @property
     def is_trial(self) -> bool:
         """Whether `joinery try` created it. Such a node serves no pods, and says nothing about the pool's health."""
         return names.TRIAL in self.meta.annotations

@@ -81,6 +81,7 @@ _TITLES: Final = {
     "JoinFailed": "nodes of {kind} {name} do not join",
     "NodeImpersonation": "node {name} is an impostor",
     "SweepBrake": "instances without a NodeClaim wait for your decision",
+    "NodeMissing": "the adopted instance of {kind} {name} has no node",
     "FailedDraining": "node {name} cannot be drained",
     "MoveHalted": "the move of pod {name} and its replicas has halted",
     "TargetGroupUnreadable": "a target group of {kind} {name} cannot be read",
@@ -350,6 +351,8 @@ def _slow_node_troubles(cluster: ClusterState, plan: Plan, nodes: Iterable[Fleet
         if node.phase not in USUAL_TIMES or node.since is None or now - node.since < USUAL_TIMES[node.phase]:
             continue
         claim, lasted = cluster.claim[ClaimName(node.node_claim)], duration((now - node.since).total_seconds())
+        if claim.is_adopted_without_node and cluster.node_of(claim) is None:
+            continue  # NodeMissing says what it needs
         answer = plan.memory.answers.get(claim.uid)
         if node.phase == "Launching":
             if answer is None or answer.capacity:

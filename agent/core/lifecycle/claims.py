@@ -16,9 +16,10 @@ from agent.core.cluster import ClusterState, missing_tags, target
 from agent.core.departures import INTERRUPTED
 from agent.core.lifecycle.failed_joins import avoided
 from agent.core.lifecycle.opening import awaited_pods, cordoned_until
+from agent.core.scheduling.existing_nodes import awaits_reboot
 from agent.core.scheduling.offerings import overrides
 from agent.core.scheduling.pods import is_reschedulable
-from agent.core.scheduling.taints import NEVER_READY, is_ephemeral
+from agent.core.scheduling.taints import NEVER_READY, REJOINS_WITHIN, is_ephemeral
 from agent.model import names
 from agent.model.actions import (
     Action,
@@ -79,6 +80,10 @@ def next_step(cluster: ClusterState, claim: NodeClaim) -> Step:
 def _launched_step(cluster: ClusterState, claim: NodeClaim, machine: Machine | None) -> Step:
     """Return the next step of a claim that has a provider ID. ``machine`` is its instance, if EC2 lists it."""
     node = cluster.node_of(claim)
+    if claim.is_adopted_without_node and node is None and claim.interruption is None:
+        is_stopped = machine is not None and machine.state == "stopped"
+        if is_stopped or not _is_gone(cluster, claim, machine):
+            return _rejoin_step(cluster, claim, is_stopped=is_stopped)
     if _is_gone(cluster, claim, machine):
         return _give_up(claim, "InstanceGone", _gone_sentence(claim, machine))
     if claim.interruption is not None and not (claim.is_true("Initialized") and claim.pool in cluster.pool):
@@ -97,6 +102,25 @@ def _launched_step(cluster: ClusterState, claim: NodeClaim, machine: Machine | N
             claim, health.UNHEALTHY, f"node {node.name} {problem}, before the pods came that it was booked for"
         )
     return _relabel_after_reservation(claim, node, machine)
+
+
+def _rejoin_step(cluster: ClusterState, claim: NodeClaim, *, is_stopped: bool) -> Step:
+    """Return the step for an adopted instance without a Node. It is kept, and a person is told what it needs.
+
+    A backup of etcd lacks the Nodes of newer instances, and a kubelet registers only when it starts.
+    """
+    now = cluster.snapshot.now
+    if not awaits_reboot(claim, now):
+        return Step(next_at=(claim.meta.created_at or now) + REJOINS_WITHIN)
+    instance = claim.meta.annotations[names.ADOPT]
+    command = "start-instances" if is_stopped else "reboot-instances"
+    sentence = (
+        f"instance {instance} was adopted, but has no Node until its kubelet starts again: aws ec2 {command} --region "
+        f"{cluster.snapshot.cluster.region} --instance-ids {instance}. It then goes once it is empty, unless you "
+        f"first run: kubectl annotate nodeclaim {claim.name} {names.DO_NOT_DISRUPT}=true. To terminate it with its "
+        f"disks: kubectl delete nodeclaim {claim.name}"
+    )
+    return Step(notices=(Notice("NodeClaim", claim.name, Reason("NodeMissing", sentence), uid=claim.uid),))
 
 
 def intent_of(claim: NodeClaim) -> LaunchRequest | None:

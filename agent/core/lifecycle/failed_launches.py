@@ -74,9 +74,9 @@ def _was_steady(cluster: ClusterState, claim: NodeClaim, ended_at: datetime) -> 
     ready = ready_since(claim)
     if ready is not None:
         return ended_at - ready >= STEADY
-    # A rebuilt claim can end before it records that its node has long been ready.
+    # A rebuilt claim can end before it records that its node has long been ready, or the Node was lost too.
     node = cluster.node_of(claim)
-    return names.ADOPT in claim.meta.annotations and node is not None and names.INITIALIZED in node.meta.labels
+    return names.ADOPT in claim.meta.annotations and (node is None or names.INITIALIZED in node.meta.labels)
 
 
 def ready_since(claim: NodeClaim) -> datetime | None:

@@ -18,6 +18,7 @@ from agent.core.scheduling.preferences import Level
 from agent.core.scheduling.requirements import Requirements, ValueSet, normalized_labels, type_labels
 from agent.core.scheduling.taints import (
     NEVER_READY,
+    REJOINS_WITHIN,
     UNSCHEDULABLE,
     booking_of,
     booking_taint,
@@ -170,7 +171,7 @@ def existing_nodes(
         if state_node.node is not None:
             pods = running.get(state_node.node.name, ())
             node = _from_node(state_node.node, state_node.claim, pods, daemons, inputs.now)
-        elif state_node.claim is not None:
+        elif state_node.claim is not None and not awaits_reboot(state_node.claim, inputs.now):
             node = _from_claim(state_node.claim, inputs.instance_types.get(state_node.claim.node_class, ()), daemons)
         else:
             continue
@@ -180,6 +181,11 @@ def existing_nodes(
         types = inputs.instance_types.get(launch.draft.node_class, ())
         existing.append(_from_launch(launch, inputs.now, types, daemons))
     return tuple(sorted(existing, key=lambda n: (not n.initialized, not n.is_node, not n.is_booked, n.name)))
+
+
+def awaits_reboot(claim: NodeClaim, now: datetime) -> bool:
+    """Return whether the claim's instance was adopted and has not joined since, so that pods must not wait for it."""
+    return claim.is_adopted_without_node and now - (claim.meta.created_at or now) >= REJOINS_WITHIN
 
 
 def _from_node(

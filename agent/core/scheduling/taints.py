@@ -38,6 +38,8 @@ _STARTUP_SUFFIXES: Final = ("/agent-not-ready", "cni.istio.io/not-ready")
 
 STARTING: Final = timedelta(minutes=15)
 """How long after it has joined a node may still be waiting for an agent to remove a startup taint."""
+REJOINS_WITHIN: Final = timedelta(minutes=5)
+"""An adopted instance that has no node after this long is not just booting, and needs a person."""
 NEVER_READY: Final = timedelta(minutes=30)
 """How long a joined node may take to become ready. A network plugin that is missing by then hardly ever starts."""
 
