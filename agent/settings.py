@@ -172,6 +172,9 @@ class Settings(Written):
     whose instance fails EC2's status checks."""
     repair_ignored_conditions: tuple[NonEmpty, ...] = ()
     """Types of node conditions for which no node is replaced, such as ReadonlyFilesystem."""
+    other_clusters: tuple[NonEmpty, ...] = ()
+    """The UIDs of other clusters in this account and region that have the same clusterName, as in their instances' tag
+    joinery.sh/cluster-uid. Their instances are not reported as left over from an earlier cluster."""
     terminate_first: Flag = True
     """Whether a drifted, expired or unhealthy node is terminated before its replacement is launched if the replacement
     needs its place: in a full capacity reservation, or in a static pool at its limit. If false, the node stays."""
@@ -267,6 +270,7 @@ class Settings(Written):
             move_again_after_seconds=self.move_again_after_seconds,
             repair=self.repair,
             repair_ignored_conditions=self.repair_ignored_conditions,
+            other_clusters=self.other_clusters,
             terminate_first=self.terminate_first,
             node_pods=tuple(PodMatch(rule.owner_kind or "", rule.labels) for rule in self.node_pods),
             server_pods=tuple(PodMatch(rule.owner_kind or "", rule.labels) for rule in self.server_pods),

@@ -12,6 +12,7 @@ import click
 from agent import wire
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
+from agent.aws.leftovers import priced_leftovers
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.leading import note_if_no_leader
@@ -83,17 +84,21 @@ def _connect(settings: str, kubeconfig: str | None) -> Iterator[tuple[Settings, 
 
 
 def _find_orphans(api: KubeApi, settings: Settings) -> tuple[Machine, ...]:
-    """Return Joinery's live instances that have no NodeClaim, by the same rule that the daemon uses."""
+    """Return Joinery's live instances that have no NodeClaim, by the same rule that the daemon uses.
+
+    Prints those of earlier clusters of this name, which neither command touches.
+    """
     cluster = Cluster(settings.cluster_name, wire.uid(api.get(paths.namespaces("kube-system"))), settings.region)
     claims = tuple(claim for page in api.pages(paths.node_claims()) for claim in wire.node_claims(page))
     session = aws_session(settings)
     try:
         machines = Ec2(session, cluster.name, cluster.uid).machines()
+        snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=claims, machines=machines)
+        for problem, remedy in priced_leftovers(session, snapshot):
+            click.echo(f"{problem}; this command leaves them alone\n{remedy}\n\nin this cluster:")
     finally:
         session.close()
-    return homeless(
-        ClusterState.of(Snapshot(utc_now(), cluster, settings.for_decisions, claims=claims, machines=machines))
-    )
+    return homeless(ClusterState.of(snapshot))
 
 
 def _print_orphans(machines: tuple[Machine, ...], what: str) -> None:

@@ -21,6 +21,7 @@ from agent.core.health import UNHEALTHY
 from agent.core.lifecycle import (
     claims,
     data_records,
+    earlier_clusters,
     fixed_drains,
     launch_backoff,
     load_balancers,
@@ -131,6 +132,7 @@ def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
             *(notice for step in steps.values() for notice in step.notices),
             *swept.notices,
             *parts.run("nodes without a NodeClaim", (), orphans.stray_nodes, cluster),
+            *parts.run("earlier clusters", (), earlier_clusters.notices, snapshot),
             *parts.run("unused data", (), data_records.notices, cluster),
             *parts.run("faults of manifests", (), node_pools.notices, cluster),
             *parts.run("target groups", (), target_registration.notices, cluster),

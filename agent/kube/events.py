@@ -36,6 +36,7 @@ SLOW: Final[frozenset[ReasonCode]] = frozenset(
         "Unconsolidatable",
         "Paused",
         "SweepBrake",
+        "EarlierCluster",
         "NodeMissing",
         "NodePoolNotReady",
         "NodeClassNotReady",

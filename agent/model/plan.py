@@ -56,6 +56,7 @@ class DecisionSettings(msgspec.Struct, frozen=True, gc=False, omit_defaults=True
     hand_over: bool = False
     hand_over_seconds: int = 600
     load_balancer_seconds: int = 180
+    other_clusters: tuple[str, ...] = ()
 
 
 class Cluster(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -48,6 +48,7 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     ("daemon-rights", simulated.check_caller),
     ("prices", spending.check_prices),
     ("cap", spending.check_cap),
+    ("leftovers", spending.check_earlier_clusters),
     ("token", joining.check_published_token),
     ("token-rights", simulated.check_token_rights),
     (admission.CHECK, admission.check_admission),

@@ -1,9 +1,14 @@
-"""Checks what limits the bill: the cap, and the prices by which it is kept."""
+"""Checks the bill: the cap, the prices by which it is kept, and instances that it does not count."""
 
 from collections.abc import Iterator
 
+from agent import wire
+from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError, Denied, NoCredentials, mapped
+from agent.aws.leftovers import priced_leftovers
 from agent.aws.shipped import price_table, shipped_catalog
+from agent.kube import paths
+from agent.model.plan import Cluster, Snapshot
 from agent.preflight.finding import Finding
 from agent.preflight.site import Site
 from agent.preflight.statements import fix_for
@@ -42,3 +47,15 @@ def check_prices(site: Site) -> Iterator[Finding]:
             yield Finding("prices", "unknown", f"with your credentials, not the daemon's: {error}")
     else:
         yield Finding("prices", "ok", f"the prices of {region} can be read")
+
+
+def check_earlier_clusters(site: Site) -> Iterator[Finding]:
+    """Warn of instances that Joinery launched for an earlier cluster of this name."""
+    settings = site.settings
+    cluster = Cluster(settings.cluster_name, wire.uid(site.api.get(paths.namespaces("kube-system"))), settings.region)
+    machines = Ec2(site.session, cluster.name, cluster.uid).machines()
+    found = priced_leftovers(site.session, Snapshot(site.clock(), cluster, settings.for_decisions, machines=machines))
+    for problem, remedy in found:
+        yield Finding("leftovers", "warn", problem, remedy)
+    if not found:
+        yield Finding("leftovers", "ok", "no instance is left of an earlier cluster of this name")

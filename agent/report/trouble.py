@@ -81,6 +81,7 @@ _TITLES: Final = {
     "JoinFailed": "nodes of {kind} {name} do not join",
     "NodeImpersonation": "node {name} is an impostor",
     "SweepBrake": "instances without a NodeClaim wait for your decision",
+    "EarlierCluster": "instances of an earlier cluster of this name are left",
     "NodeMissing": "the adopted instance of {kind} {name} has no node",
     "FailedDraining": "node {name} cannot be drained",
     "MoveHalted": "the move of pod {name} and its replicas has halted",
