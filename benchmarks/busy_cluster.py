@@ -83,6 +83,12 @@ def _workload(number: int, nodes: list[int]) -> Iterator[Json]:
     kind = "StatefulSet" if number % 10 == 9 else "ReplicaSet"
     requests = {"cpu": f"{100 * (1 + number % 3)}m", "memory": f"{256 * (1 + number % 4)}Mi"}
     spec: Json = {"containers": [{"name": "app", "image": "app", "resources": {"requests": requests}}]}
+    if number % 7 == 5:
+        zonal = {"topologyKey": names.ZONE, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
+        spec["topologySpreadConstraints"] = [zonal | {"labelSelector": selector}]
+    elif number % 7 == 6:
+        apart = {"weight": 1, "podAffinityTerm": {"topologyKey": names.HOSTNAME, "labelSelector": selector}}
+        spec["affinity"] = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [apart]}}
     wanted = {"replicas": len(nodes), "selector": selector, "template": {"metadata": {"labels": labels}, "spec": spec}}
     yield _object("apps/v1", kind, name, namespaced, spec=wanted, status={"replicas": len(nodes)})
 

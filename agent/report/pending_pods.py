@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -122,14 +123,23 @@ def _state(decided: _Decided, pod: Pod) -> State:
 
 def _awaited_end(cluster: ClusterState, pod: Pod, refusal: Refusal) -> str:
     """Return a sentence if the pod came during the drain of a node that must end before it is replaced, else ""."""
-    for departure, node in cluster.once(ClusterState.departures):
-        claim = departure.claim
-        if claim is None or claim.pool is None or departure.since is None or pod.meta.created_at is None:
-            continue
-        limit = scarce_slot(claim, cluster.pool.get(claim.pool))
-        if limit and pod.meta.created_at >= departure.since and claim.pool in dict(refusal.reasons):
-            return f"{limit}, so node {node.name} has to end before its replacement is launched"
+    for pool, since, sentence in cluster.once(_drains_that_go_first):
+        if pod.meta.created_at is not None and pod.meta.created_at >= since and pool in dict(refusal.reasons):
+            return sentence
     return ""
+
+
+def _drains_that_go_first(cluster: ClusterState) -> list[tuple[str, datetime, str]]:
+    """Return pool, beginning and a sentence for each drain whose node must end before it is replaced."""
+    found = list[tuple[str, datetime, str]]()
+    for departure, node in cluster.departures():
+        claim = departure.claim
+        if claim is None or claim.pool is None or departure.since is None:
+            continue
+        if limit := scarce_slot(claim, cluster.pool_of(claim)):
+            sentence = f"{limit}, so node {node.name} has to end before its replacement is launched"
+            found.append((claim.pool, departure.since, sentence))
+    return found
 
 
 def _main_code(refusal: Refusal) -> str:

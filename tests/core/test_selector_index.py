@@ -3,7 +3,7 @@
 import random
 
 from agent.core.scheduling.pods import selects
-from agent.core.scheduling.selector_index import SelectorIndex
+from agent.core.scheduling.selector_index import index_of
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget
 
@@ -22,7 +22,7 @@ def test_the_index_agrees_with_trying_every_selector_in_order():
     for number in range(200):
         selector = tuple(random_requirement(chance) for _ in range(chance.randint(0, 3)))
         budgets.append(PodDisruptionBudget(Meta(f"budget-{number}", chance.choice(NAMESPACES)), selector))
-    index = SelectorIndex(budgets)
+    index = index_of(budgets)
     for _ in range(300):
         labels = {key: chance.choice(VALUES) for key in chance.sample(KEYS, chance.randint(0, 3))}
         pod = Pod(Meta("pod", chance.choice(NAMESPACES), labels=labels))

@@ -9,7 +9,7 @@ from agent.core.lifecycle.draining import Drain, Wait
 from agent.core.lifecycle.places import Places
 from agent.core.lifecycle.termination import pending_detachments
 from agent.core.scheduling.node_fit import fits
-from agent.core.scheduling.pods import displaced
+from agent.core.scheduling.pods import is_reschedulable, needs_place
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import (
@@ -81,7 +81,8 @@ def _open_node_step(cluster: ClusterState, places: Places, node: Node) -> Step:
     reason = Reason(REPLACED, f"node {node.name} is being drained")
     if node.meta.labels[names.REPLACE] != names.WAITING:
         return Step((CordonNode(reason, None, named, cluster.snapshot.now),))
-    placeless = [pod for pod in displaced(cluster) if pod.node_name == node.name and pod.key not in places.ready]
+    moving = filter(is_reschedulable, cluster.pods_on.get(node.name, ()))
+    placeless = [pod for pod in moving if needs_place(cluster, pod) and pod.key not in places.ready]
     if not placeless:
         return Step((RelabelNode(reason, None, named, {names.REPLACE: ""}),))
     why = places.refused.get(placeless[0].key, "it waits for a new node")

@@ -5,7 +5,7 @@ from typing import Final
 
 from agent.core.cluster import ClusterState
 from agent.core.scheduling.pods import is_active
-from agent.core.scheduling.selector_index import SelectorIndex
+from agent.core.scheduling.selector_index import SelectorIndex, index_of
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Service
 from agent.model.target_groups import TargetGroup, group_name
@@ -21,7 +21,7 @@ def services_of(cluster: ClusterState, pod: Pod) -> tuple[Service, ...]:
 
 def _service_index(cluster: ClusterState) -> SelectorIndex[Service]:
     # Unlike a budget, a Service with an empty selector selects no pod.
-    return SelectorIndex(service for service in cluster.snapshot.services if service.selector)
+    return index_of(service for service in cluster.snapshot.services if service.selector)
 
 
 def has_node_ports(cluster: ClusterState) -> bool:

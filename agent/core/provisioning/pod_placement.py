@@ -236,10 +236,8 @@ class PodPlacement(msgspec.Struct):
         """
         group, keys = self.groups[number], self.rules(number, level).keys
         by_values: dict[Values, _Domain] = {}
-        # Without host rules each such node takes at least one pod, so one node per waiting pod is enough.
-        enough = len(self.waiting[number]) if group.hosts[level] is FREE else None
         for values, nodes in self._nodes_for(group.rules, level, keys).items():
-            if holding := list(islice(nodes.holding(group.requests), enough)):
+            if holding := self._first_with_room(number, level, nodes):
                 by_values[values] = _Domain(keys, values, holding[::-1])
         tried = (keys or self._filler_keys(number, level), keys) if self._allows_new_node(number, level, new) else ()
         for topology_keys in tried:
@@ -251,6 +249,24 @@ class PodPlacement(msgspec.Struct):
                         domain = by_values.setdefault(values, _Domain(topology_keys, values, []))
                         domain.new = domain.new or where
         return list(by_values.values())
+
+    def _first_with_room(self, number: int, level: int, nodes: NodeList) -> list[ExistingNode]:
+        """Return the nodes that have room for a pod of the group, up to the last that its waiting pods can need."""
+        group = self.groups[number]
+        rule = group.hosts[level]
+        holding = nodes.holding(group.requests)
+        needed = len(self.waiting[number])
+        if rule is FREE:
+            return list(islice(holding, needed))
+        if rule.needs or group.levels[level].affinity:
+            return list(holding)  # pods that must be together compare all nodes
+        found = list[ExistingNode]()
+        for node in holding:
+            found.append(node)
+            needed -= node.times(group, rule, 1)
+            if needed <= 0:
+                break
+        return found
 
     def _filler_keys(self, number: int, level: int) -> tuple[str, ...]:
         """Return extra topology keys for a group that limits how many of its own pods share a node.

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from agent.core.scheduling.selector_index import SelectorIndex
+from agent.core.scheduling.selector_index import index_of
 from agent.model.constraints import Selector, TopologySpread
 from agent.model.kubernetes import LabelSelection, Pod
 
@@ -28,7 +28,7 @@ def with_default_spread(
     if not defaults:
         return tuple(pods)
     listed = tuple(selections)
-    index = SelectorIndex(listed)
+    index = index_of(listed)
     by_uid = {(selection.kind, selection.meta.uid): selection for selection in listed}
     known: dict[object, tuple[TopologySpread, ...]] = {}
 

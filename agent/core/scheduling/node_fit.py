@@ -1,7 +1,7 @@
 """Says whether one pod could run on one existing node, for rules that need no whole scheduling run.
 
 It checks taints, node selectors and affinity, the location of volumes, and room. It leaves out the rules between pods,
-such as spread constraints and host ports. So a no is certain, and a yes means that kube-scheduler may well agree.
+such as spread constraints and host ports. It also leaves out preemption.
 """
 
 from collections.abc import Sequence
@@ -33,8 +33,12 @@ def suits(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] |
     (pod_with_volumes,), obstacles = storage_of(cluster).with_volume_needs([pod])
     if obstacles:
         return False
-    labels = Requirements.from_labels(normalized_labels(node.meta.labels))
+    labels = cluster.once(_as_requirements, tuple(node.meta.labels.items()))
     return any(labels.incompatible(wanted) is None for wanted in alternatives(pod_with_volumes))
+
+
+def _as_requirements(_: ClusterState, labels: tuple[tuple[str, str], ...]) -> Requirements:
+    return Requirements.from_labels(normalized_labels(dict(labels)))
 
 
 def room_of(cluster: ClusterState, node: Node) -> Resources:

@@ -13,7 +13,7 @@ from agent.core.local_volumes import LocalVolume
 from agent.core.scheduling.marks import mark_of
 from agent.core.scheduling.must_finish import must_finish, never_started
 from agent.core.scheduling.requirements import matches
-from agent.core.scheduling.selector_index import SelectorIndex
+from agent.core.scheduling.selector_index import SelectorIndex, index_of
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.durations import readable_duration
@@ -208,7 +208,7 @@ def budgets_of(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
 
 
 def _budget_index(cluster: ClusterState) -> SelectorIndex[PodDisruptionBudget]:
-    return SelectorIndex(cluster.snapshot.pdbs)
+    return index_of(cluster.snapshot.pdbs)
 
 
 def pods_of_budget(cluster: ClusterState, budget_key: str) -> list[Pod]:
@@ -222,7 +222,7 @@ def _pods_by_budget(cluster: ClusterState) -> dict[str, list[Pod]]:
 
 def pods_by_budget(budgets: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> dict[str, list[Pod]]:
     """Return the pods that each budget selects, by the budget's key. A budget without pods is left out."""
-    index = SelectorIndex(budgets)
+    index = index_of(budgets)
     selected = dict[str, list[Pod]]()
     for pod in pods:
         for budget in index.selecting(pod):

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from agent.core.scheduling.requirements import matches
+from agent.core.scheduling.selector_index import SelectorIndex
 from agent.model import names
 from agent.model.constraints import HostPort, PodAffinityTerm, Requirement, Selector
 from agent.model.kubernetes import Pod
@@ -39,7 +40,8 @@ class Selectors(msgspec.Struct):
     """Per number: the topology keys, other than the host name, whose domains are counted for it."""
     _numbers: dict[object, int] = {}
     _selected: dict[int, tuple[PodSelector, ...]] = {}
-    _labels: tuple[str, ...] | None = None
+    _index: SelectorIndex[int] | None = None
+    _labels: tuple[str, ...] = ()
     _memo: dict[tuple[str, tuple[str | None, ...]], tuple[int, ...]] = {}
 
     def number(self, together: Iterable[PodSelector], keys: Iterable[str]) -> int:
@@ -77,22 +79,15 @@ class Selectors(msgspec.Struct):
         """
         if not self._selected:
             return ()
-        if self._labels is None:
-            self._labels = tuple(
-                sorted({r.key for together in self._selected.values() for o in together for r in o.selector or ()})
-            )
-        labels, namespace = pod.meta.labels, pod.meta.namespace
-        key = (namespace, tuple(map(labels.get, self._labels)))
+        if self._index is None:
+            entries = [(number, *_all_of(together)) for number, together in self._selected.items()]
+            self._index = SelectorIndex(entries)
+            self._labels = tuple({requirement.key for _, selector, _ in entries for requirement in selector or ()})
+        # Pods that differ only in labels which nothing selects share their answer.
+        key = (pod.meta.namespace, tuple(map(pod.meta.labels.get, self._labels)))
         numbers = self._memo.get(key)
         if numbers is None:
-            numbers = self._memo[key] = tuple(
-                number
-                for number, together in self._selected.items()
-                if all(
-                    o.selector is not None and namespace in o.namespaces and matches(o.selector, labels)
-                    for o in together
-                )
-            )
+            numbers = self._memo[key] = self._index.selecting(pod)
         return numbers
 
     @property
@@ -147,3 +142,15 @@ def as_written(entry: Requirement) -> str:
         return f"{entry.key}={entry.values[0]}"
     values = f" [{', '.join(entry.values)}]" if entry.values else ""
     return f"{entry.key} {entry.operator}{values}"
+
+
+def _all_of(together: Iterable[PodSelector]) -> tuple[Selector | None, frozenset[str]]:
+    """Return the selector and the namespaces of the pods that all of these select."""
+    requirements = list[Requirement]()
+    namespaces = None
+    for part in together:
+        if part.selector is None:
+            return None, frozenset()
+        requirements += part.selector
+        namespaces = part.namespaces if namespaces is None else namespaces & part.namespaces
+    return tuple(requirements), namespaces or frozenset()

@@ -100,10 +100,14 @@ class Topology(msgspec.Struct):
     pods: defaultdict[tuple[str, int], Domains] = msgspec.field(default_factory=lambda: defaultdict(dict))
     inverse: defaultdict[tuple[str, int], Domains] = msgspec.field(default_factory=lambda: defaultdict(dict))
     spreads: dict[tuple[str, int, NodeFilter], SpreadCounts] = {}
+    _spreads_by_selector: dict[int, list[SpreadCounts]] = {}
 
     def counting(self, rules: PodRules) -> list[SpreadCounts]:
         """Return the spread constraints that count pods with these rules, including other pods' constraints."""
-        return [s for s in self.spreads.values() if s.selector in rules.matches]
+        return self._spreads_of(rules.matches)
+
+    def _spreads_of(self, selectors: Iterable[int]) -> list[SpreadCounts]:
+        return [spread for selector in selectors for spread in self._spreads_by_selector.get(selector, ())]
 
     def definite(self, rules: PodRules, level: int) -> tuple[str, ...]:
         """Return the sorted keys of the labels that must be known on a node before these pods are placed there.
@@ -133,6 +137,7 @@ class Topology(msgspec.Struct):
         key = (constraint.key, constraint.selector, node_filter)
         if key not in self.spreads:
             self.spreads[key] = SpreadCounts(constraint.key, constraint.selector, node_filter)
+            self._spreads_by_selector.setdefault(constraint.selector, []).append(self.spreads[key])
         return self.spreads[key]
 
     def count_running(self, nodes: Iterable[ExistingNode], running: Iterable[Running]) -> None:
@@ -140,11 +145,16 @@ class Topology(msgspec.Struct):
 
         The domain of every node that stays is also added to the spread tables, even if it has no matching pod.
         """
-        for node in nodes:
-            for spread in self.spreads.values():
-                value = node.value(spread.key)
-                if not node.going and value is not None and spread.counts(node):
-                    spread.domains.setdefault(value, 0)
+        staying = [node for node in nodes if not node.going]
+        # The constraints of most workloads differ only in their selector, and so have the same domains.
+        domains = dict[tuple[str, NodeFilter], Domains]()
+        for spread in self.spreads.values():
+            alike = (spread.key, spread.filter)
+            if alike not in domains:
+                values = (node.value(spread.key) for node in staying if spread.counts(node))
+                domains[alike] = {value: 0 for value in values if value is not None}
+            for value in domains[alike]:
+                spread.domains.setdefault(value, 0)
         for pod in running:
             for key, selector in pod.anti_affinity:
                 _count_pod(self.inverse[key, selector], pod.node.value(key))
@@ -154,8 +164,8 @@ class Topology(msgspec.Struct):
                 for key in self.keys_of.get(selector, ()):
                     _count_pod(self.pods[key, selector], pod.node.value(key))
             # A pod that is going counts for affinity, but no longer for a spread (kube-scheduler's rule).
-            for spread in self.spreads.values():
-                if not pod.going and spread.selector in pod.matches and spread.counts(pod.node):
+            for spread in self._spreads_of(pod.matches):
+                if not pod.going and spread.counts(pod.node):
                     _count_pod(spread.domains, pod.node.value(spread.key))
 
 

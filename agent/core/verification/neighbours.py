@@ -14,6 +14,7 @@ import msgspec
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
 from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.requirements import Requirements, normalized, value_set
+from agent.core.scheduling.selector_index import SelectorIndex
 from agent.core.scheduling.taints import tolerates
 from agent.core.verification.faults import PlanInvalid
 from agent.core.verification.planned_nodes import PlannedNode, planned_nodes
@@ -146,9 +147,13 @@ class _Binding:
         self._labelled: dict[object, int] = {}
         self._counted: dict[int, tuple[tuple[_Table, ...], tuple[_Table, ...]]] = {}
         self._passed: dict[object, frozenset[str]] = {}
+        self._domains: dict[object, frozenset[str]] = {}
         self._ports: defaultdict[tuple[str, str, int], set[str]] = defaultdict(set)
         # Create all tables before working out which of them count each pod.
         ruled = [(pod, labels := self._labels_number(pod), self._rules_of(pod, labels)) for pod in pods]
+        # The indexes only narrow the search, by each table's first selector.
+        self._table_index = SelectorIndex((table, *table.selected[0]) for table in self._tables.values())
+        self._inverse_index = SelectorIndex((table, *table.selected[0]) for table in self._inverse.values())
         self.bound = [_Bound(pod, rules, *self._counted_in(pod, labels)) for pod, labels, rules in ruled]
 
     def bind(self, bound: _Bound, node: PlannedNode) -> None:
@@ -241,9 +246,12 @@ class _Binding:
             table = self._tables.setdefault((key, selected, keys, affinity, tolerations), _Table(key, selected))
             if table.passing is None:
                 table.passing = self._counted_nodes(keys, affinity, tolerations)
-                lasting = (node for name in table.passing if not (node := self.nodes[name]).going)
-                there = frozenset(value for node in lasting if (value := node.value(key)) is not None)
-                table.domains = there | self._purchasable_domains(key, affinity or (), tolerations)
+                alike = (key, keys, affinity, tolerations)
+                if alike not in self._domains:
+                    lasting = (node for name in table.passing if not (node := self.nodes[name]).going)
+                    there = frozenset(value for node in lasting if (value := node.value(key)) is not None)
+                    self._domains[alike] = there | self._purchasable_domains(key, affinity or (), tolerations)
+                table.domains = self._domains[alike]
             yield _Spread(table, is_selected(pod, selected), written.max_skew, written.min_domains or 0)
 
     def _purchasable_domains(
@@ -295,8 +303,10 @@ class _Binding:
         """
         tables = self._counted.get(labels)
         if tables is None:
-            counted = tuple(table for table in self._tables.values() if is_selected(pod, table.selected))
-            keeping_out = tuple(table for table in self._inverse.values() if is_selected(pod, table.selected))
+            counted = tuple(table for table in self._table_index.selecting(pod) if is_selected(pod, table.selected))
+            keeping_out = tuple(
+                table for table in self._inverse_index.selecting(pod) if is_selected(pod, table.selected)
+            )
             tables = self._counted[labels] = counted, keeping_out
         return tables
 
