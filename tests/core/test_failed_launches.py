@@ -17,20 +17,21 @@ CAUSES = {
 }
 
 
-def lessons(cause, *, is_rebuilt=False, marks=()):
+def lessons(cause, *, is_rebuilt=False, marks=(), has_node=False, is_reclaimed=False):
     """Return the kinds of back-off and the count of failed joins, after an instance ended before its registration."""
     ended = machine(state="terminated", state_reason=cause)
     young = claim(instance=ended, conditions=(*conditions("Launched"), *marks))
+    young = replace(young, interruption=NOW) if is_reclaimed else young
     place = {names.NODEPOOL: "workers", names.ZONE: ended.zone, names.INSTANCE_TYPE: ended.instance_type}
     about = replace(
         young.meta,
         created_at=NOW - timedelta(minutes=1),
         deleted_at=NOW,
-        labels=place | {names.CAPACITY_TYPE: "on-demand"},
+        labels=place | {names.CAPACITY_TYPE: "spot" if is_reclaimed else "on-demand"},
         annotations={names.ADOPT: ended.id} if is_rebuilt else {names.PODS: f'["{pod().key}"]'},
     )
-    nodes = (node(ended, meta=meta(ended.id, labels={names.INITIALIZED: "true"})),) if is_rebuilt else ()
-    pods = (pod(node=ended.id if is_rebuilt else ""),)
+    nodes = (node(ended, meta=meta(ended.id, labels={names.INITIALIZED: "true"})),) if has_node else ()
+    pods = (pod(node=ended.id if has_node else ""),)
     plan = decide(snapshot(claims=(replace(young, meta=about),), machines=(ended,), nodes=nodes, pods=pods))
     return {kind_of(*entry) for entry in plan.holds.backoffs.items()}, plan.memory.join_failures
 
@@ -41,8 +42,15 @@ def test_a_new_instance_that_ends_delays_the_next_launch_and_teaches_what_to_avo
 
 
 @pytest.mark.parametrize("cause", CAUSES)
-def test_the_end_of_an_old_node_whose_claim_was_just_rebuilt_teaches_nothing(cause):
-    assert lessons(cause, is_rebuilt=True) == (set(), {})
+@pytest.mark.parametrize("has_node", [True, False])
+def test_the_end_of_an_old_node_whose_claim_was_just_rebuilt_teaches_nothing(cause, has_node):
+    assert lessons(cause, is_rebuilt=True, has_node=has_node) == (set(), {})
+
+
+def test_an_early_reclaim_counts_also_after_a_rebalance_recommendation():
+    marks = [Condition("DisruptionReason", "True", "Rebalance")]
+    kinds, _ = lessons("Server.SpotInstanceTermination", marks=marks, is_reclaimed=True)
+    assert BackoffKind.EARLY_END in kinds
 
 
 @pytest.mark.parametrize("cause", CAUSES)

@@ -115,7 +115,7 @@ def plan_disruption(
     _run_methods(planning, parts, may_begin=snapshot.disrupt and not begins_drain)
     planning.blocked = _soonest_first(entry for entry in planning.blocked if entry.node not in planning.gone)
 
-    # Cordons and taints follow from what the methods have found, so they stay as they are if those could not run.
+    # Cordons and taints follow from what the methods have found, so they stay as they are while that is incomplete.
     may_mark = snapshot.disrupt and snapshot.machines is not None
     cordons, failed_switchovers = parts.run("switchovers", ((), {}), switchovers, planning) if may_mark else ((), {})
     kept = parts.run("nodes that are kept", (), lambda: tuple(kept_node_warnings(planning)))

@@ -102,7 +102,7 @@ def simulate(
     tied = {pod.key for pod in homeless if why_tied_to_node(pod, homes[pod.key].node.name)}
     robbed = [refusal for refusal in after.refusals if refusal.pod not in homes]
 
-    # Each node keeps its first obstacle. A final one comes last, because a forced disruption does not wait for it.
+    # Each node keeps its first obstacle. Tied pods follow the other pods, since a forced disruption overrides them.
     stuck = _stuck_static_nodes(going, static, {notice.name: notice.reason.message for notice in notices})
     for key in sorted(refused, key=lambda key: key in tied):
         home = homes[key]

@@ -77,10 +77,11 @@ class Underutilized(Method):
         free = list[Candidate]()
         working = list[Candidate]()
         empty = going_empty(planning)
-        # One empty node stands for all of its pool and zone.
-        first = dict[tuple[str, str | None], Candidate]()
+        # One empty node stands for all of its pool, zone and instance type.
+        first = dict[tuple[str | None, ...], Candidate]()
         for candidate in empty:
-            first.setdefault((candidate.pool.name, candidate.node.meta.labels.get(names.ZONE)), candidate)
+            labels = candidate.node.meta.labels
+            first.setdefault((candidate.pool.name, labels.get(names.ZONE), labels.get(names.INSTANCE_TYPE)), candidate)
         for candidate in candidates:
             if not self.why(planning.cluster, candidate):
                 continue

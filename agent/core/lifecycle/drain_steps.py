@@ -97,7 +97,7 @@ class Drains:
                 pod_waits.append(wait)
         actions = _moves(cluster, drain, _first_to_leave(cluster, drain, free))
         actions += [wait.action for wait in pod_waits if wait.action is not None]
-        # The notice names only the first wait, so those that a person can end come first.
+        # The notice names only one wait, so those that a person can end come first.
         waits = [*delays.waits_for_pods(cluster, drain, free), *pod_waits, *node_waits]
         next_at = earliest_after(cluster.snapshot.now, *_check_times(cluster, drain, waits))
         return Step(tuple(actions), delays.notices(cluster, drain, waits), next_at=next_at)

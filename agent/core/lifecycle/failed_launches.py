@@ -51,9 +51,6 @@ def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool 
     machine = cluster.machine_of(claim)
     if claim.provider_id is None and machine is None:
         return None  # nothing was bought; EC2's refusals are remembered as capacity errors
-    marked = marked_reason(claim)
-    if marked is not None and marked.code in NOT_WANTED:
-        return None  # Joinery gave it back, for example because it was empty
 
     cause = machine.state_reason if machine is not None else ""
     timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
@@ -61,6 +58,10 @@ def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool 
     # EC2's causes begin with "Client." if the account's owner or the machine acted, and else with "Server.".
     is_spot = claim.meta.labels.get(names.CAPACITY_TYPE) == "spot"
     is_reclaimed = is_spot and claim.interruption is not None and not cause.startswith("Client.")
+    marked = marked_reason(claim)
+    # EC2 often recommends replacing a spot node just before it takes it, which is no less a failure.
+    if marked is not None and marked.code in NOT_WANTED and not is_reclaimed:
+        return None  # Joinery gave it back, for example because it was empty
     return FailedLaunch(
         claim,
         ended_at,

@@ -281,7 +281,7 @@ def _next_backoff(
 def _with_latest_cause(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> Backoff:
     """Return the back-off that already counts this claim, with the time and cause of its end as they are known now."""
     machine = cluster.machine_of(claim)
-    # EC2 may name the cause late. "UserInitiated" is only Joinery's own termination of the failed instance.
+    # EC2 may name the cause late. "UserInitiated" is mostly Joinery's own termination of the failed instance.
     if machine is not None and not machine.alive and "UserInitiated" not in machine.state_reason:
         backoff = replace(backoff, reason=_why_ended(cluster, claim))
     return replace(backoff, ended_at=_end_time(claim))

@@ -221,7 +221,7 @@ def _pod_stuck_at_cap(cluster: ClusterState, drain: Drain) -> Pod | None:
     if not drain.places.capped:
         return None
     if drain.may_leave_pods_pending or drain.departure.is_hurried or drain.departure.is_ordered:
-        return None  # such a node is to go whether or not its pods have a place
+        return None  # a node that has to go takes no new pods
     due = [pod for pod in due_pods(cluster, drain) if needs_place(cluster, pod)]
     if due and all(pod.key in drain.places.capped for pod in due):
         return due[0]
