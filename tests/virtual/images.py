@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -178,14 +179,14 @@ class Images:
         used = {image.snapshot for image in own}
         return [
             *(builder.id for builder in self.builders if builder.alive),
-            *(
-                t["id"]
-                for t in self.cloud.templates.values()
-                if t["data"]["InstanceInitiatedShutdownBehavior"] == "stop"
-            ),
+            *(t["id"] for t in self.cloud.templates.values() if _is_for_builders(t)),
             *(image.id for image in own if image.id not in running | in_use),
             *(one.id for one in self.snapshots.values() if not one.is_foreign and one.id not in used),
         ]
+
+
+def _is_for_builders(template: Json) -> bool:
+    return b"joinery:join-facts" not in base64.b64decode(template["data"]["UserData"])
 
 
 def _listed(tags: dict[str, str]) -> list[Json]:

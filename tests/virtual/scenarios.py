@@ -15,7 +15,7 @@ from agent.model import names
 from tests.virtual.baking import ON, rebaked
 from tests.virtual.drift_helpers import as_before_the_upgrade
 from tests.virtual.job_queue import Queue
-from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, POOLS, Json
+from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, PODS, POOLS, Json, path_of
 from tests.virtual.land import Joining
 from tests.virtual.websites import Website, name_target_group
 from tests.virtual.work import Work
@@ -198,6 +198,18 @@ def unguarded(world: World) -> None:
         delete_claim(world)
 
 
+def pruned(world: World) -> None:
+    """A pool is deleted in the foreground, while a protected pod keeps its node for twenty minutes."""
+    if _with_a_pod(world) is not None:
+        [pod] = world.cluster.items(PODS)
+        world.cluster.change(path_of(PODS, pod), {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
+        world.cluster.change(f"/{POOLS}/{POOL}", {"metadata": {"finalizers": ["foregroundDeletion"]}})
+        world.cluster.answer("DELETE", f"/{POOLS}/{POOL}", b"{}")
+        delete_claim(world)
+        world.run(1300)
+        world.land.deploy("web", 0)
+
+
 def replaced(world: World) -> None:
     """Most of what a large node was bought for ends: a smaller one comes first, then it goes."""
     world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"})
@@ -267,6 +279,7 @@ def rotated(world: World) -> None:
 
 SCENARIOS: dict[str, Scenario] = {
     "grown_and_shrunk": Scenario(grown_and_shrunk),
+    "pruned": Scenario(pruned),
     "drained": Scenario(drained),
     "overdue": Scenario(overdue),
     "routed": Scenario(routed),

@@ -25,6 +25,7 @@ CASES = {
     "drained": "evict_pod",
     "routed": "turn_off_source_dest_check",
     "unguarded": "add_finalizer stamp_claim write_claim_status",
+    "pruned": "unblock_pool_deletion",
     "overdue": "date_deadline delete_pod",
     "switched_over": "cordon_node",
     "marked": "lift_disrupted_taint",

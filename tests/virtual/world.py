@@ -160,6 +160,7 @@ class World:
         self.random = random.Random(seed)
         # A longer Lease than the default, because its renewals would be most of what a long run does.
         about: dict[str, Any] = {"clusterName": "team", "region": REGION, "leaseDurationSeconds": 60}
+        about["otherClusters"] = ["of-another-cluster"]
         self.settings: Settings = parse(about | settings, "the test's settings")
         self.fibers = Fibers()
         self.cluster = Cluster(self.fibers)

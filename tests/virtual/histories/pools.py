@@ -44,7 +44,7 @@ setting("handOverSeconds", 0.1, 120)
 setting("loadBalancerSeconds", 0.15, 30, 0)
 
 NOT_DRAWN = {
-    "clusterName region namespace kubeconfig apiServerEndpoint ssmPrefix kmsKeyId": "names and addresses",
+    "clusterName otherClusters region namespace kubeconfig apiServerEndpoint ssmPrefix kmsKeyId": "names and addresses",
     "httpProxy httpsProxy noProxy packageKey packageMirror registryMirrors userdataTemplates": "no userData is run",
     "admission attestedOnly profileRoles nodeName token": "virtual machines join in one way only",
     "logFormat listenAddress metricsPrefix webhookUrl heartbeatUrl observeRecord": "they change no decision",

@@ -1,0 +1,241 @@
+"""What a cluster meets within a year loses no data and forgets no machine: GitOps, nights off, restores, reboots."""
+
+from datetime import timedelta
+
+import pytest
+
+from agent.model import names
+from agent.report.fleet import needs_attention
+from tests.virtual.kubernetes import CLAIMS, NODES, PODS, POOLS, path_of
+from tests.virtual.land import Joining
+from tests.virtual.test_kept_nodes import Story, put_volume
+from tests.virtual.websites import Website
+from tests.virtual.workloads import Deployment
+from tests.virtual.world import APPROVALS, POOL, World
+
+POOL_PATH = f"/{POOLS}/{POOL}"
+WITH_AND_WITHOUT_QUEUE = pytest.mark.parametrize("world", [{}, {"interruptionQueue": "notices"}], indirect=True)
+
+
+@pytest.fixture
+def world(request):
+    with World(seed=1, leaseDurationSeconds=300, **getattr(request, "param", {})) as made:
+        yield made
+
+
+@pytest.fixture
+def story(world):
+    return Story(world)
+
+
+def troubles(world):
+    return {trouble.code: trouble.message for trouble in needs_attention(world.processes[-1].status())}
+
+
+def annotate(world, path, key, value):
+    world.cluster.change(path, {"metadata": {"annotations": {key: value}}})
+
+
+def with_volume(story):
+    """Return the instance of a database with a bound local volume."""
+    story.deploy("db", 1)
+    put_volume(story.world, story.node_of("db"))
+    story.world.run(10)
+    return story.world.cloud.instances[story.node_of("db")]
+
+
+def with_folder(story, replicas=1, cpu="1"):
+    """Return a Deployment whose pods write to a hostPath, and the instance of the first."""
+    container = {"name": "db", "resources": {"requests": {"cpu": cpu}}}
+    container["volumeMounts"] = [{"name": "rows", "mountPath": "/rows"}]
+    spec = {"containers": [container], "volumes": [{"name": "rows", "hostPath": {"path": "/srv/rows"}}]}
+    site = Website(story.world, "db", replicas, template=Deployment("db", extra=spec))
+    story.world.run(250)
+    return site, story.world.cloud.instances[story.node_of("db")]
+
+
+# GitOps.
+
+
+@pytest.mark.parametrize("finalizers", [[], ["foregroundDeletion"]], ids=["background", "foreground"])
+def test_a_pool_that_is_pruned_and_applied_again_keeps_its_data_and_buys(world, story, finalizers):
+    instance = with_volume(story)
+    manifest = world.cluster.get(POOL_PATH) | {"metadata": {}, "status": {}}
+    world.cluster.change(POOL_PATH, {"metadata": {"finalizers": finalizers}})
+    [claim] = world.claims()
+    for path in (POOL_PATH, path_of(CLAIMS, claim)):
+        world.cluster.answer("DELETE", path, b"{}")
+    world.run(60)
+    if finalizers:
+        [owner] = world.claims()[0]["metadata"]["ownerReferences"]
+        assert owner["blockOwnerDeletion"] is False
+        world.cluster.remove(POOL_PATH)  # as the garbage collector then does
+
+    world.cluster.put(POOL_PATH, manifest)
+    story.deploy("large", 1, cpu="3500m")
+    world.run(1200)
+    assert (instance.state, story.node_of("db")) == ("running", instance.id)
+    assert story.node_of("large") not in {None, instance.id}
+    assert "PersistentVolumeClaim default/data" in troubles(world)["NodeKept"]
+
+
+def test_deleting_the_claim_itself_still_gives_its_data_up(world, story):
+    instance = with_volume(story)
+    world.cluster.answer("DELETE", path_of(CLAIMS, world.claims()[0]), b"{}")
+    world.run(600)
+    assert not instance.alive
+
+
+# Data that only a pod shows.
+
+
+@WITH_AND_WITHOUT_QUEUE
+def test_a_folder_outlasts_its_pod_two_nights_off_and_a_new_daemon(world, story):
+    site, instance = with_folder(story)
+    for night in ("first", "second"):
+        world.cloud.power_off(instance)
+        world.land.silent.add(instance.id)
+        world.land.make_unready(instance.id)
+        world.run(300)
+        for pod in site.pods():
+            if pod["spec"].get("nodeName") == instance.id:
+                world.cluster.remove(path_of(PODS, pod))
+        world.processes[-1].kill()
+        world.start(night)
+        world.run(2400)
+        assert instance.state == "stopped"
+        instance.states.append((world.fibers.now, "running"))
+        world.land.silent.clear()
+        world.land.make_ready(instance.id)
+        world.run(900)
+        assert instance.state == "running"
+    assert "wrote to /srv/rows on its disk" in troubles(world)["NodeKept"]
+
+
+@pytest.mark.parametrize("word", ["record", "node"])
+def test_the_folder_of_a_deleted_workload_is_told_of_until_it_is_given_up(world, story, word):
+    site, instance = with_folder(story)
+    site.scale(0)
+    world.run(300)
+    assert (instance.alive, troubles(world)) == (True, {})
+    world.run(1000)
+    [claim] = world.claims()
+    assert f"kubectl annotate nodeclaim {claim['metadata']['name']} joinery.sh/data-" in troubles(world)["NodeKept"]
+    if word == "record":
+        annotate(world, path_of(CLAIMS, claim), names.SEEN_DATA, None)
+    else:
+        annotate(world, f"/{NODES}/{instance.id}", names.DISPOSABLE, "true")
+    world.run(300)
+    assert (instance.alive, troubles(world)) == (False, {})
+
+
+def test_a_folder_that_its_pod_gives_up_is_forgotten(world, story):
+    site, instance = with_folder(story)
+    annotate(world, path_of(PODS, site.pods()[0]), names.DISPOSABLE, "true")
+    world.run(30)
+    site.scale(0)
+    world.run(300)
+    assert not instance.alive
+
+
+@pytest.mark.parametrize("left", [0, 1])
+def test_the_caches_of_replicas_that_are_scaled_down_keep_no_node(world, story, left):
+    site, _ = with_folder(story, replicas=3, cpu="3")
+    assert story.size() == 3
+    site.scale(left)
+    world.run(600)
+    assert story.size() == left
+
+
+# A shutdown from within.
+
+
+@WITH_AND_WITHOUT_QUEUE
+def test_poweroff_stops_a_node_with_data_and_ends_one_without(world, story):
+    database = with_volume(story)
+    story.deploy("web", 1, cpu="3500m")
+    plain = world.cloud.instances[story.node_of("web")]
+    for instance in (database, plain):
+        world.cloud.power_off(instance)
+    world.run(900)
+    assert (database.state, plain.alive) == ("stopped", False)
+
+
+def test_a_machine_that_gives_up_joining_still_ends(world, story):
+    world.land.joining = lambda _: Joining(boot_seconds=None)
+    story.deploy("web", 1)
+    [instance] = (instance for instance in world.cloud.alive() if instance.fleet)
+    world.cloud.power_off(instance)
+    world.run(150)
+    assert not instance.alive
+    assert "JoinFailed" in troubles(world)
+
+
+def test_a_spot_instance_is_not_told_to_stop_since_it_cannot(world):
+    world.template(requirements=[{"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}])
+    world.start("one")
+    world.land.deploy("web", 1)
+    world.run(200)
+    assert [instance.stops for instance in world.cloud.alive() if instance.fleet] == [False]
+
+
+# A control plane that has forgotten its machines.
+
+
+def forget_a_node(story):
+    """Buy a node, and take it out of etcd with its claim while the daemon is down. Return its instance."""
+    world = story.world
+    story.deploy("web", 1)
+    instance = world.cloud.instances[story.node_of("web")]
+    world.processes[-1].kill()
+    story.deploy("web", 0)
+    world.cluster.remove(path_of(CLAIMS, world.claims()[0]))
+    world.cluster.remove(f"/{NODES}/{instance.id}")
+    return instance
+
+
+@pytest.mark.parametrize("command", ["reboot-instances", "start-instances"])
+def test_an_adopted_instance_without_a_node_is_kept_and_no_pod_waits_for_it(world, story, command):
+    instance = forget_a_node(story)
+    if command == "start-instances":
+        world.cloud.stop(instance)
+    world.start("restored")
+    world.run(600)
+    world.cluster.change(APPROVALS, {"data": {"adoptUntil": (world.cluster.now() + timedelta(minutes=10)).isoformat()}})
+    world.run(3600)
+    assert instance.alive
+    assert list(troubles(world)) == ["NodeMissing"]
+    assert f"aws ec2 {command}" in troubles(world)["NodeMissing"]
+    story.deploy("web", 1)
+    assert story.node_of("web") is not None
+
+
+def test_an_instance_of_an_earlier_cluster_is_named_with_its_price_until_somebody_ends_it(world, story):
+    instance = forget_a_node(story)
+    instance.tags[names.TAG_CLUSTER_UID] = "before-the-reset"
+    world.start("rebuilt")
+    world.run(3600)
+    said = troubles(world)["EarlierCluster"]
+    assert instance.alive
+    assert "for $0.2080/h" in said
+    assert said.endswith(f"--instance-ids {instance.id}")
+    world.cloud.end(instance, "Client.UserInitiatedShutdown")
+    world.run(700)
+    assert troubles(world) == {}
+
+
+# A reboot by kured.
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_a_node_that_somebody_has_drained_has_half_an_hour_to_come_back(world, story, comes_back):
+    story.deploy("web", 1)
+    instance = world.cloud.instances[story.node_of("web")]
+    world.cluster.change(f"/{NODES}/{instance.id}", {"spec": {"unschedulable": True}})
+    story.deploy("web", 0)
+    world.run(1200)
+    assert instance.alive
+    if comes_back:
+        world.cluster.change(f"/{NODES}/{instance.id}", {"spec": {"unschedulable": None}})
+    world.run(120 if comes_back else 600)
+    assert not instance.alive
