@@ -128,6 +128,21 @@ def test_the_nodes_of_a_deleted_pool_go_and_their_pods_wait(cluster: list[str], 
     assert found["unschedulable"] == [f"default/web-{name}" for name in NODES]
 
 
+def test_a_node_of_a_deleted_pool_stays_for_its_data_and_is_still_paid_for(cluster: list[str], tmp_path: Path) -> None:
+    database = running("db", "i-one")
+    database["metadata"]["ownerReferences"][0]["kind"] = "StatefulSet"
+    database["spec"]["volumes"] = [{"name": "rows", "hostPath": {"path": "/srv/rows"}}]
+    database["spec"]["containers"][0]["volumeMounts"] = [{"name": "rows", "mountPath": "/rows"}]
+    arguments = [*cluster, "-f", written(tmp_path, "db.json", database)]
+    found = changed(arguments, tmp_path, options=("--without", "nodepool/default"))
+    assert gone(found) == {("two", "ClaimDeleted")}
+    assert [(kept["node"], kept["reason"]) for kept in found["blocked"]] == [("i-one", "PoolDeleted")]
+    assert found["unschedulable"] == ["default/web-two"]
+    assert found["pricePerHour"]["with"] > 0
+    text = run(*arguments, "--without", "nodepool/default").stdout
+    assert "Nodes that should go and stay: 1. Pods that get no node: 1." in text
+
+
 def test_an_object_that_is_not_there_cannot_be_deleted(cluster: list[str]) -> None:
     done = run(*cluster, "--without", "nodepool/defualt")
     assert done.exit_code != 0
