@@ -49,7 +49,6 @@ ALONE: dict[str, Callable[[], Iterable[Row]]] = {
     "nominate": nominating.measure,
     "nominate-kinds": nominating.kinds,
     "nominate-again": nominating.repeated,
-    "moves": moving.requests,
     "moves-waiting": moving.waiting,
     "plan": planning.measure,
     "scale": scaling.measure,
