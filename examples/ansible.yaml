@@ -20,6 +20,6 @@ spec:
     #!/bin/bash
     set -euo pipefail
     export HOME=/root
-    apt-get update
+    apt-get update || true    # a broken source of the image need not be the one that has Ansible
     apt-get install -y --no-install-recommends ansible-core git
     ansible-pull --url https://git.example.com/team/ansible.git --checkout main --full --inventory localhost, node.yml

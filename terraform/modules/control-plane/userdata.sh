@@ -27,6 +27,7 @@ fail() {
 finish() {
   local status=$?
   trap - EXIT ERR
+  [ -z "${paused[*]:-}" ] || systemctl start --no-block "${paused[@]}" || true
   find "$run" -type f -exec shred -u {} + || true
   if [ "$status" -ne 0 ]; then
     sleep 0.2
@@ -41,7 +42,6 @@ finish() {
 trap 'reason=${reason:-"line $LINENO: $BASH_COMMAND"}' ERR
 trap finish EXIT
 
-# put FILE: standard input becomes a file that everybody may read.
 put() {
   (umask 022 && mkdir -p "${1%/*}" && cat >"$1")
 }
@@ -340,11 +340,9 @@ END
 }
 use_ecr_provider
 
-# The kubelet must not be newer than the API server, so packages are taken from the cluster's own minor version.
 phase source
 minor=${release%.*}
 repository=https://pkgs.k8s.io"/core:/stable:/v$minor"
-# signing_keys PATH: the key of each later minor, the newest first, and then that of the cluster's own.
 signing_keys() {
   local own=${minor#*.} n
   curl -fsLZ -m 10 -o "$run/key-#1" "${repository%.*}.[$((own + 1))-$((own + 20))]/$1" >&2 || true
@@ -374,6 +372,9 @@ with_patience() {
     sleep $((try * 5))
   done
 }
+for unit in apt-daily.timer apt-daily-upgrade.timer unattended-upgrades.service; do
+  ! systemctl is-active "$unit" || paused+=("$unit")
+done
 systemctl stop 'apt-daily*' unattended-upgrades.service || true
 echo 'DPkg::Lock::Timeout "300";' | put /etc/apt/apt.conf.d/90-joinery
 put /etc/apt/preferences.d/90-joinery <<END
@@ -402,7 +403,6 @@ fi
 # kubeadm asks for it below 1.32, and no package of Kubernetes brings it.
 [ "${minor#*.}" -ge 32 ] || command -v conntrack || with_patience install_packages conntrack
 
-# containerd_config true|false [SANDBOX-IMAGE]
 containerd_config() {
   local version=3 images=io.containerd.cri.v1.images runtime=io.containerd.cri.v1.runtime network=
   local sandbox=$'[plugins."io.containerd.cri.v1.images".pinned_images]\nsandbox'
@@ -424,7 +424,6 @@ $network
 END
 }
 
-# Kubelet and containerd must agree.
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0

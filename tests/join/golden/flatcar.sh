@@ -43,7 +43,6 @@ finish() {
 trap 'reason=${reason:-"line $LINENO: $BASH_COMMAND"}' ERR
 trap finish EXIT
 
-# put FILE: standard input becomes a file that everybody may read.
 put() {
   (umask 022 && mkdir -p "${1%/*}" && cat >"$1")
 }
@@ -173,7 +172,6 @@ END
 }
 use_ecr_provider
 
-# The kubelet must not be newer than the API server, so packages are taken from the cluster's own minor version.
 phase source
 minor=1.36
 release=1.36.3
@@ -198,6 +196,8 @@ with_patience() {
     sleep $((try * 5))
   done
 }
+updates=/etc/flatcar/update.conf
+grep -qs ^SERVER= "$updates" || printf '\nSERVER=disabled\n' >>"$updates" || true
 export PATH=/opt/bin:$PATH
 machine=amd64
 [ "$(uname -m)" = x86_64 ] || machine=arm64
@@ -245,7 +245,6 @@ WantedBy=multi-user.target
 END
 systemctl daemon-reload
 
-# containerd_config true|false [SANDBOX-IMAGE]
 containerd_config() {
   local version=3 images=io.containerd.cri.v1.images runtime=io.containerd.cri.v1.runtime network=
   local sandbox=$'[plugins."io.containerd.cri.v1.images".pinned_images]\nsandbox'
@@ -267,7 +266,6 @@ $network
 END
 }
 
-# Kubelet and containerd must agree.
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0

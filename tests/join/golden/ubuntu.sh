@@ -43,7 +43,6 @@ finish() {
 trap 'reason=${reason:-"line $LINENO: $BASH_COMMAND"}' ERR
 trap finish EXIT
 
-# put FILE: standard input becomes a file that everybody may read.
 put() {
   (umask 022 && mkdir -p "${1%/*}" && cat >"$1")
 }
@@ -228,12 +227,10 @@ END
 }
 use_ecr_provider
 
-# The kubelet must not be newer than the API server, so packages are taken from the cluster's own minor version.
 phase source
 minor=1.36
 release=1.36.3
 repository=https://pkgs.k8s.io"/core:/stable:/v$minor"
-# signing_keys PATH: the key of each later minor, the newest first, and then that of the cluster's own.
 signing_keys() {
   local own=${minor#*.} n
   curl -fsLZ -m 10 -o "$run/key-#1" "${repository%.*}.[$((own + 1))-$((own + 20))]/$1" >&2 || true
@@ -263,6 +260,7 @@ with_patience() {
     sleep $((try * 5))
   done
 }
+systemctl disable apt-daily.timer apt-daily-upgrade.timer || true
 systemctl stop 'apt-daily*' unattended-upgrades.service || true
 echo 'DPkg::Lock::Timeout "300";' | put /etc/apt/apt.conf.d/90-joinery
 put /etc/apt/preferences.d/90-joinery <<END
@@ -289,7 +287,6 @@ if ! has_kubeadm && ! grep -qrsF "core:/stable:/v$minor/" /etc/apt/sources.list 
   echo "deb [signed-by=$key] $repository/deb/ /" | put /etc/apt/sources.list.d/joinery-kubernetes.list
 fi
 
-# containerd_config true|false [SANDBOX-IMAGE]
 containerd_config() {
   local version=3 images=io.containerd.cri.v1.images runtime=io.containerd.cri.v1.runtime network=
   local sandbox=$'[plugins."io.containerd.cri.v1.images".pinned_images]\nsandbox'
@@ -311,7 +308,6 @@ $network
 END
 }
 
-# Kubelet and containerd must agree.
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0

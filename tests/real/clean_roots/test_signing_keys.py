@@ -16,11 +16,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.join.userdata import Host, RenderOptions, render_host
-from tests.join.classes import FACTS
+from agent.join.userdata import Host, RenderOptions, render, render_host
+from tests.join.classes import FACTS, node_class
+from tests.join.script_helpers import QUICK, metadata, store
 from tests.loopback import Loopback
 from tests.real.clean_roots.node_helpers import RUNNING, package
 from tests.real.clean_roots.trees import SUITES, Suite, Tree, clean_root
+
+__all__ = ["metadata", "store"]
 
 OWN, MAINTAINED = "core:/stable:/v1.28", "core:/stable:/v1.36"
 KEYS = ("deb/Release.key", "rpm/repodata/repomd.xml.key")
@@ -158,3 +161,39 @@ def test_an_old_minor_installs_by_the_key_of_a_later_one(
 
     source.publish({OWN: source.expired, "elsewhere": source.extended})
     assert install(tree, source, f"{source.server.url}/elsewhere/{KEYS[0]}") == installed
+
+
+@pytest.mark.parametrize("suite", SUITES, ids=lambda suite: suite.name)
+def test_a_users_script_can_update_a_source_whose_own_key_has_expired(suite, source, metadata, store, tmp_path):
+    tree = clean_root(suite, tmp_path / "root", "curl", "gpg", "python3")
+    for name in (*RUNNING, "containerd", "conntrack", "sleep"):
+        tree.stand_in(name)
+    url, keys, sources = f"{source.server.url}/{OWN}/deb/", "/etc/apt/keyrings", "/etc/apt/sources.list.d"
+    as_list = (
+        f"curl -fsS {url}Release.key | gpg --dearmor >{keys}/team.gpg\n"
+        f"echo 'deb [signed-by={keys}/team.gpg] {url} /' >{sources}/team.list\n"
+    )
+    as_deb822 = (
+        f"curl -fsS {url}Release.key >{keys}/team.asc\n"
+        f"printf 'Types: deb\\nURIs: {url}\\nSuites: /\\nSigned-By: {keys}/team.asc\\n' >{sources}/team.sources\n"
+    )
+
+    def boot(image, script):
+        forget = f"rm -rf /etc/apt/sources.list {sources}/* /var/lib/apt/lists/* /var/log/joinery /etc/kubernetes/*"
+        assert tree.run("sh", "-ec", f"{forget}\nmkdir -p {keys} /etc/kubernetes\n{image}").returncode == 0
+        spec = node_class(userData=f"#!/bin/bash\nset -e\n{script}echo joined >/etc/kubernetes/kubelet.conf\n")
+        options = replace(QUICK, package_mirror=source.server.url)
+        facts = replace(FACTS, kubernetes_version="v1.28.15")
+        (tree.folder / "root/script").write_text(render(spec, facts, options=options))
+        endpoints = {"AWS_EC2_METADATA_SERVICE_ENDPOINT": metadata.url, "AWS_ENDPOINT_URL_SSM": store.service.url}
+        return tree.run("bash", "/root/script", **endpoints).stdout
+
+    source.publish({OWN: source.expired, MAINTAINED: source.extended})
+    for add_source in (as_list, as_deb822):
+        joining = "apt-get update\napt-get install -y kubelet kubeadm\nkubeadm join\n"
+        assert "phase=joined" in boot("", add_source + joining), "the script adds the source"
+        assert "phase=joined" in boot(add_source, "apt-get update\n"), "the image has the source and the packages"
+    assert "renew_keys" not in tree.run("apt-config", "dump").stdout
+
+    source.publish({OWN: source.other, MAINTAINED: source.extended})
+    assert "the signature of a package source is refused" in boot(as_list, "apt-get update\n"), "a valid key is kept"
