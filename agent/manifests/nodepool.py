@@ -184,7 +184,7 @@ class NodePoolManifest(Written):
         SHORT_NAME,
         Rule(
             f"{names.TIME_ZONE} is not a time zone that this system knows (one is Asia/Seoul)",
-            holds=lambda pool: is_time_zone(pool.metadata.annotations.get(names.TIME_ZONE, "UTC")),
+            holds=lambda pool: (zone := pool.metadata.annotations.get(names.TIME_ZONE)) is None or is_time_zone(zone),
             reads=("metadata",),
             at="metadata.annotations",
         ),

@@ -1,0 +1,13 @@
+"""Pools on a machine without time zone data, such as a minimal Debian."""
+
+import os
+import subprocess
+
+from agent.sim.daemon import JOINERY
+from tests.docs.pages import ROOT
+
+
+def test_a_pool_that_names_no_time_zone_needs_no_time_zone_data():
+    command = [*JOINERY, "check", "-f", ROOT / "examples/worker-scalable.yaml"]
+    done = subprocess.run(command, env=os.environ | {"PYTHONTZPATH": ""}, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
