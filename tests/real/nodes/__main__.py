@@ -1,0 +1,35 @@
+"""Builds what real nodes need, and runs a command where it may start them. Without a command, starts a cluster."""
+
+import argparse
+import fcntl
+import signal
+import sys
+
+from tests.real.nodes import images, isolation
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.real.nodes", description=__doc__)
+    parser.add_argument("--upgrade", action="store_true", help="also build what an upgrade of Kubernetes needs")
+    parser.add_argument("command", nargs=argparse.REMAINDER)
+    options = parser.parse_args()
+    if missing := isolation.missing_requirement():
+        sys.exit(f"A cluster of real nodes needs {missing}.")
+    images.CACHE.mkdir(parents=True, exist_ok=True)
+    # The folder is in the cache, because machines get their container images by hard links.
+    with isolation.scratch_folder(images.CACHE) as folder:
+        with (images.CACHE / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            images.debian()
+            images.kubernetes(images.KUBERNETES)
+            if options.upgrade:
+                images.kubernetes(images.OLDER_KUBERNETES)
+                images.apt_repository(images.KUBERNETES)
+            images.make_bundle(folder / "bundle.tar.gz")
+        return isolation.run(folder, options.command or [sys.executable, "-m", "tests.real.nodes.interactive"])
+
+
+try:
+    sys.exit(main())
+except KeyboardInterrupt:
+    sys.exit(128 + signal.SIGINT)

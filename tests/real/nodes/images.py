@@ -1,0 +1,186 @@
+"""Builds the machines' disk and the container images, from Debian's and conda-forge's programs. Nothing is compiled.
+
+Each part is cached outside the tree, under a name that includes a digest of its recipe.
+"""
+
+import hashlib
+import inspect
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import cache, wraps
+from pathlib import Path
+
+from agent.trial.pod import IMAGE as BUSYBOX
+from tests.real.machine import packages
+
+KUBERNETES, OLDER_KUBERNETES = "1.34.3", "1.33.4"
+ETCD_TAG = "3.5.16-0"
+APP, NGINX = "registry.test/app:1", "registry.test/nginx:1"
+"""Both are Debian with bash, nginx and Redis. The second is stopped by SIGQUIT, as nginx's own image is."""
+PAUSE = "registry.test/pause:1"
+MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+ROOT = Path(__file__).resolve().parents[3]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "joinery/nodes"
+CONDA = "micromamba create --quiet --yes --override-channels --channel conda-forge --prefix ./conda"
+
+
+def cached(*inputs: object) -> Callable[[Callable[..., None]], Callable[..., Path]]:
+    """Turn a recipe that fills a folder into a function that returns the folder, and builds it if it is missing.
+
+    ``inputs`` are the values, functions and other recipes on which the result depends.
+    """
+
+    def decorate(recipe: Callable[..., None]) -> Callable[..., Path]:
+        sources = [inspect.getsource(part) if callable(part) else part for part in (recipe, *inputs)]
+        digest = hashlib.sha256(repr(sources).encode()).hexdigest()[:12]
+
+        @cache
+        @wraps(recipe)
+        def built(*arguments: str) -> Path:
+            folder = CACHE / "-".join((recipe.__name__, *arguments, digest))
+            if not folder.exists():
+                print(f"building {folder}", flush=True)
+                partial = folder.with_name(f"{folder.name}.partial")
+                shutil.rmtree(partial, ignore_errors=True)
+                partial.mkdir(parents=True)
+                recipe(partial, *arguments)
+                partial.rename(folder)
+            return folder
+
+        return built
+
+    return decorate
+
+
+def _run(folder: Path, script: str) -> None:
+    """Run a script whose mounts and processes end with it."""
+    alone = ["unshare", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    command = [*alone, "bash", "-euo", "pipefail", "-c", f"{script}\nexit"]
+    subprocess.run(command, cwd=folder, stdin=subprocess.DEVNULL, umask=0o022, check=True)
+
+
+@cached()
+def debian(folder: Path) -> None:
+    """Install Debian 12 in `root`, and pack the part that containers need as `debian.tar`."""
+    wanted = (
+        "systemd systemd-sysv dbus procps curl openssl ca-certificates python3-venv iproute2 iptables conntrack "
+        "containerd runc containernetworking-plugins haproxy nginx-light redis-server"
+    )
+    _run(
+        folder,
+        f"""mmdebstrap --quiet --variant=apt --include='{wanted}' --dpkgopt=force-unsafe-io \
+          --dpkgopt=path-exclude=/usr/share/{{doc,locale}}/'*' bookworm root
+        tar -C root -cf debian.tar --exclude=./{{dev/'*',var/lib/dpkg,usr/share,usr/bin/{{'containerd*',ctr,runc}}}} \
+          --exclude=./usr/lib/{{cni,systemd,'python*','*/gconv','*/perl*'}} .""",
+    )
+
+
+@cached()
+def addons(folder: Path) -> None:
+    """Pack etcd, CoreDNS and busybox as layers. Debian 12's and conda-forge's etcd are too old for Kubernetes."""
+    _run(
+        folder,
+        f"""mmdebstrap --quiet --variant=extract --include=etcd-server,busybox-static trixie root
+        tar -C root -cf etcd.tar usr/bin/etcd
+        mkdir -p box/bin && cp root/usr/bin/busybox box/bin && chroot box /bin/busybox --install -s /bin
+        tar -C box -cf busybox.tar .
+        {CONDA} coredns=1.8.4
+        tar -C conda --transform s,^,usr/, -chf coredns.tar bin/coredns
+        rm -r root box conda""",
+    )
+
+
+class OciLayout:
+    """A folder of container images in the OCI's format."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._manifests: list[dict] = []
+        (folder / "blobs/sha256").mkdir(parents=True)
+        (folder / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
+
+    def add_layer(self, archive: Path) -> dict:
+        return self._add_blob("application/vnd.oci.image.layer.v1.tar", archive.read_bytes())
+
+    def add_image(self, name: str, *layers: dict, **settings: object) -> None:
+        config = {
+            "architecture": "amd64",
+            "os": "linux",
+            "config": {"Env": ["PATH=/usr/sbin:/usr/bin:/bin"], **settings},
+            "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
+        }
+        stored = self._add_blob("application/vnd.oci.image.config.v1+json", json.dumps(config).encode())
+        manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": stored, "layers": layers}
+        stored = self._add_blob(MANIFEST, json.dumps(manifest).encode())
+        self._manifests.append(stored | {"annotations": {"io.containerd.image.name": name}})
+        (self._folder / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": self._manifests}))
+
+    def _add_blob(self, media_type: str, content: bytes) -> dict:
+        digest = hashlib.sha256(content).hexdigest()
+        (self._folder / "blobs/sha256" / digest).write_bytes(content)
+        return {"mediaType": media_type, "digest": f"sha256:{digest}", "size": len(content)}
+
+
+@cached(debian, addons, OciLayout, APP, NGINX, PAUSE, BUSYBOX, ETCD_TAG)
+def kubernetes(folder: Path, version: str) -> None:
+    """Put a node's programs in `root`, all images unpacked in `containerd`, and the list of them in `index.json`."""
+    _run(folder, f"{CONDA} kubernetes-{{server,node,client}}={version}")
+    listing = [folder / "conda/bin/kubeadm", "config", "images", "list", "--kubernetes-version", version]
+    names = {Path(name).name.partition(":")[0]: name for name in subprocess.check_output(listing, text=True).split()}
+    layout = OciLayout(folder / "layout")
+    base, busybox = layout.add_layer(debian() / "debian.tar"), layout.add_layer(addons() / "busybox.tar")
+    layout.add_image(APP, base)
+    layout.add_image(NGINX, base, StopSignal="SIGQUIT")
+    layout.add_image(BUSYBOX, busybox)
+    pause = '[ "$0" = -v ] || { trap exit TERM; sleep infinity & wait; }'  # `kubeadm upgrade` runs it with -v
+    for name in (PAUSE, names["pause"]):
+        layout.add_image(name, busybox, Entrypoint=["sh", "-c", pause])
+    layout.add_image(f"registry.k8s.io/etcd:{ETCD_TAG}", base, layout.add_layer(addons() / "etcd.tar"))
+    layout.add_image(names["coredns"], base, layout.add_layer(addons() / "coredns.tar"), Entrypoint=["coredns"])
+    for program in ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"):
+        _run(folder, f"tar -C conda --transform s,^,usr/local/, -chf layer.tar bin/{program}")
+        path = "PATH=/usr/local/bin:/usr/sbin:/usr/bin"
+        layout.add_image(names[program], base, layout.add_layer(folder / "layer.tar"), Env=[path])
+    _run(
+        folder,
+        f"""install -D -t root/usr/bin conda/bin/{{kubeadm,kubelet,kubectl}}
+        mount -t tmpfs tmpfs /run
+        echo 'version = 2
+          disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]' >/run/toml
+        PATH='{debian()}/root/usr/bin':$PATH unshare --net containerd -c /run/toml -l fatal --root "$PWD/containerd" &
+        until [ -S /run/containerd/containerd.sock ]; do kill -0 $!; sleep 0.1; done
+        (cd layout && tar -c *) | '{debian()}/root/usr/bin/ctr' -n k8s.io images import - >/dev/null
+        kill $! && wait
+        mv layout/index.json . && rm -r conda layout layer.tar""",
+    )
+
+
+@cached(kubernetes)
+def apt_repository(folder: Path, version: str) -> None:
+    """Make a signed repository with a node's programs, from which a machine with older ones upgrades."""
+    for program in (kubernetes(version) / "root/usr/bin").iterdir():
+        packages.deb(folder, program.name, f"{version}-1.1", files={f"usr/bin/{program.name}": program})
+    packages.index(folder)
+
+
+@cached((ROOT / "requirements-runtime.lock").read_text())
+def python_packages(folder: Path) -> None:
+    """Download into `wheels` what install.sh takes from a package index. `venv` has pip, which uv's lacks."""
+    _run(
+        folder,
+        f"""'{sys.executable}' -m venv venv
+        venv/bin/python -m pip download --quiet --disable-pip-version-check --no-deps --only-binary=:all: \
+          --python-version 3.11 --platform manylinux_2_28_x86_64 --platform manylinux2014_x86_64 \
+          --require-hashes -r '{ROOT}/requirements-runtime.lock' -d wheels""",
+    )
+
+
+def make_bundle(target: Path) -> None:
+    """Bundle the working tree as `make bundle` does, and copy the archive to ``target``."""
+    environment = os.environ | {"PYTHON": f"{python_packages()}/venv/bin/python", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    said = subprocess.check_output([ROOT / ".ci/bundle"], env=environment, text=True)
+    shutil.copy(ROOT / said.split()[0], target)
