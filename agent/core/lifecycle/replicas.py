@@ -102,7 +102,7 @@ def is_replica(cluster: ClusterState, pod: Pod) -> bool:
 
 def replicas_of(cluster: ClusterState, owner_uid: str) -> Replicas:
     """Return the workload of the pods with this owner."""
-    return cluster.once(_by_workload).get(workload_of(cluster, owner_uid), Replicas())
+    return cluster.once(_by_workload).get(workload_of(cluster, owner_uid)) or Replicas()
 
 
 def sizes_in_drains(cluster: ClusterState) -> dict[str, tuple[datetime, int]]:
