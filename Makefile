@@ -10,6 +10,8 @@ WORKERS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 unexport PYTHONDONTWRITEBYTECODE
 # Tests that take long, or need more than Python, have targets of their own.
 APART  := migration real virtual
+# These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes.
+NEWEST_ONLY := kueue story hollow devices allocation_agrees
 QUICK  := core manifests released report test_settings.py
 
 .DEFAULT_GOAL := help
@@ -54,15 +56,23 @@ test-quick: $(STAMP)  ## Test the decision and what is stored, without servers a
 test: $(STAMP)  ## Run all tests that need only Python
 	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(APART:%=--ignore=tests/%) tests
 
-test-cluster: $(STAMP)  ## Test with a real control plane and Kueue (the first build takes about twelve minutes)
+test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (needs Go and micromamba)
+	$(BIN)/python tests/real/cluster/build.py
+	$(PYTEST) -n $(WORKERS) --dist loadfile --durations 15 $(NEWEST_ONLY:%=--ignore=tests/real/cluster/test_%.py) tests/real/cluster
+
+.PHONY: test-oldest test-newest test-release
+test-oldest: export JOINERY_TEST_KUBERNETES := 1.29.4
+test-oldest: $(STAMP)  ## Install, buy, admit and drain on Kubernetes 1.29 (needs Go and micromamba)
+	$(BIN)/python tests/real/cluster/build.py
+	$(PYTEST) tests/real/cluster/test_oldest.py
+
+test-newest test-machine test-karpenter story bench: export JOINERY_TEST_KUBERNETES := newest
+test-newest: $(STAMP)  ## Run all cluster tests on the newest Kubernetes and Kueue (their first build takes a quarter of an hour)
 	$(BIN)/python tests/real/cluster/build.py kueue
 	$(PYTEST) -n $(WORKERS) --dist loadfile --durations 15 tests/real/cluster
 
-.PHONY: test-oldest
-test-oldest: $(STAMP)  ## Install, buy, admit and drain on Kubernetes 1.29 from conda-forge (needs micromamba)
-	$(BIN)/python tests/real/cluster/build.py
-	folder=$$(tests/real/cluster/oldest.sh "$$($(BIN)/python tests/real/cluster/build.py)") && \
-	  JOINERY_TEST_KUBERNETES=$$folder $(PYTEST) tests/real/cluster/test_oldest.py
+test-release: test-newest test-providers  ## Test what only a rare change can break, and try new generated examples
+	JOINERY_TEST_EXAMPLES=fresh $(PYTEST) -n auto -m hypothesis $(APART:%=--ignore=tests/%) tests
 
 test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's tools
 	$(PYTEST) tests/real/system_tools

@@ -1,8 +1,11 @@
-"""Builds the real Kubernetes parts that the cluster tests run: a control plane, kubeadm, a kubelet and two fakes.
+"""Provides the real Kubernetes parts that the cluster tests run: a control plane, kubeadm, a kubelet and two fakes.
 
-They are Go programs of one module (`tools/go.mod`), so that no container runtime, distribution package or downloaded
-binary is needed. The result lives outside the tree, under a name that every input goes into: whoever finds the folder
-needs no Go at all, and a changed input never meets an old binary.
+`JOINERY_TEST_KUBERNETES` chooses the release. It is a version that conda-forge has, or `newest` for the one in
+`tools/go.mod`, which is built from source. Only that one has hollow nodes. The fake container runtime is always built,
+and so is etcd, because conda-forge's is too old for the API server's watches.
+
+The result lives outside the tree, under a name that every input goes into: whoever finds the folder needs no Go at all,
+and a changed input never meets an old binary.
 
 Kueue needs other versions of the same libraries, so it has a module (`kueue/go.mod`) and a folder of its own.
 
@@ -12,6 +15,7 @@ Kueue needs other versions of the same libraries, so it has a module (`kueue/go.
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
 import os
@@ -25,8 +29,9 @@ from pathlib import Path
 
 TOOLS = Path(__file__).resolve().parent / "tools"
 GO_VERSION = "1.26"
-GIVEN = os.environ.get("JOINERY_TEST_KUBERNETES")
-"""A folder with the binaries of another release. Nothing is built then; a test that needs one that is absent fails."""
+RELEASE = os.environ.get("JOINERY_TEST_KUBERNETES") or "1.34.3"
+IS_FROM_SOURCE = RELEASE == "newest"
+ALWAYS_BUILT = ("fakecri", "etcd")
 KUEUE_MODULE = TOOLS.with_name("kueue")
 KUEUE = "sigs.k8s.io/kueue"
 KUEUE_FLAGS = ("-trimpath", "-ldflags", "-s -w", "-gcflags", "all=-N -l")
@@ -52,9 +57,11 @@ class BuildError(Exception):
 
 @cache
 def kubernetes_version() -> str:
-    """The version of the given binaries, or else the one that `tools/go.mod` requires, for instance `v1.36.3`."""
-    if GIVEN:
-        return subprocess.check_output([bin_dir() / "kubeadm", "version", "-o", "short"], text=True).strip()
+    """Return the version of the chosen release, for instance `v1.36.3`."""
+    return _source_version() if IS_FROM_SOURCE else f"v{RELEASE}"
+
+
+def _source_version() -> str:
     found = re.search(r"^\s*k8s\.io/kubernetes (v\S+)$", (TOOLS / "go.mod").read_text(), re.MULTILINE)
     if found is None:
         raise BuildError(f"{TOOLS / 'go.mod'} requires no version of k8s.io/kubernetes")
@@ -68,7 +75,7 @@ def kubernetes_minor() -> int:
 
 def ldflags() -> str:
     """Stamps the version: kubeadm compares it with the cluster's and refuses the `v0.0.0-master` of a plain build."""
-    version = kubernetes_version()
+    version = _source_version()
     major, minor, _ = version.removeprefix("v").split(".")
     stamps = {
         "gitVersion": version,
@@ -82,14 +89,17 @@ def ldflags() -> str:
     return " ".join(["-s", "-w", *(f"-X {p}.{key}={value}" for p in packages for key, value in stamps.items())])
 
 
-@cache
 def bin_dir() -> Path:
+    """Return the folder for the binaries of the chosen release, whether or not they are there yet."""
+    return _built_dir() if IS_FROM_SOURCE else _built_dir() / f"kubernetes-{RELEASE}" / "bin"
+
+
+@cache
+def _built_dir() -> Path:
     """The folder that holds the binaries of exactly these sources, whether or not they are built yet.
 
     A run keeps to the sources that it began with, also while somebody edits them.
     """
-    if GIVEN:
-        return Path(GIVEN).resolve()
     digest = hashlib.sha256(f"{GO_VERSION}\n{ldflags()}\n{PACKAGES}\n".encode())
     for source in sorted([TOOLS / "go.mod", TOOLS / "go.sum", *TOOLS.glob("*/*.go")]):
         digest.update(f"{source.relative_to(TOOLS)}\n".encode() + source.read_bytes())
@@ -107,11 +117,6 @@ def kueue_dir() -> Path:
 
 def _cache_dir() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "joinery"
-
-
-def missing() -> list[str]:
-    """The names of the binaries that are still to be built."""
-    return [] if GIVEN else [name for name in PACKAGES if not (bin_dir() / name).is_file()]
 
 
 def _output_of(module: Path, *command: str) -> str:
@@ -150,11 +155,33 @@ def _go(needed: str) -> str:
 
 
 def ensure() -> Path:
-    """Returns the folder of the binaries after building those that it lacks; says one line for each one built."""
-    names = missing()
-    for name in names:
-        _build(_go(", ".join(names)), TOOLS, bin_dir() / name, "-trimpath", "-ldflags", ldflags(), PACKAGES[name])
+    """Return the folder of the binaries, after building or fetching those that it lacks."""
+    wanted = PACKAGES if IS_FROM_SOURCE else ALWAYS_BUILT
+    missing = [name for name in wanted if not (_built_dir() / name).is_file()]
+    for name in missing:
+        go = _go(", ".join(missing))
+        _build(go, TOOLS, _built_dir() / name, "-trimpath", "-ldflags", ldflags(), PACKAGES[name])
+    if not IS_FROM_SOURCE:
+        with (_built_dir() / "fetch.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # each of pytest's workers comes here
+            if not all((bin_dir() / name).is_file() for name in ALWAYS_BUILT):
+                _fetch_release()
     return bin_dir()
+
+
+def _fetch_release() -> None:
+    """Install the chosen release from conda-forge. The built binaries are added last, and so show that it is whole."""
+    if shutil.which("micromamba") is None:
+        raise BuildError(f"Kubernetes {RELEASE} comes from conda-forge; install micromamba, and run this again")
+    prefix = bin_dir().parent
+    shutil.rmtree(prefix, ignore_errors=True)
+    packages = [f"kubernetes-{part}={RELEASE}" for part in ("server", "node", "client")]
+    options = ["--quiet", "--yes", "--prefix", str(prefix), "--override-channels", "--channel", "conda-forge"]
+    _output_of(TOOLS, "micromamba", "create", *options, *packages)
+    for name in ALWAYS_BUILT:
+        # A simulated instance sees only this one folder, so a symbolic link would lead nowhere.
+        (bin_dir() / name).unlink(missing_ok=True)
+        (bin_dir() / name).hardlink_to(_built_dir() / name)
 
 
 def ensure_kueue() -> Path:

@@ -12,7 +12,6 @@ import pytest
 
 from tests.real.cluster.access import Json, public_key_hash
 from tests.real.cluster.controlplane import ControlPlane
-from tests.real.cluster.hollow import HollowNodes
 from tests.real.cluster.processes import ClusterError, wait_until
 
 CSR_PATH = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
@@ -91,32 +90,6 @@ def test_the_pin_is_the_hash_of_the_certificate_authoritys_public_key(control_pl
     command = f"openssl x509 -in {authority} -pubkey -noout | openssl pkey -pubin -outform der | openssl sha256 -r"
     done = subprocess.run(["bash", "-c", command], check=True, capture_output=True, text=True)
     assert public_key_hash(authority) == control_plane.ca_cert_hash == f"sha256:{done.stdout.split()[0]}"
-
-
-def test_hollow_nodes_have_the_size_and_the_marks_asked_for(control_plane: ControlPlane) -> None:
-    nodes = HollowNodes(
-        ["hollow-1", "hollow-2"],
-        cores=16,
-        memory_mib=65536,
-        labels={"role": "worker"},
-        taints=["workload=ai:NoSchedule"],
-        extended_resources={"nvidia.com/gpu": "8"},
-        provider_id="aws:///zone/{name}",
-    )
-    process = control_plane.hollow(nodes)
-    node = control_plane.api("GET", "/api/v1/nodes/hollow-2")[1]
-    assert node["status"]["capacity"] == {
-        "cpu": "16",
-        "ephemeral-storage": "0",
-        "memory": "64Gi",
-        "nvidia.com/gpu": "8",
-        "pods": "110",
-    }
-    assert node["spec"]["providerID"] == "aws:///zone/hollow-2"
-    assert {"key": "workload", "value": "ai", "effect": "NoSchedule"} in node["spec"]["taints"]
-    assert node["metadata"]["labels"]["role"] == "worker"
-    process.stop()
-    control_plane.kubectl("delete", "node", *nodes.names)
 
 
 def test_after_a_restart_and_a_compaction_old_revisions_are_gone_and_objects_are_not(tmp_path: Path) -> None:
