@@ -45,10 +45,7 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
         if homeless:
             allow(api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded.namespace)
             click.echo("the daemon may write their NodeClaims for the next ten minutes")
-            click.echo(
-                "an instance that `kubectl get nodes` lacks is kept, and joins again when you reboot it; once it has "
-                "joined, it is an ordinary node, and goes when it is empty"
-            )
+            click.echo("an instance that `kubectl get nodes` lacks is kept, and joins again when you reboot it")
             note_if_no_leader(api, loaded.namespace)
 
 

@@ -13,7 +13,12 @@ from msgspec.structs import replace
 from agent.core.backoffs import Backoffs
 from agent.core.cluster import ClusterState
 from agent.core.disruption import recommendations
-from agent.core.disruption.deleted_claims import hold_of_deleted, unblock_pool_deletions, with_kept_nodes
+from agent.core.disruption.deleted_claims import (
+    hold_of_deleted,
+    return_to_pool,
+    unblock_pool_deletions,
+    with_kept_nodes,
+)
 from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.holds import Hold, lasting_hold
 from agent.core.disruption.recent_moves import evicted_requests, failed_moves, moves_past_replacements, recent_moves
@@ -249,6 +254,8 @@ def _report(
 def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
     machine = cluster.machine_of(claim)
     node = cluster.node_of(claim)
+    if node is not None and node.meta.deleted_at is not None:
+        node = None  # whoever has deleted the Node has given its data up
     is_stopped = machine is not None and machine.state == "stopped"
     if is_stopped and node is not None and (hold := lasting_hold(cluster, node, is_dead=True)) is not None:
         return _kept(node, f"the instance of node {node.name} is stopped. Start it again: it is not replaced", hold)
@@ -260,9 +267,13 @@ def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
 
 
 def _end_step(cluster: ClusterState, drains: Drains, claim: NodeClaim) -> claims.Step:
+    if (step := return_to_pool(cluster, claim)) is not None:
+        return step
     node = cluster.node_of(claim)
     if node is not None and (hold := hold_of_deleted(cluster, claim)) is not None:
-        return _kept(node, f"node {node.name} stays although its NodeClaim is deleted", hold)
+        machine = cluster.machine_of(claim)
+        stopped = " and its instance is stopped" if machine is not None and machine.state == "stopped" else ""
+        return _kept(node, f"node {node.name} stays although its NodeClaim is deleted{stopped}", hold)
     return termination.next_step(cluster, claim, drains)
 
 

@@ -47,6 +47,8 @@ NODE_STORAGE: Final = {
     ),
 }
 """By CSI driver."""
+FORGOTTEN: Final = "forgotten"
+"""The record for whatever is on an adopted instance, of which a restored cluster knows nothing."""
 _SHARED_LABELS: Final = {*DECIDED, "topology.ebs.csi.aws.com/zone"} - {names.HOSTNAME}
 """The labels whose value a new node could have too."""
 
@@ -67,7 +69,7 @@ class LocalVolume(msgspec.Struct, frozen=True):
     record: str = ""
     """Its key in the claim's annotation joinery.sh/data. Empty: it is not to be recorded."""
     is_unused: bool = False
-    """Whether only that record shows it, and no pod any more."""
+    """Whether it is recorded, and no pod on the node uses it any more."""
 
 
 def local_volumes(
@@ -124,6 +126,7 @@ def local_volumes(
                 if data not in found[pod.node_name]:
                     found[pod.node_name].append(data)
 
+    mounted = {(pod.node_name, _folder_record(pod)) for pod in writers if not pod.is_finished}
     given_up = {(pod.node_name, _folder_record(pod)) for pod in writers if _gives_folder_up(pod)}
     for node_claim in node_claims:
         node = node_named.get(node_claim.node_name or NodeName(""))
@@ -132,14 +135,15 @@ def local_volumes(
         for record in records[node.name]:
             is_shown = any(data.record == record for data in found[node.name])
             if not is_shown and (node.name, record) not in given_up:
-                found[node.name] += _of_record(record, node_claim, node, host_paths, copied)
+                for data in _of_record(record, node_claim, node, host_paths, copied):
+                    found[node.name].append(replace(data, is_unused=(node.name, record) not in mounted))
     return {name: there for name, there in found.items() if there}
 
 
 def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
     """Return the records in the claim's annotation joinery.sh/data, each with the time since which no pod uses it.
 
-    A record is ``folder:NAMESPACE:PATH``, ``claim:NAMESPACE/NAME`` or ``copies:DRIVER``.
+    A record is ``folder:NAMESPACE:PATH``, ``claim:NAMESPACE/NAME``, ``copies:DRIVER`` or ``forgotten``.
     """
     text = claim.meta.annotations.get(names.SEEN_DATA)
     if not text:
@@ -170,10 +174,12 @@ def _of_record(
     elif kind == "folder":
         namespace, _, folder = subject.partition(":")
         data = LocalVolume(f"Node {node.name}", f"a pod of namespace {namespace} wrote to {folder} on its disk", "")
+    elif kind == FORGOTTEN:
+        data = LocalVolume(f"Node {node.name}", "it was adopted, and may have volumes that the backup lacks", "")
     else:
         data = LocalVolume(f"Node {node.name}", f"the annotation {names.SEEN_DATA} of its NodeClaim names data", "")
     if data is not None:
-        yield replace(data, way_out=way_out, record=record, is_unused=True)
+        yield replace(data, way_out=way_out, record=record)
 
 
 class _Folders(NamedTuple):

@@ -315,10 +315,14 @@ class Interruptions:
         """Return why the node stays despite the notice, or "" if it goes."""
         if found.kind == "impaired" and health.is_exempt(claim, node):
             return f'it is annotated {names.DO_NOT_REPAIR}: "true"'
-        if found.kind not in {"state", "impaired"} or claim.meta.deleted_at is not None:
+        if found.kind not in {"state", "impaired"}:
             return ""
         if node is None:
-            return "it was adopted" if claim.is_adopted_without_node else ""
+            # A machine that stops before it has joined has given up. The next cycle records that as a failed join.
+            has_given_up = found.kind == "state" and not claim.is_true("Registered")
+            return "it has not joined" if has_given_up or claim.is_adopted_without_node else ""
+        if claim.meta.deleted_at is not None and node.is_disrupted:
+            return ""  # its drain has begun, so nothing keeps it
         context = self._context
         kinds = (PODS, BUDGETS, VOLUMES, VOLUME_CLAIMS, STORAGE_CLASSES)
         objects: dict[str, Any] = {kind.field: context.cache.items(kind.key) for kind in kinds} | {"claims": (claim,)}

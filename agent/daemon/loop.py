@@ -175,7 +175,10 @@ class Loop:
 
         The interval is short while a claim is unregistered or being deleted, or while an instance has no claim.
         """
-        moving = any(c.meta.deleted_at is not None or not c.is_true("Registered") for c in snapshot.claims)
+        # These claims wait for a person, perhaps for weeks.
+        parked = {notice.name for notice in plan.notices if notice.reason.code in {"NodeKept", "NodeMissing"}}
+        claims = (claim for claim in snapshot.claims if claim.name not in parked and claim.node_name not in parked)
+        moving = any(claim.meta.deleted_at is not None or not claim.is_true("Registered") for claim in claims)
         self.machines.interval_seconds = MOVING_SECONDS if moving or plan.memory.orphans else RESTING_SECONDS
 
     def _time_to_sleep(self, plan: Plan) -> timedelta:

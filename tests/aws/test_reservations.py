@@ -12,7 +12,7 @@ from agent.aws.classes import ResolvedClass, Resolver
 from agent.aws.fleet import FleetAnswer, fleet_request
 from agent.aws.reservations import capacity_reservations
 from agent.aws.session import AwsSession
-from agent.aws.templates import launch_template_data, template_content
+from agent.aws.templates import for_capacity_type, launch_template_data, template_content
 from agent.daemon.classes import Classes
 from agent.join.userdata import RenderOptions
 from agent.manifests import ParsedNodeClass
@@ -242,7 +242,8 @@ def test_templates_of_the_reservations_that_a_class_finds_are_in_use(world: Worl
     assert classes.refresh()
     plain, pinned = (classes.blueprint(ClassName("default"), name) for name in ("", "cr-1"))
     assert (plain.reservation, pinned.reservation) == ("", "cr-1")
-    assert classes.contents() == {plain.hash, pinned.hash}
+    stopping = {for_capacity_type(plain, "on-demand").hash, for_capacity_type(pinned, "reserved").hash}
+    assert classes.contents() == {plain.hash, *stopping}
     assert classes.reservations_at() == now
     [model] = classes.models()
     assert [(r.id, r.places) for r in model.reservations] == [("cr-1", 1)]

@@ -144,7 +144,7 @@ def test_a_rotated_token_is_read_for_the_next_try(rig: Rig) -> None:
 
 def test_a_machine_whose_time_is_over_powers_itself_off(hasty: Rig) -> None:
     name = hasty.launch()
-    hasty.until("its end", lambda: hasty.listed().state == "terminated")
+    hasty.until("its end", lambda: hasty.listed().state == "stopped")
     hasty.until("it is gone", lambda: not hasty.room.machines)
     assert hasty.nodes() == []
     said = hasty.aws.session.client("ec2").get_console_output(InstanceId=name)["Output"]
@@ -170,14 +170,14 @@ def test_a_machine_that_is_denied_stays_out(rig: Rig) -> None:
 def test_a_script_of_a_users_own_is_not_tried_twice(rig: Rig) -> None:
     rig.token(known=False)
     rig.launch(render(node_class(userData=USER_SCRIPT), rig.facts()))
-    rig.until("its end", lambda: rig.listed().state in {"shutting-down", "terminated"})
+    rig.until("its end", lambda: rig.listed().state == "stopped")
     assert (rig.nodes(), rig.requests()) == ([], [])
 
 
 def test_user_data_without_join_facts_makes_no_node(rig: Rig) -> None:
     rig.token()
     name = rig.launch("#!/bin/sh\ntrue\n")
-    rig.until("its end", lambda: rig.listed().state in {"shutting-down", "terminated"})
+    rig.until("its end", lambda: rig.listed().state == "stopped")
     said = rig.aws.session.client("ec2").get_console_output(InstanceId=name)["Output"]
     assert "phase=failed at=begin" in said
     assert rig.nodes() == []

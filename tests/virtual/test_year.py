@@ -71,12 +71,46 @@ def test_a_pool_that_is_pruned_and_applied_again_keeps_its_data_and_buys(world, 
         assert owner["blockOwnerDeletion"] is False
         world.cluster.remove(POOL_PATH)  # as the garbage collector then does
 
+    assert "PersistentVolumeClaim default/data" in troubles(world)["NodeKept"]
     world.cluster.put(POOL_PATH, manifest)
     story.deploy("large", 1, cpu="3500m")
     world.run(1200)
     assert (instance.state, story.node_of("db")) == ("running", instance.id)
     assert story.node_of("large") not in {None, instance.id}
-    assert "PersistentVolumeClaim default/data" in troubles(world)["NodeKept"]
+    assert not any("deletionTimestamp" in claim["metadata"] for claim in world.claims())
+    assert (len(world.claims()), troubles(world)) == (2, {})
+
+
+def prune(world):
+    """Delete the pool and its claims, and return the pool's manifest."""
+    manifest = world.cluster.get(POOL_PATH) | {"metadata": {}, "status": {}}
+    for path in (POOL_PATH, *(path_of(CLAIMS, claim) for claim in world.claims())):
+        world.cluster.answer("DELETE", path, b"{}")
+    return manifest
+
+
+def test_the_record_of_a_folder_outlasts_two_prunes(world, story):
+    site, instance = with_folder(story)
+    site.scale(0)
+    for seconds_away in (600, 0):
+        manifest = prune(world)
+        world.run(seconds_away)
+        world.cluster.put(POOL_PATH, manifest)
+        world.run(600)
+    [claim] = world.claims()
+    assert (instance.state, "deletionTimestamp" in claim["metadata"]) == ("running", False)
+
+
+def test_the_node_of_a_pruned_pool_outlasts_a_failed_status_check_but_not_its_deletion(world, story):
+    instance = with_volume(story)
+    prune(world)
+    world.run(60)
+    instance.impaired_at = world.fibers.now
+    world.run(900)
+    assert instance.alive
+    world.cluster.answer("DELETE", f"/{NODES}/{instance.id}", b"{}")
+    world.run(600)
+    assert not instance.alive
 
 
 def test_deleting_the_claim_itself_still_gives_its_data_up(world, story):
@@ -161,6 +195,7 @@ def test_poweroff_stops_a_node_with_data_and_ends_one_without(world, story):
     assert (database.state, plain.alive) == ("stopped", False)
 
 
+@WITH_AND_WITHOUT_QUEUE
 def test_a_machine_that_gives_up_joining_still_ends(world, story):
     world.land.joining = lambda _: Joining(boot_seconds=None)
     story.deploy("web", 1)
@@ -169,6 +204,7 @@ def test_a_machine_that_gives_up_joining_still_ends(world, story):
     world.run(150)
     assert not instance.alive
     assert "JoinFailed" in troubles(world)
+    assert any(key.startswith("join/") for key in story.plan().holds.backoffs), "its zone is avoided"
 
 
 def test_a_spot_instance_is_not_told_to_stop_since_it_cannot(world):
@@ -205,6 +241,7 @@ def test_an_adopted_instance_without_a_node_is_kept_and_no_pod_waits_for_it(worl
     world.run(3600)
     assert instance.alive
     assert list(troubles(world)) == ["NodeMissing"]
+    assert world.claims()[0]["metadata"]["annotations"][names.SEEN_DATA] == '{"forgotten":null}'
     assert f"aws ec2 {command}" in troubles(world)["NodeMissing"]
     story.deploy("web", 1)
     assert story.node_of("web") is not None

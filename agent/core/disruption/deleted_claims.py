@@ -1,4 +1,4 @@
-"""Keeps the node of a deleted NodeClaim for its data, unless a person has deleted that very claim.
+"""Keeps the node of a deleted NodeClaim for its data, unless a person has deleted that very claim or the Node.
 
 Claims are also deleted by the garbage collector, when their pool is, and by Joinery itself.
 """
@@ -8,9 +8,12 @@ from msgspec.structs import replace
 from agent.core.cluster import ClusterState, target
 from agent.core.departures import POOL_DELETED, Urgency
 from agent.core.disruption.holds import Hold, lasting_hold
+from agent.core.lifecycle.claims import Step
 from agent.core.lifecycle.draining import patience
+from agent.core.lifecycle.orphans import rebuilt_claim
 from agent.core.lifecycle.termination import is_surely_absent
-from agent.model.actions import UnblockPoolDeletion
+from agent.model import names
+from agent.model.actions import AdoptMachine, RemoveFinalizer, UnblockPoolDeletion
 from agent.model.kubernetes import NodeClaim
 from agent.model.reasons import Blocked, Reason
 
@@ -22,6 +25,8 @@ def hold_of_deleted(cluster: ClusterState, claim: NodeClaim) -> Hold | None:
     if claim.meta.deleted_at is None or departure is None or node is None:
         return None
     if departure.policy.urgency is Urgency.FORCED or claim.interruption is not None:
+        return None
+    if node.meta.deleted_at is not None:  # by a person, who cannot delete the claim a second time
         return None
     machine = cluster.machine_of(claim)
     if machine is None:
@@ -62,3 +67,33 @@ def unblock_pool_deletions(cluster: ClusterState) -> tuple[UnblockPoolDeletion, 
             reason = Reason(POOL_DELETED, f"the deletion of NodePool {pool.name} does not wait for {claim.name}")
             actions.append(UnblockPoolDeletion(reason, target(claim.meta), target(pool.meta)))
     return tuple(actions)
+
+
+def return_to_pool(cluster: ClusterState, claim: NodeClaim) -> Step | None:
+    """Return the step that gives a kept node a new claim, once its deleted pool has been created again; else None.
+
+    A deletion cannot be undone, and a node with a deleted claim counts as leaving everywhere. The new claim is written
+    before the old one is let go, so that the instance is never an orphan.
+    """
+    pool = cluster.pool_of(claim)
+    node = cluster.node_of(claim)
+    machine = cluster.machine_of(claim)
+    if pool is None or node is None or machine is None or claim.pool_uid in {"", pool.meta.uid}:
+        return None
+    reason = Reason("Adopted", f"node {node.name} has stayed for its data, and NodePool {pool.name} exists again")
+    successor = cluster.once(_adopting_claims).get(machine.id)
+    if successor is not None:
+        # A claim without a UID is still being created.
+        return Step((RemoveFinalizer(reason=reason, claim=target(claim.meta)),) if successor.uid else ())
+    is_intact = machine.id in cluster.machine and machine.state == "running" and not node.is_disrupted
+    if node.name not in cluster.kept or not is_intact or pool.meta.deleted_at is not None:
+        return None
+    # Its record of data, its target groups and a person's protections carry over.
+    notes = {key: text for key, text in claim.meta.annotations.items() if key not in {names.LAUNCH_INTENT, names.PODS}}
+    return Step((AdoptMachine(reason=reason, instance=machine.id, draft=rebuilt_claim(cluster, machine, node, notes)),))
+
+
+def _adopting_claims(cluster: ClusterState) -> dict[str, NodeClaim]:
+    """Return the rebuilt claims that are not deleted, by the ID of their instance."""
+    living = (claim for claim in cluster.snapshot.claims if claim.meta.deleted_at is None)
+    return {claim.meta.annotations[names.ADOPT]: claim for claim in living if names.ADOPT in claim.meta.annotations}

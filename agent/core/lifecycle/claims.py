@@ -116,9 +116,8 @@ def _rejoin_step(cluster: ClusterState, claim: NodeClaim, *, is_stopped: bool) -
     command = "start-instances" if is_stopped else "reboot-instances"
     sentence = (
         f"instance {instance} was adopted, but has no Node until its kubelet starts again: aws ec2 {command} --region "
-        f"{cluster.snapshot.cluster.region} --instance-ids {instance}. It then goes once it is empty, unless you "
-        f"first run: kubectl annotate nodeclaim {claim.name} {names.DO_NOT_DISRUPT}=true. To terminate it with its "
-        f"disks: kubectl delete nodeclaim {claim.name}"
+        f"{cluster.snapshot.cluster.region} --instance-ids {instance}. To terminate it with its disks: "
+        f"kubectl delete nodeclaim {claim.name}"
     )
     return Step(notices=(Notice("NodeClaim", claim.name, Reason("NodeMissing", sentence), uid=claim.uid),))
 
@@ -302,7 +301,9 @@ def _is_gone(cluster: ClusterState, claim: NodeClaim, machine: Machine | None) -
     if snapshot.machines is None:
         return False
     if machine is not None:
-        return not machine.alive or machine.state == "stopped"
+        # A machine that gives up joining powers off. It has no data, so its pods need not wait until it has stopped.
+        has_given_up = machine.state == "stopping" and not claim.is_true("Registered")
+        return not machine.alive or machine.state == "stopped" or (has_given_up and not claim.is_adopted_without_node)
     since = claim.changed_at("Launched") or claim.meta.created_at
     settled = since is None or snapshot.now - since >= VISIBLE_AFTER
     return settled and snapshot.memory.empty_lookups.get(claim.uid, 0) >= LOOKS_UNTIL_GONE

@@ -55,9 +55,6 @@ def notices(cluster: ClusterState) -> tuple[Notice, ...]:
             continue
         price = price_of(cluster, claim)
         cost = f", at ${price / 1e9:.4f}/h," if price else ""
-        sentence = (
-            f"node {node.name} stays{cost} for data whose pod has left it or is no single replica any more: "
-            f"{why_data_keeps(unused)}"
-        )
+        sentence = f"node {node.name} stays{cost} for data that no pod there uses: {why_data_keeps(unused)}"
         found.append(Notice("Node", node.name, Reason("NodeKept", sentence), uid=node.meta.uid))
     return tuple(found)

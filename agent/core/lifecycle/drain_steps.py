@@ -210,11 +210,11 @@ def waits_only_for_work(cluster: ClusterState, claim: NodeClaim) -> bool:
 def holds_up_no_other(cluster: ClusterState, claim: NodeClaim, *, of_repairs: bool = False) -> bool:
     """Return whether the claim's drain only waits, so that it need not count against the pool's disruption budgets.
 
-    It may wait for work, for load balancers, or for protected pods. ``of_repairs`` asks about the budget for repairs.
+    It may wait for work, load balancers, protected pods or data. ``of_repairs`` asks about the budget for repairs.
     """
     drain = _drain_of(cluster, claim)
     if drain is None:
-        return False
+        return claim.node_name in cluster.kept
     if not drain.moving:
         return bool(drain.work) or load_balancers.wait_of(cluster, drain) is not None
     if not all(_is_protected(cluster, pod) for pod in drain.moving):

@@ -12,6 +12,7 @@ from datetime import timedelta
 import msgspec
 
 from agent.core.cluster import ClusterState, hashes
+from agent.core.local_volumes import FORGOTTEN
 from agent.model import names
 from agent.model.actions import Action, AdoptMachine, ClaimDraft, TerminateMachine
 from agent.model.constraints import Requirement
@@ -195,13 +196,28 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
         return None
     if _sweep_approved(cluster) and node is None:
         return None
+    notes = {}
+    timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
+    if node is None and cluster.snapshot.now - machine.launched_at > timeout:
+        # It was a node that the cluster has forgotten, along with its volumes. It will join looking empty.
+        notes[names.SEEN_DATA] = msgspec.json.encode({FORGOTTEN: None}).decode()
+    draft = rebuilt_claim(cluster, machine, node, notes)
+    why = "its node is in the cluster" if node is not None else "an operator asked for it"
+    reason = Reason(
+        "Adopted", f"instance {machine.id} has no NodeClaim, but {why}, so the NodeClaim is rebuilt from its tags"
+    )
+    return AdoptMachine(reason=reason, instance=machine.id, draft=draft)
+
+
+def rebuilt_claim(cluster: ClusterState, machine: Machine, node: Node | None, notes: dict[str, str]) -> ClaimDraft:
+    """Return a new claim for a running instance, from its tags and its pool. ``notes`` are further annotations."""
     pool = cluster.pool.get(machine.pool or PoolName(""))
     node_class = ClassName(machine.tags.get(names.TAG_CLASS, ""))
     kind = cluster.kind(node_class, machine.instance_type)
     sized = kind or node
     allocatable = sized.allocatable if sized is not None else ZERO
     present_hashes = hashes(pool, cluster.node_class.get(node_class))
-    draft = ClaimDraft(
+    return ClaimDraft(
         name=_free_name(cluster, machine),
         pool=machine.pool or PoolName(""),
         pool_uid=pool.meta.uid if pool else "",
@@ -213,17 +229,12 @@ def _adoption(cluster: ClusterState, machine: Machine) -> AdoptMachine | None:
         ),
         requests=allocatable.without(DEVICES, ALLOCATIONS),
         labels=(pool.labels if pool else {}) | _instance_labels(machine),
-        annotations={names.ADOPT: machine.id} | present_hashes | _hashes_at_launch(node),
+        annotations=notes | {names.ADOPT: machine.id} | present_hashes | _hashes_at_launch(node),
         taints=pool.taints if pool else (),
         startup_taints=(),
         expire_after_seconds=pool.expire_after_seconds if pool else None,
         termination_grace_seconds=pool.termination_grace_seconds if pool else None,
     )
-    why = "its node is in the cluster" if node is not None else "an operator asked for it"
-    reason = Reason(
-        "Adopted", f"instance {machine.id} has no NodeClaim, but {why}, so the NodeClaim is rebuilt from its tags"
-    )
-    return AdoptMachine(reason=reason, instance=machine.id, draft=draft)
 
 
 def _hashes_at_launch(node: Node | None) -> dict[str, str]:

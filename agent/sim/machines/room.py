@@ -57,8 +57,7 @@ class Machine:
             yield from self.boot.run()
         except BootFailed as failed:
             self._report(failed)
-            # Joinery launches nodes so that a shutdown from within terminates them.
-            yield from self._tell_ec2("terminate", reason="Client.InstanceInitiatedShutdown")
+            yield from self._tell_ec2("poweroff")
         if self.boot.joined is not None:
             yield from self.runs(self.instance, self.boot.joined, self._world).run()
 
@@ -76,11 +75,11 @@ class Machine:
         self.failure = str(failed)
         self.boot.say(f"phase=failed at={self.boot.phase} status=1 reason={failed}")
 
-    def _tell_ec2(self, action: str, **details: str) -> Pauses:
+    def _tell_ec2(self, action: str) -> Pauses:
         """Apply an action to the instance, retrying until EC2 answers."""
         while True:
             try:
-                self._world.ec2.by_hand(action, self.instance.id, **details)
+                self._world.ec2.by_hand(action, self.instance.id)
             except OSError:
                 yield self._world.pace.retry
             else:
