@@ -117,6 +117,9 @@ for kubernetes in $(own_kubernetes); do
 done
 
 # Python: one that is installed, or else the distribution's own package. No other package source is ever added.
+# An offline bundle has packages for these versions; .ci/bundle reads the list.
+pythons=(3.14 3.13 3.12 3.11)
+
 new_enough() {
   command -v "$1" >/dev/null && "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
 }
@@ -129,7 +132,7 @@ complete() {
 
 find_python() {
   local found
-  for found in python3.14 python3.13 python3.12 python3.11 python3; do
+  for found in "${pythons[@]/#/python}" python3; do
     if complete "$found"; then
       python=$found
       return 0
@@ -177,9 +180,10 @@ elif ! find_python; then
     find_python || fail "the packages were installed, but there is still no Python 3.11 or newer with venv"
   fi
 fi
-say "Python: $(command -v "$python" || echo "$python") $("$python" -c 'import platform; print(platform.python_version())' 2>/dev/null || true)"
+python_version=$("$python" -c 'import platform; print(platform.python_version())' 2>/dev/null || true)
+say "Python: $(command -v "$python" || echo "$python") $python_version"
 
-# A release is never changed once it is complete, so that one link is enough to go back to an earlier one.
+# A release is never changed while it runs, so that one link is enough to go back to an earlier one.
 checksum=$(sha256sum "$wheel")
 release=/opt/joinery/releases/$version-${checksum:0:8}
 # Exists from the first change until the daemon is restarted, so that a run that fails in between is made up for.
@@ -215,14 +219,27 @@ make_venv() {
 }
 
 make_release() {
+  if [ -d "$here/wheels" ] && [ -n "$python_version" ] && [[ " ${pythons[*]} " != *" ${python_version%.*} "* ]]; then
+    fail "this bundle has no packages for Python $python_version; install one of ${pythons[*]}, or use a bundle made without --offline"
+  fi
+  [ "$was" != "$release" ] || will_change
   run rm -rf "$release"
   run install -d -m 0755 /opt/joinery/releases
   make_venv "$release"
   run touch "$release/.whole"
 }
 
-if [ -e "$release/.whole" ]; then
+# runs RELEASE: an upgrade of the distribution removes the release's Python, or puts another version in its place.
+runs() {
+  [ -e "$1/.whole" ] && "$1/bin/python" -I -B -c 'import agent.cli' 2>/dev/null
+}
+
+was=$(readlink /opt/joinery/venv || true)
+if runs "$release"; then
   say "release: $release is already installed"
+elif [ -e "$release/.whole" ]; then
+  say "release: $release no longer runs, and is built again"
+  make_release
 else
   say "release: $release"
   make_release
@@ -235,10 +252,12 @@ link() {
   run ln -sfn "$1" "$2.new"
   run mv -T "$2.new" "$2"
 }
-was=$(readlink /opt/joinery/venv || true)
 link "$release" /opt/joinery/venv
 link /opt/joinery/venv/bin/joinery /usr/local/bin/joinery
-[ -z "$was" ] || [ "$was" = "$release" ] || say "previous release: $was; docs/operations.md describes how to go back"
+if [ -n "$was" ] && [ "$was" != "$release" ]; then
+  say "previous release: $was; docs/operations.md describes how to go back"
+  runs "$was" || say "it no longer runs; to go back, delete that folder and run the install.sh of its archive"
+fi
 
 # put SOURCE TARGET: copies a file, unless it is there and the same.
 put() {
@@ -261,11 +280,11 @@ joinery=$release/bin/joinery
 if [ ! -e "$admin" ]; then
   say "there is no $admin on this machine, so the cluster is not set up and nothing is started from here"
   joinery='' start=''
-elif [ ! -r "$admin" ] || { [ ! -e "$release/.whole" ] && ! complete "$python"; }; then
+elif [ ! -r "$admin" ] || { ! runs "$release" && ! complete "$python"; }; then
   say "this dry run cannot ask the cluster, which takes root and Python; docs/install.md lists what is created there"
   say "would run: joinery install"
   joinery=''
-elif [ ! -e "$release/.whole" ]; then
+elif [ -n "$dry" ] && ! runs "$release"; then
   trying=$(mktemp -d)
   say "to ask the cluster, Joinery is unpacked into $trying and removed again"
   PIP_NO_CACHE_DIR=1 dry='' make_venv "$trying"
@@ -286,6 +305,18 @@ if [ ! -e "$settings" ]; then
   fi
 else
   say "settings: keeping $settings"
+fi
+
+# The daemon reads the cluster's address and CA only when it starts. Its own kubeconfig does not tell which ones it has,
+# because the token's timer rewrites that file.
+if [ -r "$admin" ]; then
+  seen=/opt/joinery/cluster.sha256
+  sums=$(sha256sum "$admin" /etc/kubernetes/pki/ca.crt 2>/dev/null || true)
+  if [ "$sums" != "$(cat "$seen" 2>/dev/null)" ]; then
+    [ ! -e "$seen" ] || say "$admin or the cluster's CA has changed since the last run, so the daemon needs a restart"
+    will_change
+    [ -n "$dry" ] || echo "$sums" >"$seen"
+  fi
 fi
 
 [ -z "$joinery" ] || KUBECONFIG=$admin "$joinery" install ${dry:+--dry-run}

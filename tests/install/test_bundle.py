@@ -45,4 +45,4 @@ def test_the_archive_has_all_that_the_installer_wants(tmp_path: Path) -> None:
 
 def test_an_offline_archive_has_the_packages_for_each_python(tmp_path: Path) -> None:
     found = bundled(tmp_path, "--offline")
-    assert {name for name in found if name.startswith("wheels/")} == {f"wheels/own-3.{n}.whl" for n in (11, 12, 13)}
+    assert {name for name in found if name.startswith("wheels/")} == {f"wheels/own-3.{n}.whl" for n in range(11, 15)}

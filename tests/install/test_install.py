@@ -419,3 +419,64 @@ def test_a_cluster_that_is_too_old_is_refused_before_anything_is_written(
         assert f"this cluster is v1.{minor}.4, and Joinery needs Kubernetes 1.{OLDEST_MINOR} or newer" in done.console
     else:
         assert done.status == 0, done.console
+
+
+def lose_python(host):
+    """Remove the Python that the release links to, and install a newer one."""
+    python = host.root / "opt/joinery/venv/bin/python"
+    python.unlink()
+    python.symlink_to(host.bin / "python3")
+    (host.bin / "python3").unlink()
+    host.python("bin/python3.14", "3.14.3")
+
+
+def swap_python(host):
+    """Let the release link to a real Python that does not find its packages, as a newer python3 does not."""
+    (host.root / "opt/joinery/venv/bin/python").write_text(f'#!/bin/bash\nexec {sys.executable} -S "$@"\n')
+    host.python("bin/python3.14", "3.14.3")
+
+
+@pytest.mark.parametrize("upgrade_distribution", [lose_python, swap_python])
+def test_a_release_whose_python_has_changed_is_built_again_and_restarted(host, upgrade_distribution):
+    host.install()
+    upgrade_distribution(host)
+    release = (host.root / "opt/joinery/venv").readlink()
+
+    foreseen = host.install("--dry-run")
+    done = host.install()
+
+    assert "would run: systemctl restart" in foreseen.console
+    assert "Joinery is unpacked into" in foreseen.console
+    assert not foreseen.called(f"python3.14 -m venv {release}")
+    assert done.called(f"python3.14 -m venv {release}"), done.console
+    assert done.calls[-1] == "systemctl restart joinery.service"
+    assert host.install().calls[-1] == "systemctl start joinery.service"
+
+
+def test_an_upgrade_says_that_the_previous_release_no_longer_runs(host):
+    host.install()
+    lose_python(host)
+
+    assert "it no longer runs; to go back" in host.install("--wheel", str(host.wheel_of("0.2.0"))).console
+
+
+@pytest.mark.parametrize(("changed", "flag"), [("admin.conf", "--dry-run"), ("pki/ca.crt", "--no-start")])
+def test_a_new_ca_restarts_the_daemon_once_also_after_a_run_that_started_nothing(host, changed, flag):
+    host.install()
+    (host.root / "etc/kubernetes/pki").mkdir()
+    (host.root / "etc/kubernetes" / changed).write_text("another CA")
+
+    assert "the daemon needs a restart" in host.install(flag).console
+    assert host.install().calls[-1] == "systemctl restart joinery.service"
+    assert host.install().calls[-1] == "systemctl start joinery.service"
+
+
+def test_an_offline_bundle_refuses_a_python_for_which_it_has_no_packages(host):
+    (host.record / "wheels").mkdir()
+    host.python("bin/python3", "3.15.0")
+    before = host.files()
+
+    assert "this bundle has no packages for Python 3.15.0" in host.install().console
+    assert host.files() == before
+    host.python("bin/python3.14", "3.14.3")
+    assert host.install().status == 0
