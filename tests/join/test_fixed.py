@@ -473,3 +473,25 @@ def test_what_ec2_gets_is_small_enough(script: str) -> None:
     known = json.dumps({"settings": "a: b\n" * 200, "labels": {f"label-{n}": "x" * 40 for n in range(30)}})
 
     assert len(gzip.compress(script.replace(MACHINE, known).encode(), 9)) < MAX_USER_DATA_BYTES
+
+
+def test_a_ticket_after_two_upgrades_has_the_version_of_the_installed_kubeadm(site, parameters):
+    site.boot()
+    site.machine.behave("kubeadm", KUBEADM.replace("v1.35.3", "v1.37.1"))
+
+    done = site.machine.boot(site.machine.text("usr/local/sbin/joinery-control-plane-ticket"))
+
+    assert done.status == 0, done.console
+    for name in ("upload.yaml", "token.yaml"):
+        assert site.documents(name)["ClusterConfiguration"]["kubernetesVersion"] == "v1.37.1"
+    assert parameters.ticket["release"] == "1.37.1"
+
+
+@pytest.mark.parametrize(("cluster", "joins"), [("1.35.9", True), ("1.36.1", False)])
+def test_a_machine_joins_only_with_a_ticket_of_its_own_minor_version(site, parameters, cluster, joins):
+    parameters.values[TICKET] = ticket(7200, release=cluster)
+
+    boot = site.boot(first=False)
+
+    assert boot.called("kubeadm join") == joins
+    assert (f"Kubernetes {cluster}; set kubernetes_version to that" in boot.console) != joins

@@ -162,7 +162,9 @@ put "$lib/control_plane.py" <<'JOINERY_CONTROL_PLANE_PY'
 import json
 import os
 import secrets
+import shutil
 import string
+import subprocess
 import sys
 import time
 
@@ -193,10 +195,21 @@ def redact(folder, *words):
     with open(os.path.join(folder, "redact.sed"), "w") as file:
         file.writelines(f"s/{word.replace('.', '[.]')}/[secret]/g\n" for word in words)
 
+def minor(version):
+    return version.split(".")[:2]
+
+def current_release():
+    if shutil.which("kubeadm"):
+        installed = subprocess.check_output(["kubeadm", "version", "-o", "short"], text=True).strip().lstrip("v")
+        if minor(installed) != minor(MACHINE["release"]):
+            return installed
+    return MACHINE["release"]
+
 def configure(folder, life):
     letters = string.ascii_lowercase + string.digits
     token = ".".join("".join(secrets.choice(letters) for _ in range(size)) for size in (6, 16))
     key = secrets.token_hex(32)
+    release = current_release()
     name, endpoint = patiently(node, "instance metadata", 600, 2)
     default = "system:bootstrappers:kubeadm:default-node-token"
     bootstrap = {
@@ -218,14 +231,14 @@ def configure(folder, life):
         document(
             "ClusterConfiguration",
             clusterName=MACHINE["cluster"],
-            kubernetesVersion="v" + MACHINE["release"],
+            kubernetesVersion="v" + release,
             controlPlaneEndpoint=MACHINE["endpoint"],
             networking={"podSubnet": MACHINE["podCidr"], "serviceSubnet": MACHINE["serviceCidr"]},
             apiServer={"certSANs": [MACHINE["endpoint"].rpartition(":")[0], *MACHINE["certificateNames"]]},
         ),
     )
     redact(folder, token, key)
-    write(os.path.join(folder, "ticket"), {"token": token, "key": key, "until": int(time.time()) + life})
+    write(os.path.join(folder, "ticket"), {"token": token, "key": key, "until": int(time.time()) + life, "release": release})
 
 def publish(folder, authority):
     with open(os.path.join(folder, "ticket")) as file:
@@ -241,6 +254,9 @@ def live():
 
 def join(folder, seconds, pause):
     ticket = patiently(live, PREFIX + "/control-plane/join", float(seconds), float(pause))
+    release = ticket.get("release", MACHINE["release"])
+    if minor(release) != minor(MACHINE["release"]):
+        sys.exit(f"joinery: the ticket is for Kubernetes {release}; set kubernetes_version to that and replace this machine")
     name, endpoint = patiently(node, "instance metadata", 600, 2)
     discovery = {
         "token": ticket["token"],

@@ -68,7 +68,8 @@ def program(tmp_path: Path) -> Iterator[list[str]]:
 
 def configured(program: list[str], folder: Path, *command: str) -> Path:
     folder.mkdir()
-    subprocess.run([*program, command[0], str(folder), *command[1:]], check=True, env={"PATH": os.defpath})
+    path = f"{build.bin_dir()}:{os.defpath}"
+    subprocess.run([*program, command[0], str(folder), *command[1:]], check=True, env={"PATH": path})
     return folder / "kubeadm.yaml"
 
 
@@ -119,9 +120,13 @@ def test_the_phases_of_init_that_need_no_containers_run(
     assert ENDPOINT in stored
 
 
+@pytest.mark.parametrize("upgrades", [0, 2])
 def test_the_ticket_is_a_token_and_encrypted_certificates_in_the_cluster(
-    control_plane: ControlPlane, program: list[str], tmp_path: Path
+    control_plane: ControlPlane, program: list[str], tmp_path: Path, upgrades: int
 ) -> None:
+    known = json.loads((tmp_path / "machine.json").read_text())
+    first_minor = int(known["release"].split(".")[1]) - upgrades
+    (tmp_path / "machine.json").write_text(json.dumps(known | {"release": f"1.{first_minor}.0"}))
     pki = Path(control_plane._layout.pki("ca.crt")).parent
     config = with_certificates_in(pki, configured(program, tmp_path / "ticket", "configure"))
     admin = ("--kubeconfig", str(control_plane.kubeconfig))
