@@ -14,7 +14,7 @@ data "aws_ssm_parameter" "image" {
 locals {
   tags = merge(var.tags, { "joinery.sh/cluster" = var.cluster, "joinery.sh/role" = "base", "joinery.sh/attested" = "true" })
 
-  # A machine's subnet depends on its own name alone, so that a further group moves nobody.
+  # A new machine's subnet follows from its name, whatever other groups there are.
   machines = merge([for name, group in var.groups : { for index in range(group.machines) : "${name}-${index}" => {
     group  = group
     subnet = group.subnet == null ? parseint(substr(md5(name), 0, 6), 16) + index : group.subnet
@@ -27,6 +27,7 @@ resource "aws_instance" "this" {
 
   ami                     = var.image_id == null ? nonsensitive(data.aws_ssm_parameter.image[0].value) : var.image_id
   instance_type           = each.value.group.instance_type
+  availability_zone       = length(var.zones) == 0 ? null : element(var.zones, each.value.subnet)
   subnet_id               = element(var.subnet_ids, each.value.subnet)
   vpc_security_group_ids  = var.security_group_ids
   iam_instance_profile    = var.instance_profile
@@ -59,7 +60,13 @@ resource "aws_instance" "this" {
   tags = merge(local.tags, { Name = "${var.cluster}-${each.key}" })
 
   lifecycle {
-    # Both count at the first boot only. Labels and taints of a node that has joined are changed with kubectl.
-    ignore_changes = [ami, user_data_base64]
+    # Image and userData count at the first boot only. Labels and taints of a node that has joined are changed with kubectl.
+    # A machine also stays where it is when a zone is added.
+    ignore_changes = [ami, user_data_base64, availability_zone, subnet_id]
+
+    postcondition {
+      condition     = length(var.zones) == 0 ? contains(var.subnet_ids, self.subnet_id) : contains(var.zones, self.availability_zone)
+      error_message = "The zone or subnet of ${each.key} is no longer listed. List it again, or give up the machine and its disk with -replace."
+    }
   }
 }

@@ -46,6 +46,12 @@ variable "key_name" {
   default     = null
 }
 
+variable "zones" {
+  description = "The zone of each of subnet_ids; optional. With it, a plan notices that a machine's subnet goes even before the new subnets have IDs."
+  type        = list(string)
+  default     = []
+}
+
 variable "subnet_ids" {
   description = "Subnets for the machines. A group without zones of its own is spread over all of them."
   type        = list(string)
@@ -62,7 +68,7 @@ variable "facts_parameter" {
 }
 
 variable "groups" {
-  description = "Fixed workers by name: type, how many, labels, taints such as domain=auth:NoSchedule, size of the root volume, and the position of one subnet when they must be in one zone."
+  description = "Fixed workers by name: type, how many, labels, taints such as domain=auth:NoSchedule, size of the root volume, and the position of one subnet when they must be in one zone. Labels, taints and subnet count only for new machines."
   type = map(object({
     instance_type = string
     machines      = optional(number, 1)

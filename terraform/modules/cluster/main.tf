@@ -81,6 +81,7 @@ module "control_plane" {
   cluster                = var.cluster
   vpc_id                 = module.network.vpc_id
   subnet_ids             = module.network.subnet_ids
+  zones                  = module.network.zones
   security_group_ids     = [module.network.control_plane_security_group_id]
   instance_profile       = module.iam.instance_profiles["control-plane"]
   prefix                 = module.ssm.prefix
@@ -113,6 +114,7 @@ module "base_workers" {
   cluster            = var.cluster
   groups             = var.base_workers
   subnet_ids         = module.network.subnet_ids
+  zones              = module.network.zones
   security_group_ids = [module.network.nodes_security_group_id]
   instance_profile   = module.iam.instance_profiles["base"]
   facts_parameter    = module.ssm.facts_parameter

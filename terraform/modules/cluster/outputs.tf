@@ -14,7 +14,7 @@ output "base_worker_instance_ids" {
 }
 
 output "agent_yaml" {
-  description = "/etc/joinery/agent.yaml, as the control plane has it."
+  description = "/etc/joinery/agent.yaml. Machines get it at their first boot; after a change, copy it to each control-plane machine and restart joinery."
   value       = module.manifests.agent_yaml
 }
 

@@ -9,7 +9,7 @@ variable "cluster" {
 }
 
 variable "kubernetes_version" {
-  description = "Version of the cluster when it is made, such as 1.35.3."
+  description = "Version that a new control-plane machine installs, such as 1.35.3. Keep it at the cluster's version."
   type        = string
 }
 
@@ -67,7 +67,7 @@ variable "base_workers" {
 }
 
 variable "joinery" {
-  description = "Where the machines get Joinery (wheel: URL or path, sha256), further settings of agent.yaml, and the first NodePool. See the modules control-plane and manifests."
+  description = "Where the machines get Joinery (wheel: URL or path, sha256), further settings of agent.yaml, and the first NodePool. Wheel and settings reach only new machines. See the modules control-plane and manifests."
   type = object({
     wheel    = optional(string, "")
     sha256   = optional(string, "")

@@ -68,6 +68,7 @@ resource "aws_instance" "this" {
 
   ami                     = var.image_id == null ? nonsensitive(data.aws_ssm_parameter.image[0].value) : var.image_id
   instance_type           = var.instance_type
+  availability_zone       = length(var.zones) == 0 ? null : element(var.zones, count.index)
   subnet_id               = element(var.subnet_ids, count.index)
   private_ip              = local.address
   vpc_security_group_ids  = var.security_group_ids
@@ -96,8 +97,14 @@ resource "aws_instance" "this" {
   tags = merge(local.tags, { Name = "${var.cluster}-control-plane-${count.index}" })
 
   lifecycle {
-    # Both count at the first boot only. A newer image or module must not replace or stop a control plane.
-    ignore_changes = [ami, user_data_base64]
+    # Image and userData count at the first boot only. A newer image or module must not replace or stop a control plane.
+    # A machine also stays where it is when a zone is added.
+    ignore_changes = [ami, user_data_base64, availability_zone, subnet_id]
+
+    postcondition {
+      condition     = length(var.zones) == 0 ? contains(var.subnet_ids, self.subnet_id) : contains(var.zones, self.availability_zone)
+      error_message = "The zone or subnet of control-plane machine ${count.index} is no longer listed. List it again, or give up the machine and its disk with -replace."
+    }
 
     precondition {
       condition     = length(local.userdata[count.index]) <= 21848

@@ -51,6 +51,12 @@ variable "key_name" {
   default     = null
 }
 
+variable "zones" {
+  description = "The zone of each of subnet_ids; optional. With it, a plan notices that a machine's subnet goes even before the new subnets have IDs."
+  type        = list(string)
+  default     = []
+}
+
 variable "subnet_ids" {
   description = "Subnets for the machines; several machines go round them."
   type        = list(string)
@@ -111,7 +117,7 @@ variable "volume_gib" {
 }
 
 variable "kubernetes_version" {
-  description = "Version of the cluster when it is made, such as 1.35.3. Upgrades are kubeadm's."
+  description = "Version that a new control-plane machine installs, such as 1.35.3. Keep it at the cluster's version. Upgrades are kubeadm's."
   type        = string
 
   validation {

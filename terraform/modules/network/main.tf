@@ -83,6 +83,16 @@ resource "aws_subnet" "private" {
   cidr_block        = local.private_cidrs[each.key]
 
   tags = merge(local.tags, local.discovery, { Name = "${var.cluster}-private-${each.key}" })
+
+  # A zone's addresses follow from its position. Refuse a new position instead of replacing a subnet that is in use.
+  lifecycle {
+    ignore_changes = [cidr_block]
+
+    postcondition {
+      condition     = self.cidr_block == local.private_cidrs[each.key]
+      error_message = "${each.key} has another position in zones, which would replace its subnets. Keep the order, and add new zones at the end."
+    }
+  }
 }
 
 resource "aws_ec2_tag" "discovery" {

@@ -19,6 +19,11 @@ output "subnet_ids" {
   ]
 }
 
+output "zones" {
+  description = "The zone of each of subnet_ids; empty in an existing network."
+  value       = local.zones
+}
+
 output "first_address" {
   description = "An address that a single control-plane machine may have; null in an existing network."
   value       = local.made ? cidrhost(local.private_cidrs[var.zones[0]], 10) : null

@@ -43,7 +43,7 @@ variable "cidr" {
 }
 
 variable "zones" {
-  description = "Availability Zones of the VPC that is made, such as [\"ap-northeast-2a\", \"ap-northeast-2c\"]."
+  description = "Availability Zones of the VPC that is made, such as [\"ap-northeast-2a\", \"ap-northeast-2c\"]. Add new ones at the end."
   type        = list(string)
   default     = []
 

@@ -44,6 +44,7 @@ class Terraform:
         """Run a command. What it asks of AWS goes to the endpoint."""
         kept = {k: v for k, v in os.environ.items() if not k.startswith(("TF_", "AWS_"))}
         kept |= {"AWS_ENDPOINT_URL": endpoint, "AWS_ACCESS_KEY_ID": "AKIAEXAMPLE", "AWS_SECRET_ACCESS_KEY": "x"}
+        kept["AWS_EC2_METADATA_DISABLED"] = "true"
         return subprocess.run(
             [self._program, *arguments],
             cwd=self.tree / where,

@@ -1,0 +1,68 @@
+"""What later changes plan for a cluster that exists in the simulated AWS."""
+
+import base64
+import gzip
+import json
+
+import pytest
+
+from agent.sim.embedded import REGION, EmbeddedEc2
+from tests.real.terraform.tool import Terraform
+
+EXAMPLE = "examples/production"
+pytestmark = pytest.mark.timeout(1200)
+
+
+def zones(letters):
+    return "-var=zones=" + json.dumps([REGION + letter for letter in letters])
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    """Apply the example in the zones a and c, and return the command line for it."""
+    terraform = Terraform(tmp_path_factory.mktemp("applied"))
+    (terraform.tree / EXAMPLE / "three.auto.tfvars").write_text("control_plane_machines = 3\n")
+    terraform.ready(EXAMPLE)
+    with EmbeddedEc2() as ec2:
+        ec2.seed()
+
+        def command(verb, *words):
+            return terraform.run(EXAMPLE, verb, "-no-color", *words, endpoint=ec2.endpoint)
+
+        done = command("apply", "-auto-approve", "-parallelism=30")
+        assert done.returncode == 0, done.stderr
+        yield command
+
+
+def planned(run, action, *words):
+    """Return the new values of the resources for which the plan has this action, by their addresses."""
+    done = run("plan", "-refresh=false", "-out=plan", *words)
+    assert done.returncode == 0, done.stderr
+    changes = json.loads(run("show", "-json", "plan").stdout)["resource_changes"]
+    return {c["address"]: c["change"]["after"] for c in changes if action in c["change"]["actions"]}
+
+
+def test_a_third_zone_replaces_nothing(run):
+    assert list(planned(run, "delete", zones("acb"))) == []
+
+
+@pytest.mark.parametrize(
+    ("letters", "sentence"),
+    [("abc", "add new zones at the end"), ("a", "is no longer listed"), ("ab", "is no longer listed")],
+    ids=["inserted", "removed", "exchanged"],
+)
+def test_zones_that_would_take_a_subnet_from_under_its_machines_are_refused(run, letters, sentence):
+    done = run("plan", "-refresh=false", zones(letters))
+
+    assert done.returncode == 1
+    assert sentence in " ".join(done.stderr.split())
+
+
+def test_a_replaced_control_plane_machine_gets_the_version_and_the_zones_of_today(run):
+    machine = "module.cluster.module.control_plane.aws_instance.this[2]"
+
+    replaced = planned(run, "delete", f"-replace={machine}", "-var=kubernetes_version=1.37.1", zones("acb"))
+
+    assert [address for address in replaced if "aws_instance" in address] == [machine]
+    assert replaced[machine]["availability_zone"] == f"{REGION}b"
+    assert b'"release":"1.37.1"' in gzip.decompress(base64.b64decode(replaced[machine]["user_data_base64"]))
