@@ -54,7 +54,8 @@ class Leadership:
         if not self._has_competed:
             return "starting, and changing nothing yet"
         holder = self._lease.holder
-        leader = f"the Lease is held by {holder}" if holder else "the Lease could not be taken"
+        is_known = holder and self._lease.fault is None  # after an error, the last holder may be this very daemon
+        leader = f"the Lease is held by {holder}" if is_known else "the Lease could not be taken"
         return f"standing by, and changing nothing: {leader}"
 
     def fence(self) -> None:

@@ -83,6 +83,20 @@ def test_a_standby_logs_once_for_whom_it_stands_by(tmp_path):
     ]
 
 
+def test_a_leader_that_loses_the_api_server_does_not_stand_by_for_itself(tmp_path):
+    server, clock = InstallServer(), SimpleNamespace(monotonic=lambda: 0.0, now=lambda: NOW, jitter=lambda: 0.0)
+    with KubeApi.from_kubeconfig(str(server.kubeconfig(tmp_path / "admin.conf")), patience_seconds=0) as api:
+        lease = LeaseLock(api, "joinery-system", "joinery", "a")
+        lease.clock = clock
+        daemon = Leadership(lease, lambda: None)
+        daemon.compete()
+    server.close()
+    assert daemon.role() == "leading"
+    clock.monotonic = lambda: 60.0
+    daemon.compete()
+    assert daemon.role() == "standing by, and changing nothing: the Lease could not be taken"
+
+
 def test_tokens_that_cannot_be_renewed_are_trouble_until_they_are(tmp_path):
     server, settings, token = InstallServer(), settings_in(tmp_path), tmp_path / "token"
     token.write_text(jwt("system:serviceaccount:joinery-system:joinery", 1, 2))
