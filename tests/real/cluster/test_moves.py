@@ -1,25 +1,33 @@
-"""No request fails while nodes are removed, and the daemon can do no more to pods than a hand-over needs."""
+"""A real ReplicaSet replaces a pod that is handed over, and the daemon can do no more to pods than that needs."""
 
 from pathlib import Path
 
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.model import names
-from tests.real.cluster.moves import SETTINGS, create_target_group, remove_nodes, slow_pods, websites
+from agent.sim.controllers.view import is_true
+from tests.real.karpenter.cluster import cluster
+from tests.real.nodes.manifests import nginx, node_class, node_pool, service, workload
 
 
-def test_no_request_fails_and_the_right_to_patch_pods_is_narrow(tmp_path: Path) -> None:
-    sites = websites()
-    with slow_pods(tmp_path / "cluster", **SETTINGS) as stack:
-        for site in sites[::3]:
-            site.target_group = create_target_group(stack, site.name)
-        remove_nodes(stack, sites, rounds=1)
-        assert {s.name: set(s.balancer.answers) for s in sites} == {s.name: {"200 OK"} for s in sites}
-        assert all(set(site.removed.values()) == {site.reason} for site in sites)
+def test_a_pod_is_handed_over_and_the_right_to_patch_pods_is_narrow(tmp_path: Path) -> None:
+    with cluster(tmp_path / "cluster", handOver=True) as stack:
+
+        def serving() -> list[dict]:
+            ready = (pod["metadata"] for pod in stack.listed("pods") if is_true(pod, "Ready"))
+            return [pod for pod in ready if pod["name"].startswith("web-") and "deletionTimestamp" not in pod]
+
+        stack.apply(node_class(), node_pool(["t3.small"]), workload("web", 1, nginx()), service("web"))
+        stack.wait("the pod serves", serving)
+        [old] = serving()
+        stack.apply(node_pool(["t3.medium"]))
+        stack.wait("its successor serves beside it", lambda: len(serving()) == 2)
+        stack.wait("it has left", lambda: len(serving()) == 1)
+        [pod] = serving()
+        assert pod["name"] != old["name"]
         assert "PlanFault" not in stack.daemon.log
 
         stack.daemon.stop()
-        pod = next(one["metadata"] for one in stack.listed("pods") if one["metadata"]["name"].startswith("drifted-3"))
         path = f"/api/v1/namespaces/default/pods/{pod['name']}"
         other = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "other", "uid": pod["uid"]}
         forbidden = [

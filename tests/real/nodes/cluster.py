@@ -31,7 +31,7 @@ SHUTDOWN_SECONDS = 30
 _DIAGNOSIS = """
 kubectl get nodes,pods -A -o wide
 kubectl get events -A --field-selector type=Warning | tail -n 30
-journalctl -u joinery -n 60 -o cat
+journalctl -u joinery -o cat | grep -v cache.fault | tail -n 60
 joinery status
 """
 
@@ -156,6 +156,10 @@ class Cluster:
     def wait_until_gone(self, node: str) -> None:
         self.wait(f"the end of {node}", lambda: not self.machines[node].is_on and node not in self.bought())
         self.wait(f"the removal of node {node}", lambda: node not in self.get("nodes"))
+
+    def wait_until_all_is_well(self) -> None:
+        status = "systemctl is-active joinery && joinery status || true"
+        self.wait("a daemon without trouble", lambda: "All is well" in self.run(status), seconds=600, pause=5)
 
     def install(self, **settings: object) -> None:
         """Install Joinery from the bundle. Without ``settings``, the installer writes its own."""

@@ -21,8 +21,10 @@ networking: {{podSubnet: {POD_NETWORK}}}
 etcd: {{local: {{imageTag: {images.ETCD_TAG}, extraArgs: [{{name: unsafe-no-fsync, value: "true"}}]}}}}
 # A privileged pod could change the host's kernel settings.
 apiServer: {{extraArgs: [{{name: allow-privileged, value: "false"}}]}}
-# On a busy host, these two would lose their leases and restart.
-controllerManager: {{extraArgs: [{{name: leader-elect, value: "false"}}]}}
+# On a busy host, these two would lose their leases. But the controller manager must lose its own in a long outage of
+# the API server, or it would find all nodes silent afterwards.
+controllerManager:
+  extraArgs: [{{name: leader-elect-renew-deadline, value: 20s}}, {{name: leader-elect-lease-duration, value: 25s}}]
 scheduler: {{extraArgs: [{{name: leader-elect, value: "false"}}]}}
 ---
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -83,6 +85,13 @@ apt-get install -y kubeadm
 kubeadm upgrade apply --yes v{images.KUBERNETES} --skip-phases addon
 {_WRITE_CONFIGURATION}
 {_ADDONS}
+kubectl -n kube-system rollout status daemonset kube-proxy --timeout 5m
 apt-get install -y kubelet kubectl
 systemctl restart kubelet
+# A new kubelet may restart the control plane once more.
+steady_since=$SECONDS
+while ((SECONDS < steady_since + 30)); do
+  curl -fsk -m 5 https://{ADDRESS}:6443/readyz || steady_since=$SECONDS
+  sleep 1
+done
 """

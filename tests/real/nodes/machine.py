@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
+from typing import Literal
 
 from agent.sim.embedded import ListedInstance
 from agent.sim.machines.hardware import capacity_of
@@ -64,8 +65,12 @@ class Machine:
         return file.read_text(errors="replace") if file.exists() else ""
 
     def run(self, script: str, stdin: str = "") -> str:
-        """Run a script as root on the machine, and return its output. `reboot` and `poweroff` work as on EC2."""
+        """Run a script as root on the machine, and return its output."""
         return run(self.folder / "enter", "bash", "-eo", "pipefail", "-c", script, stdin=stdin)
+
+    def shut_down(self, command: Literal["poweroff", "reboot"]) -> None:
+        """Run the command on the machine in a second, because it would kill a shell that waits for it."""
+        self.run(f"systemd-run --on-active 1 --timer-property AccuracySec=1 {command}")
 
     @contextmanager
     def frozen(self) -> Iterator[None]:

@@ -3,7 +3,7 @@
 import json
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -16,6 +16,10 @@ _BLOBS = "containerd/io.containerd.content.v1.content/blobs"
 
 
 class _Handler(SimpleHTTPRequestHandler):
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # containerd may hang up during a download
+            super().handle()
+
     def translate_path(self, path: str) -> str:
         """Return the file for a URL's path, or "" if there is none."""
         folder = images.kubernetes(images.KUBERNETES)
