@@ -1,0 +1,70 @@
+"""A database on a local volume of one of Joinery's nodes, through what docs/data.md promises."""
+
+import pytest
+
+from agent.model import names
+from tests.real.nodes import aws
+from tests.real.nodes.cluster import Cluster, start
+from tests.real.nodes.manifests import container, database, node_class, node_pool, workload
+
+ROWS = [str(number) for number in range(1000)]
+POOL = node_pool(consolidateAfter="30m")
+
+
+@pytest.mark.timeout(3600)
+def test_rows_survive_a_pruned_pool_and_a_night_without_power():
+    with start() as cluster:
+        aws.EC2.delays(shutting_down=5)
+        cluster.install()
+        cluster.apply(node_class(), POOL)
+        nodes = {}
+        for cascade in ("background", "foreground"):
+            # Each deletion meets a node that this very pool has bought.
+            nodes[cascade] = deploy_database(cluster, cascade)
+            cluster.show(f"kubectl delete nodepool workers --cascade={cascade} --timeout 5m")
+            wait_for_warning(cluster, nodes[cascade])
+            cluster.apply(POOL)
+            cluster.wait_until_all_is_well()
+        nodes["poweroff"] = deploy_database(cluster, "poweroff")
+        stop_and_start(cluster, nodes["poweroff"])
+
+        assert sorted(cluster.bought()) == sorted(nodes.values())
+        for name in nodes:
+            assert cluster.run(f"kubectl exec {name}-0 -- redis-cli lrange rows 0 -1").split() == ROWS
+
+
+def deploy_database(cluster: Cluster, name):
+    """Have a node bought, fill a database on its disk, and return the node."""
+    before = cluster.bought()
+    others = {
+        "topologyKey": names.HOSTNAME,
+        "labelSelector": {"matchExpressions": [{"key": "app", "operator": "Exists"}]},
+    }
+    alone = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [others]}}
+    cluster.apply(workload("room", 1, container("sleep infinity"), affinity=alone, terminationGracePeriodSeconds=0))
+    [node] = cluster.wait("a node", lambda: cluster.nodes_of("room"), seconds=300)
+    assert node not in before
+    cluster.run("kubectl delete deployment room --cascade=foreground")
+    cluster.apply(*database(name, local_to=node))
+    cluster.wait_for_pods()
+    cluster.run(f"kubectl exec {name}-0 -- redis-cli rpush rows {' '.join(ROWS)}")
+    return node
+
+
+def wait_for_warning(cluster: Cluster, node):
+    def warnings():
+        lines = cluster.run("joinery status || true").splitlines()
+        return [line for line in lines if line.startswith("!") and node in line]
+
+    print(*cluster.wait(f"a warning about {node}", warnings, seconds=300, pause=5), sep="\n")
+
+
+def stop_and_start(cluster: Cluster, node):
+    cluster.machines[node].shut_down("poweroff")
+    cluster.wait("the poweroff", lambda: aws.EC2.state(node) != "running")
+    cluster.run("kubectl wait pod poweroff-0 --for condition=Ready=false --timeout 5m")
+    wait_for_warning(cluster, node)
+    assert aws.EC2.state(node) == "stopped"
+    cluster.client("ec2").start_instances(InstanceIds=[node])
+    cluster.wait_for_pods()
+    cluster.wait_until_all_is_well()
