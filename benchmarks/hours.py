@@ -18,6 +18,8 @@ from tests.virtual.histories import FEATURES, Played, draw, play, shrunk_test
 from tests.virtual.invariants import Violation
 from tests.virtual.pinned import pinned_pool
 
+DRAWN = [name for name, feature in FEATURES.items() if feature.share]
+
 
 def main(hours: str = "10000", first_seed: str = "1", table: str = "build/pairs.csv") -> int:
     """Return 1 if a promise was broken."""
@@ -34,7 +36,7 @@ def main(hours: str = "10000", first_seed: str = "1", table: str = "build/pairs.
             if one.violations or counts["histories"] % 50 == 0:
                 print(f"{played:,.0f} hours; seed {seed}", *one.violations[:3], sep="\n    ", flush=True)
     _write_table(pairs, Path(table))
-    met = [pairs[pair] for pair in itertools.combinations(FEATURES, 2)]
+    met = [pairs[pair] for pair in itertools.combinations(DRAWN, 2)]
     print(f"\n{machine()}\n\n{played:9,.0f} hours\n{played / busy * 3600:9,.0f} hours in an hour of one core")
     print(*(f"{number:9,d} {what}" for what, number in counts.items()), sep="\n")
     print(f"{sum(map(bool, met)):9,d} of {len(met):,d} pairs of features have met; see {table}", flush=True)
@@ -58,8 +60,8 @@ def _play(seed: int) -> tuple[int, Played, float]:
 def _write_table(pairs: Counter[tuple[str, str]], path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", newline="") as file:
-        rows = ([row, *(pairs[row, column] for column in FEATURES)] for row in FEATURES)
-        csv.writer(file).writerows([["", *FEATURES], *rows])
+        rows = ([row, *(pairs[row, column] for column in DRAWN)] for row in DRAWN)
+        csv.writer(file).writerows([["", *DRAWN], *rows])
 
 
 if __name__ == "__main__":

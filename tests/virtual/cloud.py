@@ -70,6 +70,8 @@ class Instance:
     """Since when it fails its system status check."""
     noticed_at: float | None = None
     """When EC2 gave notice that it takes the spot instance back."""
+    reclaimed_at: float | None = None
+    """When EC2 will terminate it, as a notice has said."""
     stops_at: float | None = None
     """When EC2 will stop it for maintenance."""
     source_dest_check: bool = True
@@ -175,6 +177,7 @@ class Cloud:
     def take_back(self, instance: Instance, seconds: float = 120.0) -> None:
         """Give notice of a spot instance, and take it."""
         instance.noticed_at = self.fibers.now
+        instance.reclaimed_at = self.fibers.now + seconds
         self._tell("EC2 Spot Instance Interruption Warning", instance, **{"instance-action": "terminate"})
         self.fibers.after(seconds, lambda: self.end(instance, "Server.SpotInstanceTermination"))
 
@@ -194,7 +197,8 @@ class Cloud:
 
     def end_reservation(self, instance: Instance, seconds: float) -> None:
         """Give notice that the instance's capacity reservation ends in so many seconds, and take the instance then."""
-        ends = (EPOCH + timedelta(seconds=self.fibers.now + seconds)).isoformat()
+        instance.reclaimed_at = self.fibers.now + seconds
+        ends = (EPOCH + timedelta(seconds=instance.reclaimed_at)).isoformat()
         what = "EC2 Capacity Reservation Instance Interruption Warning"
         self._tell(what, instance, **{"instance-termination-time": ends})
         self.fibers.after(seconds, lambda: self.end(instance, "Server.CapacityReservationInterruption"))

@@ -11,10 +11,10 @@ import msgspec
 from agent.model import names
 from agent.model.quantity import parse_resources
 from tests.virtual import workloads
+from tests.virtual.claims import is_true
 from tests.virtual.invariants import Violation
 from tests.virtual.kubernetes import NODES, PODS, POOLS, Cluster, Json, path_of
 from tests.virtual.land import requests_of
-from tests.virtual.record import is_true
 from tests.virtual.world import World
 
 LABEL = "scheduling.x-k8s.io/pod-group"

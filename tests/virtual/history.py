@@ -118,7 +118,7 @@ class Evicted(Record, frozen=True):
 
     pod: str
     pinned: bool
-    """It is annotated karpenter.sh/do-not-disrupt."""
+    """It is annotated karpenter.sh/do-not-disrupt, or as not safe to evict."""
     why: str = ""
     """The reason for which its node goes; empty if somebody deleted the NodeClaim."""
     final: bool = False
@@ -127,6 +127,13 @@ class Evicted(Record, frozen=True):
     """Its machine does not serve, or its node's deadline has come."""
     moved_at: float | None = None
     """When the pod that it replaces was evicted."""
+
+
+class Chosen(Record, frozen=True):
+    """The agent marked a node to go. Its drain begins once its replacements are ready."""
+
+    node: str
+    reason: str
 
 
 class Disrupted(Record, frozen=True):

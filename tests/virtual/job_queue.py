@@ -7,8 +7,8 @@ from functools import partial
 
 from agent.model.requests import ATOMIC
 from tests.virtual import workloads
+from tests.virtual.claims import is_true
 from tests.virtual.kubernetes import Json
-from tests.virtual.record import is_true
 from tests.virtual.world import World
 
 REQUESTS = "apis/autoscaling.x-k8s.io/v1/provisioningrequests"

@@ -328,6 +328,18 @@ def stamp(moment: datetime) -> str:
     return moment.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
+def time_of(stamp: str) -> float:
+    """Return a timestamp as seconds of the world."""
+    return (datetime.fromisoformat(stamp) - EPOCH).total_seconds()
+
+
+def seconds_of(duration: str | None) -> float:
+    """Parse a duration of one unit. A missing one and "Never" are endless."""
+    if duration is None or duration == "Never":
+        return float("inf")
+    return int(duration[:-1]) * {"s": 1, "m": 60, "h": 3600}[duration[-1]]
+
+
 def parsed(path: str) -> Where:
     found = _where.get(path)
     if found is None:

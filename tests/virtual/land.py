@@ -71,8 +71,8 @@ class Land:
     """Nodes whose kubelet neither starts nor ends pods."""
     version: str = "v1.36.3"
     """Of the kubelets that join from now on."""
-    spreads: bool = False
-    """The scheduler takes the node with the largest share left, as by default; else the first."""
+    spreads: bool = True
+    """The scheduler avoids soft taints and takes the emptiest node, as kube-scheduler does; else the first."""
     paused: bool = False
     """The scheduler and the controllers stand still."""
     _due: bool = False
@@ -295,7 +295,7 @@ class Land:
             )
             found = next(fits, None)
             if self.spreads and found is not None and found["metadata"]["name"] != _nomination(pod):
-                found = max((found, *fits), key=lambda n: _share(n, free, need))
+                found = max((found, *fits), key=lambda n: _score(n, free, pod))
             if found is not None:
                 name = found["metadata"]["name"]
                 free[name] = free[name] - need
@@ -365,10 +365,11 @@ def _nomination(pod: Json) -> str:
     return str(pod.get("status", {}).get("nominatedNodeName", ""))
 
 
-def _share(node: Json, free: dict[str, Resources], need: Resources) -> float:
-    """What a pod would leave of a node."""
-    whole, left = amounts(node["status"]["allocatable"]), free[node["metadata"]["name"]] - need
-    is_avoided = any(taint["effect"] == "PreferNoSchedule" for taint in node["spec"].get("taints") or ())
+def _score(node: Json, free: dict[str, Resources], pod: Json) -> float:
+    """Return the share of a node that the pod would leave, less a penalty for an untolerated soft taint."""
+    whole, left = amounts(node["status"]["allocatable"]), free[node["metadata"]["name"]] - requests_of(pod)
+    soft = (taint for taint in node["spec"].get("taints") or () if taint["effect"] == "PreferNoSchedule")
+    is_avoided = not all(workloads.tolerates(pod, taint) for taint in soft)
     # kube-scheduler weighs such a taint three times as much as the free room.
     return left.cpu_milli / whole.cpu_milli + left.memory_bytes / whole.memory_bytes - 6 * is_avoided
 

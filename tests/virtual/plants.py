@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -15,7 +15,7 @@ from agent.core.cluster import target
 from agent.kube.errors import KubeError
 from agent.model import actions as a
 from agent.model import names
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import ClaimName, InstanceId, NodeName
 from agent.model.plan import Memory, Plan, Snapshot
 from agent.model.reasons import Reason
@@ -137,14 +137,6 @@ def budgets_of_pods_bypassed(process: Process) -> None:
         return action
 
     doing(process, lambda plan, _: map(deleted, plan.actions))
-
-
-def pinned_pods_moved(process: Process) -> None:
-    def freed(pod: Pod) -> Pod:
-        kept = {k: v for k, v in pod.meta.annotations.items() if k != names.DO_NOT_DISRUPT}
-        return msgspec.structs.replace(pod, meta=msgspec.structs.replace(pod.meta, annotations=kept))
-
-    seeing(process, lambda s: msgspec.structs.replace(s, pods=tuple(map(freed, s.pods))))
 
 
 def node_deleted_first(process: Process) -> None:
@@ -277,6 +269,80 @@ def one_replica_too_many(process: Process) -> None:
     doing(process, rewrite)
 
 
+def deadline_from_creation(process: Process) -> None:
+    """Let it count terminationGracePeriod from the claim's creation. It then believes the deadline that it wrote."""
+
+    def rewrite(plan: Plan, snapshot: Snapshot) -> Iterable[a.Action]:
+        claims = {claim.name: claim for claim in snapshot.claims}
+        for action in plan.actions:
+            if isinstance(action, a.BeginTermination) and action.deadline is not None:
+                claim = claims[action.claim.name]
+                deadline = claim.meta.created_at + timedelta(seconds=claim.termination_grace_seconds)
+                yield msgspec.structs.replace(action, deadline=deadline)
+            else:
+                yield action
+
+    doing(process, rewrite)
+
+
+def misreading(field: str, misread: Callable[[Any], Any]) -> Callable[[Process], object]:
+    """Return a bug that changes each object in this field of the snapshot."""
+
+    def edit(snapshot: Snapshot) -> Snapshot:
+        return msgspec.structs.replace(snapshot, **{field: tuple(map(misread, getattr(snapshot, field)))})
+
+    return lambda process: seeing(process, edit)
+
+
+def overlooking(field: str, annotation: str) -> Callable[[Process], object]:
+    """Return a bug that hides an annotation of pods or nodes."""
+
+    def without_it(thing: Any) -> Any:
+        kept = {key: value for key, value in thing.meta.annotations.items() if key != annotation}
+        return msgspec.structs.replace(thing, meta=msgspec.structs.replace(thing.meta, annotations=kept))
+
+    return misreading(field, without_it)
+
+
+def without_schedules(pool: NodePool) -> NodePool:
+    return msgspec.structs.replace(pool, budgets=tuple(budget for budget in pool.budgets if not budget.schedule))
+
+
+def with_a_controller(pod: Pod) -> Pod:
+    return msgspec.structs.replace(pod, owner_kind="ReplicaSet", owner_uid="planted")
+
+
+def pause_ignored(process: Process) -> None:
+    def edit(snapshot: Snapshot) -> Snapshot:
+        return msgspec.structs.replace(snapshot, approvals=msgspec.structs.replace(snapshot.approvals, paused=False))
+
+    seeing(process, edit)
+
+
+def evicts_at_once(process: Process) -> None:
+    """Let it evict all pods of a draining node, without waiting for their places or their turns."""
+
+    def rewrite(plan: Plan, snapshot: Snapshot) -> Iterable[a.Action]:
+        yield from (action for action in plan.actions if not isinstance(action, a.EvictPod))
+        draining = {claim.node_name: claim.name for claim in snapshot.claims if claim.meta.deleted_at}
+        for pod in snapshot.pods:
+            if pod.node_name and pod.node_name in draining and pod.meta.deleted_at is None:
+                yield a.EvictPod(WHY, target(pod.meta), pod.node_name, draining[pod.node_name])
+
+    doing(process, rewrite)
+
+
+def stopped_data_unseen(process: Process) -> None:
+    """Let it forget local volumes once an instance has stopped."""
+
+    def edit(snapshot: Snapshot) -> Snapshot:
+        if any(machine.state in {"stopping", "stopped"} for machine in snapshot.machines or ()):
+            return msgspec.structs.replace(snapshot, volumes=())
+        return snapshot
+
+    seeing(process, edit)
+
+
 def search_crashes(process: Process) -> None:
     def crash(_: bytes) -> bytes:
         raise RuntimeError("a planted bug")
@@ -288,6 +354,10 @@ WEB, CROWD = step(30, "web"), step(30, "web", replicas=5, cpu="1500m")
 BURST, DRIFT = step(20, "burst"), step(300, "drift")
 LAG = (step(0, "quick_cycles"), step(10, "watches_lag", lag=8.0, seconds=400))
 NODES_UNKNOWN = (step(60, "call_is_refused", action="GET nodes"), *(step(at, "etcd_is_compacted") for at in (90, 100)))
+DATABASE, DELETION = step(30, "ebs_volume", replicas=3), step(300, "deleted_by_hand")
+LATE_DRIFT = (step(0, "grace_period"), step(10, "guarded", rule={"maxUnavailable": 0}), step(2000, "drift"))
+FAILURE = step(200, "call_is_refused", action="ssm")
+"""It excuses delays for hours, and is in no drain's way."""
 PLANTS: dict[str, Plant] = {
     "sent_twice": Plant(sent_twice, "one-instance-per-claim", (WEB,)),
     "token_ignored": Plant(token_ignored, "one-instance-per-claim", (step(29, "ec2_lags", loses_answers=True), CROWD)),
@@ -298,7 +368,9 @@ PLANTS: dict[str, Plant] = {
     "fence_open": Plant(fence_open, "one-writer", (step(20, "daemon_is_killed"), WEB)),
     "strangers_terminated": Plant(strangers_terminated, "foreign-spared"),
     "budgets_of_pods_bypassed": Plant(budgets_of_pods_bypassed, "pods-respected", (WEB, DRIFT)),
-    "pinned_pods_moved": Plant(pinned_pods_moved, "pods-respected", (step(30, "airflow_worker"), DRIFT)),
+    "pinned_pods_moved": Plant(
+        overlooking("pods", names.DO_NOT_DISRUPT), "pods-respected", (step(30, "airflow_worker"), DRIFT)
+    ),
     "node_deleted_first": Plant(node_deleted_first, "instance-before-node", (BURST,)),
     "undrained": Plant(undrained, "drained-first", (WEB, DRIFT)),
     "secret_logged": Plant(secret_logged, "no-secret-told"),
@@ -342,9 +414,48 @@ PLANTS: dict[str, Plant] = {
         one_replica_too_many, "critical-pods-go-one-by-one", (step(30, "coredns", prefers_apart=False), DRIFT)
     ),
     "search_crashes": Plant(search_crashes, "nothing-failed", (step(0, "consolidation"), WEB)),
+    "deadline_announced_early": Plant(deadline_from_creation, "deadlines-are-not-early", LATE_DRIFT, 2400),
+    "deadline_kept_early": Plant(deadline_from_creation, "budgets-get-their-time", LATE_DRIFT, 2400),
+    "freeze_ignored": Plant(
+        misreading("pools", without_schedules), "freezes-hold", (step(0, "freeze", hour=6), WEB, DRIFT)
+    ),
+    "pause_ignored": Plant(pause_ignored, "pauses-hold", (WEB, step(200, "pause"), DRIFT)),
+    "pinned_nodes_drained": Plant(
+        overlooking("nodes", names.DO_NOT_DISRUPT),
+        "annotated-nodes-stay",
+        (WEB, step(200, "node_is_marked", mark=names.DO_NOT_DISRUPT), DRIFT),
+    ),
+    "examined_nodes_repaired": Plant(
+        overlooking("nodes", names.DO_NOT_REPAIR),
+        "annotated-nodes-stay",
+        (WEB, step(200, "node_is_marked", mark=names.DO_NOT_REPAIR), step(210, "node_reports_a_fault")),
+    ),
+    "unsafe_pods_moved": Plant(
+        overlooking("pods", names.SAFE_TO_EVICT),
+        "pods-respected",
+        (step(30, "airflow_worker", mark=names.SAFE_TO_EVICT), DRIFT),
+    ),
+    "bare_pods_moved": Plant(misreading("pods", with_a_controller), "bare-pods-stay", (step(30, "bare_pod"), DRIFT)),
+    "single_replica_evicted_early": Plant(evicts_at_once, "single-replicas-have-a-place", (WEB, DELETION)),
+    "single_member_evicted_early": Plant(
+        evicts_at_once, "single-replicas-have-a-place", (step(30, "ebs_volume"), DELETION)
+    ),
+    "all_members_at_once": Plant(evicts_at_once, "workloads-keep-a-ready-pod", (DATABASE, DRIFT)),
+    "one_member_too_many": Plant(one_replica_too_many, "members-leave-in-turn", (DATABASE, DRIFT)),
+    "harm_during_a_failure": Plant(evicts_at_once, "workloads-keep-a-ready-pod", (DATABASE, FAILURE, DRIFT)),
+    "harm_before_a_short_deadline": Plant(
+        evicts_at_once, "workloads-keep-a-ready-pod", (step(0, "grace_period", period="5m"), DATABASE, DRIFT)
+    ),
+    "stopped_data_unseen": Plant(
+        stopped_data_unseen, "data-stays", (step(30, "local_volume"), step(400, "instance_dies", how="stopped"))
+    ),
 }
 IN_DEPARTURES: dict[str, tuple[Callable[[Process], object], str, str]] = {
     "one_replica_too_many": (one_replica_too_many, "drifted,two", "downtime"),
+    "one_member_too_many": (one_replica_too_many, "drifted,quorum", "downtime"),
+    "all_members_at_once": (evicts_at_once, "drifted,quorum", "downtime"),
+    "single_replica_evicted_early": (evicts_at_once, "deleted-claim,one", "downtime"),
+    "single_member_evicted_early": (evicts_at_once, "deleted-claim,member", "downtime"),
     "target_groups_not_left": (stays_a_target, "drifted,two,group", "downtime"),
     "volumes_unseen": (blind_to(volumes=()), "empty,data", "loss"),
     "nothing_is_evicted": (never(a.EvictPod), "expired,two", "cost"),

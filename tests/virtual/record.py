@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -14,14 +14,15 @@ from agent.model import names
 from agent.settings import Settings
 from tests.kube.apiserver import Where
 from tests.virtual import history as h
+from tests.virtual.claims import UNBUDGETED, accounts, instance_of, is_true, reason_of
 from tests.virtual.cloud import TYPES, Cloud, Instance, is_ours, nano_usd
+from tests.virtual.deadlines import Deadlines
 from tests.virtual.fibers import Fibers
 from tests.virtual.images import Images
 from tests.virtual.invariants import AT_REST, UNDER_WAY
 from tests.virtual.kubernetes import (
     CLAIMS,
     CLASSES,
-    EPOCH,
     LEASES,
     NODES,
     PDBS,
@@ -32,6 +33,7 @@ from tests.virtual.kubernetes import (
     Cluster,
     Json,
     guards,
+    time_of,
 )
 from tests.virtual.land import is_ready
 from tests.virtual.target_groups import TargetGroups
@@ -45,14 +47,6 @@ PASS_HANGING = {"Empty", "Closed", "Unhealthy"}
 """The reasons that a drain which hangs does not hold up."""
 HANGS_AFTER = 900.0
 """A drain that has lasted so long no longer holds up empty nodes and repairs."""
-TOLERATED_SECONDS = {
-    ("Ready", "Unknown"): 1800.0,
-    ("AcceleratedHardwareReady", "False"): 600.0,
-    ("KernelDeadlock", "True"): 1800.0,
-}
-"""How long a node may have a condition, by its type and status, before it is due for repair."""
-LONGEST_DRAIN = {1800.0: 600.0, 600.0: 300.0}
-"""The seconds that a repair's drain may take, by those for which the fault is tolerated."""
 LAST_CALL = 420.0
 """So long before a deadline, besides its pods' grace period, a node must begin to leave its load balancers."""
 REPLACED_WITHIN = 60.0
@@ -75,7 +69,7 @@ class Recorder:
         self._cluster_name, self._cluster_uid = identity
         self.last_write = 0.0
         self.skew = timedelta(0)
-        """How far ahead a daemon's clock may be, by which deadlines are counted."""
+        """How far a daemon's clock may have jumped forward, also on its way back. Deadlines are counted by it."""
         self.is_skewed = False
         """Whether a daemon's clock has ever been set forward or back."""
         self.clock_steps = 0
@@ -83,7 +77,10 @@ class Recorder:
         self.vanished: list[tuple[float, Json]] = []
         """The claims that somebody else has removed while they were being deleted, each with the time."""
         self._settings = settings
+        self.deadlines = Deadlines(cluster, cloud, settings)
         self._leaving = set[str]()
+        self._reasons: dict[str, str] = {}
+        """By a claim's UID: the reason with which it is marked."""
         self._noted = set[tuple[str, type[h.Record]]]()
         self._evicted: dict[str, list[float]] = {}
         """By controller: when pods were evicted that have no successor yet."""
@@ -123,6 +120,11 @@ class Recorder:
     def now(self) -> float:
         return self._fibers.now
 
+    @property
+    def latest_clock(self) -> float:
+        """The latest time that a daemon's clock may show now."""
+        return self.now + self.skew.total_seconds()
+
     def ours(self, instance: Instance) -> bool:
         return is_ours(instance, self._cluster_name, self._cluster_uid)
 
@@ -141,7 +143,7 @@ class Recorder:
                 nano_usd=nano_usd(i.kind, i.capacity_type),
                 ours=self.ours(i) or names.TAG_BAKE in i.tags,
                 needs=self._needs(claim) if claim is not None else (),
-                claimed=_seconds(claim["metadata"]["creationTimestamp"]) if claim is not None else self.now,
+                claimed=time_of(claim["metadata"]["creationTimestamp"]) if claim is not None else self.now,
                 skewed=self.is_skewed,
             )
         )
@@ -261,14 +263,15 @@ class Recorder:
         meta, node = pod["metadata"], pod["spec"].get("nodeName")
         claims = (claim for claim in self._cluster.items(CLAIMS) if claim.get("status", {}).get("nodeName") == node)
         is_expendable = pod["spec"].get("priority", 0) < self._settings.expendable_pods_priority_cutoff
+        annotations = meta.get("annotations", {})
         is_resting = key in self._moved and not is_expendable
         return h.Evicted(
             at=self.now,
             pod=key,
-            pinned=meta.get("annotations", {}).get(names.DO_NOT_DISRUPT) == "true",
+            pinned=annotations.get(names.DO_NOT_DISRUPT) == "true" or annotations.get(names.SAFE_TO_EVICT) == "false",
             is_hurried=self.is_hurried(node),
             why="Unhealthy" if self.is_due_for_repair(node) else reason_of(next(claims, {})),
-            final=FINAL in meta.get("labels", {}) and NEVER_STARTS not in meta.get("annotations", {}),
+            final=FINAL in meta.get("labels", {}) and NEVER_STARTS not in annotations,
             # A daemon whose clock is ahead thinks that the hour is over.
             moved_at=self._moved[key] - self.skew.total_seconds() if is_resting else None,
         )
@@ -279,28 +282,19 @@ class Recorder:
         node = self._cluster.objects[NODES].get(name)
         if instance is None or node is None or instance.state != "running" or not is_ready(node):
             return True
-        if instance.noticed_at is not None or instance.impaired_at is not None or self.is_due_for_repair(name):
+        if instance.noticed_at is not None or instance.impaired_at is not None:
             return True
-        deadline = self._deadline(name)
+        deadline = self.deadlines.of(name)
         pods = (pod for pod in self._cluster.items(PODS) if pod["spec"].get("nodeName") == name)
         grace = max((pod["spec"].get("terminationGracePeriodSeconds", 30) for pod in pods), default=0)
-        return deadline is not None and deadline - self._cluster.now() - self.skew <= timedelta(
-            seconds=grace + LAST_CALL
-        )
+        care_ends = deadline - grace - LAST_CALL
+        # Otherwise a short deadline, or one pod with a grace period of days, would excuse the whole drain.
+        if (drain := self.deadlines.drains.get(name)) is not None:
+            care_ends = max(care_ends, (drain.began + deadline) / 2)
+        return self.latest_clock >= care_ends
 
     def is_due_for_repair(self, name: str | None) -> bool:
-        return any(due <= self.now + self.skew.total_seconds() for _, due in self._repair_times(name))
-
-    def _repair_times(self, name: str | None) -> Iterator[tuple[float, float]]:
-        """Yield for each fault of the node that may be repaired how long it is tolerated, and when that ends."""
-        node = self._cluster.objects[NODES].get(name)
-        if node is None or not self._settings.repair or names.DO_NOT_REPAIR in node["metadata"].get("annotations", {}):
-            return
-        for one in node.get("status", {}).get("conditions", ()):
-            tolerated = TOLERATED_SECONDS.get((one["type"], one["status"]))
-            is_ignored = one["type"] in self._settings.repair_ignored_conditions
-            if tolerated is not None and "lastTransitionTime" in one and not is_ignored:
-                yield tolerated, _seconds(one["lastTransitionTime"]) + tolerated
+        return self.deadlines.repair_due_at(name) <= self.latest_clock
 
     def _created(self, pod: Json) -> None:
         """Note whether a new pod replaces an evicted one. A StatefulSet's pod may have the name of one that did."""
@@ -314,8 +308,7 @@ class Recorder:
         pod = self._cluster.objects[PODS].get(key)
         node = pod["spec"].get("nodeName", "") if pod else ""
         grace = pod["spec"].get("terminationGracePeriodSeconds", 30) if pod else 0
-        deadline = self._deadline(node)
-        due = deadline is not None and self._cluster.now() + self.skew >= deadline - timedelta(seconds=grace + 1)
+        due = self.latest_clock >= self.deadlines.of(node) - grace - 1
         return h.PodDeleted(at=self.now, pod=key, due=due or (pod is not None and self._is_unwanted(pod)))
 
     def _is_unwanted(self, pod: Json) -> bool:
@@ -324,26 +317,9 @@ class Recorder:
         owner = self._cluster.get(f"{REPLICA_SETS}/{meta.get('generateName', '')[:-1]}")
         return names.HANDED_OVER in meta.get("annotations", {}) and (owner is None or not owner["spec"]["replicas"])
 
-    def _deadline(self, node: str) -> datetime | None:
-        for claim in self._cluster.items(CLAIMS):
-            if claim.get("status", {}).get("providerID", "").endswith(f"/{node}") and node:
-                return min(filter(None, (deadline_of(claim), *self._repair_deadlines(node, claim))), default=None)
-        return None
-
-    def _repair_deadlines(self, node: str, claim: Json) -> Iterator[datetime]:
-        """Yield the end of the longest drain for each fault of a draining node, whatever the drain began for."""
-        began = claim["metadata"].get("deletionTimestamp")
-        for tolerated, due in self._repair_times(node) if began and self.is_due_for_repair(node) else ():
-            yield EPOCH + timedelta(seconds=max(due, _seconds(began)) + LONGEST_DRAIN[tolerated])
-
     def _undrained(self, instance: Instance, claim: Json | None) -> tuple[str, ...]:
         node = self._cluster.objects[NODES].get(instance.id)
-        deadline = self._deadline(instance.id)
-        if (
-            node is None
-            or instance.state != "running"
-            or (deadline is not None and self._cluster.now() + self.skew >= deadline)
-        ):
+        if node is None or instance.state != "running" or self.latest_clock >= self.deadlines.of(instance.id):
             return ()
         if claim is not None and names.REGISTERED not in node["metadata"].get("labels", {}):
             return ()
@@ -369,7 +345,7 @@ class Recorder:
 
     def _has_served(self, pod: Json) -> bool:
         """Return whether the pod is ready, and did not come while the termination was under way."""
-        return is_ready(pod) and self.now - _seconds(pod["metadata"]["creationTimestamp"]) > UNDER_WAY
+        return is_ready(pod) and self.now - time_of(pod["metadata"]["creationTimestamp"]) > UNDER_WAY
 
     def _only_waits(self, claim: Json) -> bool:
         """Return whether a drain waits only for work, protected pods or load balancers. It then uses no budget."""
@@ -403,7 +379,7 @@ class Recorder:
         others = [c for c in counted if c["metadata"]["name"] != name and not self._only_waits(c)]
         drains = [c["metadata"].get("deletionTimestamp") for c in others if _is_voluntary(c)]
         counts_for = HANGS_AFTER - self.skew.total_seconds() if reason_of(claim) in PASS_HANGING else math.inf
-        going = sum(self.now - _seconds(began) < counts_for for began in filter(None, drains))
+        going = sum(self.now - time_of(began) < counts_for for began in filter(None, drains))
         found = self._cluster.objects[POOLS].get(pool)
         allowed = min((_allowed(b, len(counted)) for b in _budgets(found, reason_of(claim))), default=len(counted))
         return h.Disrupted(at=self.now, claim=name, pool=pool, going=going, allowed=allowed)
@@ -420,6 +396,12 @@ class Recorder:
                 self._noted.add((name, kind))
                 self.add(kind(at=self.now, instance=name))
 
+    def _note_reason(self, claim: Json) -> None:
+        uid, reason = claim["metadata"]["uid"], reason_of(claim)
+        if reason and not self._reasons.get(uid):
+            self.add(h.Chosen(at=self.now, node=instance_of(claim), reason=reason))
+        self._reasons[uid] = reason
+
     def _changed(self, collection: str, kind: str, body: Json) -> None:
         if collection == PODS and kind == "ADDED":
             self._created(body)
@@ -434,6 +416,7 @@ class Recorder:
                 self.add(h.Leaving(at=self.now, instance=name))
         if collection == CLAIMS:
             self._turned(body)
+            self._note_reason(body)
         if collection in {POOLS, CLASSES} and self._generations.get(body["metadata"]["uid"]) != (
             generation := body["metadata"].get("generation")
         ):
@@ -448,21 +431,8 @@ def _owner(pod: Json | None) -> str:
     return next((str(owner["uid"]) for owner in (pod or {}).get("metadata", {}).get("ownerReferences", [])), "")
 
 
-def _seconds(stamp: str) -> float:
-    return (datetime.fromisoformat(stamp) - EPOCH).total_seconds()
-
-
-def accounts(claim: Json, instance: Instance) -> bool:
-    """Whether a claim accounts for an instance."""
-    provider = claim.get("status", {}).get("providerID", "")
-    adopted = claim["metadata"].get("annotations", {}).get(names.ADOPT, "")
-    if provider or adopted:
-        return instance.id in {provider.rpartition("/")[2], adopted}
-    return bool(claim["metadata"]["uid"] == instance.tags.get(names.TAG_CLAIM_UID))
-
-
 def deadline_of(claim: Json) -> datetime | None:
-    """When budgets stop to count for the claim's node."""
+    """Return the deadline that the claim announces. It is Joinery's word, so it is checked and excuses nothing."""
     meta = claim["metadata"]
     if written := meta.get("annotations", {}).get(names.TERMINATION_TIMESTAMP):
         return datetime.fromisoformat(written)
@@ -470,17 +440,6 @@ def deadline_of(claim: Json) -> datetime | None:
     if grace is None or "deletionTimestamp" not in meta:
         return None
     return datetime.fromisoformat(meta["deletionTimestamp"]) + timedelta(seconds=int(grace.removesuffix("s")))
-
-
-def is_true(claim: Json, kind: str) -> bool:
-    """Whether a condition of an object holds."""
-    return any(c["type"] == kind and c["status"] == "True" for c in claim.get("status", {}).get("conditions", []))
-
-
-def reason_of(claim: Json) -> str:
-    """Return why Joinery lets the claim's node go, or "" if it does not."""
-    conditions = claim.get("status", {}).get("conditions", ())
-    return next((c["reason"] for c in conditions if (c["type"], c["status"]) == ("DisruptionReason", "True")), "")
 
 
 def _is_leaving(claim: Json) -> bool:
@@ -491,7 +450,7 @@ def _is_leaving(claim: Json) -> bool:
 
 def _is_voluntary(claim: Json) -> bool:
     """Whether the agent lets the node go for a reason that heeds budgets."""
-    return reason_of(claim) not in {"", "Interrupted", "Stopped", "Rebalance", "Expired", "GangIncomplete"}
+    return reason_of(claim) not in UNBUDGETED
 
 
 def _budgets(pool: Json | None, reason: str) -> list[Json]:

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 from agent.model import names
 from agent.model.requests import BOOKING
+from tests.virtual.claims import is_true
 from tests.virtual.invariants import Violation
 from tests.virtual.job_queue import Queue
 from tests.virtual.kubernetes import NODES, Json
-from tests.virtual.record import is_true
 from tests.virtual.world import World
 
 LOOK_SECONDS = 20.0

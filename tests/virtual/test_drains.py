@@ -409,7 +409,6 @@ def test_a_primary_whose_budget_is_closed_leaves_its_turn_to_a_replica():
 def test_single_replicas_move_once_while_all_nodes_are_replaced(reason):
     with World() as world:
         world.cycle_seconds = 0.5
-        world.land.spreads = True
         world.pool(limits={})
         start(world, "t3.xlarge", expireAfter="2h")
         large = []

@@ -1,12 +1,15 @@
-"""Faults that random histories have found, each as the steps that its history shrank to."""
+"""Faults that random histories have found, each as its steps. The longer histories stand in `found.py`."""
 
 import pytest
 
+from tests.virtual import found
+from tests.virtual.claims import is_true, reason_of
 from tests.virtual.cloud import ZONES
-from tests.virtual.histories import History, draw, play, step
+from tests.virtual.histories import History, play, step
 from tests.virtual.history import Evicted, Launched, PodDeleted, Said, Terminated
 from tests.virtual.kubernetes import CLAIMS
-from tests.virtual.record import is_true, reason_of
+
+FIRST_FIT = step(0, "scheduler_spreads", value=False)
 
 
 def violations(seconds, *steps):
@@ -45,13 +48,16 @@ def test_pods_that_wait_for_a_static_pool_may_use_a_node_that_only_waits_for_its
 
 
 def test_a_pod_that_comes_to_a_draining_node_is_not_deleted_again_and_again():
-    steps = [step(0, "grace_period", period="5m"), step(114, "website", replicas=3, service="Local")]
-    steps += [step(410, "website", replicas=1, service="Local", quota=1), step(620, "typha", replicas=1, unavailable=0)]
+    steps = [FIRST_FIT, step(0, "grace_period", period="5m"), step(114, "website", replicas=3, service="Local")]
+    steps += [
+        step(410, "website", replicas=1, service="Local", quota=1),
+        step(620, "tolerant", replicas=1, unavailable=0),
+    ]
     assert violations(1500, *steps) == []
 
 
 def test_a_surplus_static_node_that_would_get_the_pods_of_another_counts_against_the_budget():
-    steps = [step(0, "static_pool", replicas=3), step(0, "scheduler_spreads"), step(845, "web")]
+    steps = [step(0, "static_pool", replicas=3), step(845, "web")]
     steps += [step(7764, "web", replicas=3, cpu="1500m"), step(29017, "static_pool_is_scaled")]
     assert play(History(1049, 30818, steps)).violations == []
 
@@ -66,7 +72,11 @@ def test_a_rebuilt_claim_has_drifted_if_the_lost_one_had():
 
 
 def test_a_launch_counts_against_the_rate_before_its_claim_is_written():
-    assert [one for one in play(draw(1063), until="launch-rate").violations if one.invariant == "launch-rate"] == []
+    assert [
+        one
+        for one in play(found.LAUNCH_BEFORE_ITS_CLAIM, until="launch-rate").violations
+        if one.invariant == "launch-rate"
+    ] == []
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
@@ -92,13 +102,22 @@ def test_a_clock_that_is_behind_makes_no_pod_look_pinned():
 
 
 def test_replicas_that_come_back_are_evicted_ever_more_rarely():
-    played = play(History(1, 4 * 3600, [step(10, "typha", replicas=2), step(300, "drift")]), until="drains-end")
+    played = play(
+        History(1, 4 * 3600, [FIRST_FIT, step(10, "tolerant", replicas=2), step(300, "drift")]), until="drains-end"
+    )
     assert played.violations == []
     assert played.counts["evictions"] <= 16
 
 
+def test_a_drift_moves_both_replicas_of_typha_and_ends():
+    history = History(1, 1800, [step(10, "typha", replicas=2), step(300, "drift")])
+    happened = records_of((Evicted, Terminated), history, "drains-end")
+    assert len({record.pod for record in happened if isinstance(record, Evicted)}) == 2
+    assert len({record.instance for record in happened if isinstance(record, Terminated)}) == 2
+
+
 def test_a_silent_node_is_no_room_for_a_pod_that_tolerates_everything():
-    assert violations(6120, step(0, "static_pool"), step(680, "node_is_silent"), step(811, "typha")) == []
+    assert violations(6120, step(0, "static_pool"), step(680, "node_is_silent"), step(811, "tolerant")) == []
 
 
 def test_claims_that_cannot_be_deleted_count_against_the_limits():
@@ -122,11 +141,11 @@ def test_a_replacement_that_expendable_pods_fill_is_not_bought_again():
 
 
 def test_a_budget_that_is_about_to_open_does_not_let_a_second_node_go():
-    assert play(draw(700247), until="budget-kept").violations == []
+    assert play(found.BUDGET_ABOUT_TO_OPEN, until="budget-kept").violations == []
 
 
 def test_a_failed_join_counts_for_the_successors_of_the_pods_that_it_was_for():
-    assert play(draw(800263), until="pauses-kept").violations == []
+    assert play(found.FAILED_JOIN_AND_SUCCESSORS, until="pauses-kept").violations == []
 
 
 def test_a_budget_that_keeps_a_node_until_its_maintenance_is_a_warning():
@@ -140,39 +159,39 @@ def test_work_that_keeps_a_node_from_its_maintenance_for_days_is_a_warning():
 
 
 def test_longhorn_is_asked_to_let_go_of_a_silent_node():
-    assert play(draw(801036), until="nodes-go").violations == []
+    assert play(found.LONGHORN_ON_A_SILENT_NODE, until="nodes-go").violations == []
 
 
 def test_a_silent_node_whose_claim_is_rebuilt_keeps_its_last_replica():
-    assert play(draw(2070162)._replace(seconds=3600), until="data-stays").violations == []
+    assert play(found.REBUILT_CLAIM_WITH_LAST_REPLICA, until="data-stays").violations == []
 
 
 def test_a_pod_that_a_statefulset_makes_again_after_an_outage_has_not_just_moved():
-    assert play(draw(2080327), until="moves-once").violations == []
+    assert play(found.MEMBER_AFTER_AN_OUTAGE, until="moves-once").violations == []
 
 
 def test_a_drain_may_be_long_for_a_slow_pod_that_was_on_the_node_for_a_minute():
-    assert play(draw(2091048)._replace(seconds=15_000), until="drains-end").violations == []
+    assert play(found.SLOW_POD_FOR_A_MINUTE, until="drains-end").violations == []
 
 
 def test_a_job_with_retries_that_has_run_for_long_may_keep_a_large_node():
-    assert play(draw(2100172), until="bill-is-near-a-fresh-packing").violations == []
+    assert play(found.LONG_JOB_ON_A_LARGE_NODE, until="bill-is-near-a-fresh-packing").violations == []
 
 
 def test_a_replica_without_a_place_serves_until_one_that_was_pending_has_started():
-    assert play(draw(900149)._replace(seconds=4200), until="workloads-keep-a-ready-pod").violations == []
+    assert play(found.REPLICA_WITHOUT_A_PLACE, until="workloads-keep-a-ready-pod").violations == []
 
 
 def test_an_expired_node_goes_although_a_gang_would_use_up_the_cap():
-    assert play(draw(900270), until="nodes-go").violations == []
+    assert play(found.GANG_AT_THE_CAP, until="nodes-go").violations == []
 
 
 def test_an_operator_is_asked_for_an_expiry_although_the_brake_forbids_a_repair():
-    assert play(draw(900571)._replace(seconds=10_800), until="nodes-go").violations == []
+    assert play(found.EXPIRY_UNDER_THE_BRAKE, until="nodes-go").violations == []
 
 
 def test_no_saving_begins_a_drain_that_returning_replicas_would_never_end():
-    assert play(draw(900878)._replace(seconds=9000), until="moves-once").violations == []
+    assert play(found.SAVING_WITH_RETURNING_REPLICAS, until="moves-once").violations == []
 
 
 @pytest.mark.parametrize("event", [step(900, "drift"), step(900, "node_is_silent"), step(900, "instance_dies")])
@@ -203,15 +222,15 @@ def test_a_static_pool_with_min_values_fills_beside_a_reservation():
 
 
 def test_a_back_off_is_not_forgotten_while_its_failed_claim_cannot_be_deleted():
-    assert play(draw(1200698)._replace(seconds=11_000), until="pauses-kept").violations == []
+    assert play(found.UNDELETABLE_FAILED_CLAIM, until="pauses-kept").violations == []
 
 
 def test_the_unnamed_pods_of_a_merged_pod_set_do_not_go_to_an_earlier_request():
-    assert play(draw(1400116)._replace(seconds=900), until="requests-are-bought-once").violations == []
+    assert play(found.MERGED_POD_SET, until="requests-are-bought-once").violations == []
 
 
 def test_an_expired_node_gets_another_type_if_the_only_one_under_the_cap_was_sold_out():
-    assert play(draw(1400692)._replace(seconds=33_000), until="nodes-go").violations == []
+    assert play(found.SOLD_OUT_UNDER_THE_CAP, until="nodes-go").violations == []
 
 
 def test_a_builder_keeps_the_last_place_if_the_waiting_pod_needs_a_full_reservation():
@@ -273,7 +292,7 @@ def spare_room_beside_a_spot_pool(*more):
 
 
 def test_moved_pods_take_their_replacement_and_not_the_spare_room():
-    history = spare_room_beside_a_spot_pool(step(0, "scheduler_spreads"))
+    history = spare_room_beside_a_spot_pool()
     happened = records_of((Launched, Evicted), history, "purchases-end")
     assert sum(isinstance(one, Evicted) for one in happened) == 4
     assert max(one.at for one in happened) < 1200
@@ -281,7 +300,7 @@ def test_moved_pods_take_their_replacement_and_not_the_spare_room():
 
 def test_pods_that_twice_leave_their_replacement_empty_are_not_moved_a_third_time():
     """This scheduler takes the first node that fits, whatever its soft taints."""
-    evicted = records_of(Evicted, spare_room_beside_a_spot_pool(), "purchases-end")
+    evicted = records_of(Evicted, spare_room_beside_a_spot_pool(FIRST_FIT), "purchases-end")
     assert [int(one.at // 3600) for one in evicted] == [0, 0, 1, 1]
 
 
@@ -316,7 +335,7 @@ def test_an_expired_node_at_the_price_cap_outlasts_a_brief_silence(repair):
 
 
 def test_a_drain_whose_only_pod_came_back_and_may_be_spared_uses_no_budget():
-    steps = [step(0, "scheduler_spreads"), step(493, "website", service="NodePort"), step(1018, "typha", replicas=2)]
+    steps = [step(493, "website", service="NodePort"), step(1018, "tolerant", replicas=2)]
     steps += [step(1115, "burst", replicas=3, cpu="1500m", seconds=7200), step(1263, "upgrade")]
     assert play(History(1700153, 1800, steps), until="budget-kept").violations == []
 
@@ -350,11 +369,11 @@ def test_spare_room_keeps_no_expired_node_in_a_pool_that_is_over_its_limit():
 
 
 def test_a_dearer_type_may_be_replaced_when_the_cheaper_one_is_no_longer_avoided():
-    assert play(draw(1820163)).violations == []
+    assert play(found.AVOIDANCE_THAT_ENDS).violations == []
 
 
 def test_a_replica_that_is_cut_off_and_has_no_place_holds_up_no_other_drain():
-    assert play(draw(1820768)._replace(seconds=20_400), until="drains-end").violations == []
+    assert play(found.CUT_OFF_REPLICA, until="drains-end").violations == []
 
 
 def test_spare_room_keeps_no_drifted_node_in_a_full_reservation():
@@ -364,7 +383,7 @@ def test_spare_room_keeps_no_drifted_node_in_a_full_reservation():
 
 
 def test_nodes_that_outlast_closing_time_and_fill_the_cap_go_one_after_the_other():
-    steps = [step(0, "maxNodes", value=2), step(0, "closing_time", hour=7, hours=1), step(0, "scheduler_spreads")]
+    steps = [step(0, "maxNodes", value=2), step(0, "closing_time", hour=7, hours=1)]
     steps += [step(0, "one_type", only="t3.medium"), step(0, "pool_budget", nodes="100%")]
     steps += [step(100, "web", replicas=2, cpu="1500m"), step(600, "guarded", replicas=2, rule={"maxUnavailable": 1})]
     first, second = records_of(Terminated, History(1840252, 9000, steps), "drains-end")
@@ -373,37 +392,37 @@ def test_nodes_that_outlast_closing_time_and_fill_the_cap_go_one_after_the_other
 
 def test_a_replica_on_a_terminated_machine_does_not_stand_in_for_the_last_one():
     """Both replicas tolerate every taint, so their successors come to the nodes that go."""
-    history = draw(1840252)._replace(seconds=8400)
+    history = found.REPLICA_ON_A_TERMINATED_MACHINE
     first, second = (one.at for one in records_of(Terminated, history, "drains-end") if one.at > 6900)
     assert second - first > 60, "a new node takes a minute"
 
 
 def test_a_machine_that_goes_because_its_static_pool_shrinks_is_no_failed_join():
-    assert play(draw(1901069), until="pauses-kept").violations == []
+    assert play(found.SHRINKING_STATIC_POOL, until="pauses-kept").violations == []
 
 
 def test_the_eviction_of_a_pod_that_never_started_is_no_move():
-    assert play(draw(1910255)._replace(seconds=1200), until="moves-once").violations == []
+    assert play(found.POD_THAT_NEVER_STARTED, until="moves-once").violations == []
 
 
 def test_no_replica_is_evicted_while_the_other_ends_with_its_machine():
     """Their budget lets one go, and the Eviction API does not know of the other."""
-    happened = records_of((Terminated, Evicted), draw(1920831), "drained-first")
+    happened = records_of((Terminated, Evicted), found.REPLICA_ENDING_WITH_ITS_MACHINE, "drained-first")
     ended = next(one.at for one in happened if getattr(one, "instance", "") == "i-0000000000000000d")
-    evicted = next(one.at for one in happened if getattr(one, "pod", "") == "default/typha-9")
+    evicted = next(one.at for one in happened if getattr(one, "pod", "") == "default/tolerant-9")
     assert evicted > ended + 20, "the machine shuts down for 20 s"
 
 
 def test_a_replica_that_comes_back_in_the_first_second_of_a_saving_is_not_moved_again():
-    assert play(draw(1940772)._replace(seconds=30_000), until="moves-once").violations == []
+    assert play(found.RETURN_IN_THE_FIRST_SECOND, until="moves-once").violations == []
 
 
 def test_a_node_that_goes_first_takes_replicas_whose_successors_have_outgrown_the_room_elsewhere():
-    assert play(draw(1960252), until="workloads-keep-a-ready-pod").violations == []
+    assert play(found.OUTGROWN_SUCCESSORS, until="workloads-keep-a-ready-pod").violations == []
 
 
 def test_a_node_expires_although_its_pods_need_more_launches_than_a_minute_allows():
-    assert play(draw(1970230)).violations == []
+    assert play(found.EXPIRY_BEYOND_THE_LAUNCH_RATE).violations == []
 
 
 def test_the_replicas_of_a_large_node_move_to_small_ones_as_the_launch_rate_provides_them():
@@ -423,15 +442,15 @@ def test_a_dead_node_is_repaired_although_no_node_joins_in_the_zone_of_its_pods_
 
 
 def test_a_pod_whose_zone_gets_no_nodes_keeps_no_other_pod_on_an_unhealthy_node():
-    assert play(draw(1980366)).violations == []
+    assert play(found.ZONE_WITHOUT_NODES).violations == []
 
 
 def test_conflicts_are_retried_ever_more_slowly_while_a_watch_stalls():
-    assert play(draw(1990132)._replace(seconds=1800), until="calls-are-paced").violations == []
+    assert play(found.CONFLICTS_WHILE_A_WATCH_STALLS, until="calls-are-paced").violations == []
 
 
 def test_a_node_that_was_bought_for_a_gang_stays_as_the_only_room_for_a_capacity_buffer():
-    assert play(draw(2000551)._replace(seconds=12_000), until="half-sets-go").violations == []
+    assert play(found.GANG_NODE_AS_BUFFER, until="half-sets-go").violations == []
 
 
 def test_a_node_that_is_deleted_while_it_has_no_claim_is_drained_and_counts_as_no_failed_launch():
@@ -446,11 +465,11 @@ def test_a_node_that_is_deleted_while_it_has_no_claim_is_drained_and_counts_as_n
 
 
 def test_a_pool_closes_although_its_last_pods_would_fit_on_another_of_its_nodes():
-    assert play(draw(2030686)._replace(seconds=4000), until="workloads-keep-a-ready-pod").violations == []
+    assert play(found.CLOSING_WITH_ROOM_LEFT, until="workloads-keep-a-ready-pod").violations == []
 
 
 def test_a_drifted_node_keeps_the_pools_headroom_while_the_subnets_are_full():
-    assert play(draw(2041230)).violations == []
+    assert play(found.HEADROOM_AND_FULL_SUBNETS).violations == []
 
 
 def test_work_keeps_a_node_that_drifted_and_then_expired_no_longer_than_the_drifts_deadline():
@@ -465,12 +484,12 @@ def test_an_instance_with_data_that_is_stopped_while_it_lacks_a_tag_is_kept():
 
 
 def test_a_node_that_falls_silent_while_it_starts_does_not_become_ready():
-    assert play(draw(2130195)._replace(seconds=20_816)).violations == []
+    assert play(found.SILENCE_WHILE_STARTING).violations == []
 
 
 def test_a_pod_that_tolerates_every_taint_may_be_bound_while_its_nodes_termination_is_in_flight():
-    assert play(draw(2140227)._replace(seconds=1800), until="drained-first").violations == []
+    assert play(found.BINDING_DURING_TERMINATION, until="drained-first").violations == []
 
 
 def test_replicas_that_tolerate_every_taint_do_not_meet_on_a_node_that_goes_for_a_saving():
-    assert play(draw(2150339)).violations == []
+    assert play(found.TOLERANT_REPLICAS_MEETING).violations == []

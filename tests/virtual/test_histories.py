@@ -78,7 +78,8 @@ def test_each_kind_that_decisions_read_is_drawn():
 def test_nearly_any_two_features_are_drawn_together_within_ten_thousand_hours():
     drawn = [sorted({one.feature for one in draw(seed).steps}) for seed in range(1500)]
     met = Counter(pair for features in drawn for pair in combinations(features, 2))
-    assert len(met) >= 0.98 * len(FEATURES) * (len(FEATURES) - 1) / 2
+    count = sum(feature.share > 0 for feature in FEATURES.values())
+    assert len(met) >= 0.98 * count * (count - 1) / 2
 
 
 def test_a_failure_shrinks_to_the_steps_that_it_needs_and_prints_them_as_a_test():

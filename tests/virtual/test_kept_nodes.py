@@ -179,7 +179,6 @@ def test_a_node_that_a_budget_keeps_leaves_the_pools_budget_to_empty_nodes(world
 
 def test_pods_that_tolerate_every_taint_leave_as_their_budget_allows(world):
     story = Story(world)
-    world.land.spreads = True  # as kube-scheduler does; no cordon keeps these pods off the old node
     budget(world, "typha", 1)
     story.deploy("typha", 3, **ANYWHERE)
     node = story.node_of("typha")

@@ -36,6 +36,7 @@ from agent.model.kubernetes import Condition
 from agent.model.names import ClassName, InstanceTypeName, Zone
 from agent.model.plan import Cluster as Identity
 from agent.settings import Settings, parse
+from tests.virtual.claims import accounts
 from tests.virtual.cloud import REGION, RESERVATION, SUBNETS, TYPES, ZONES, Cloud, nano_usd
 from tests.virtual.fibers import Fibers
 from tests.virtual.history import Failed, Quiet, TokenDead
@@ -44,7 +45,7 @@ from tests.virtual.kubelink import Weather
 from tests.virtual.kubernetes import CLAIMS, CLASSES, EPOCH, NODES, PODS, POOLS, Cluster, Json
 from tests.virtual.land import Land
 from tests.virtual.process import Process
-from tests.virtual.record import Recorder, accounts
+from tests.virtual.record import Recorder
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples/worker-scalable.yaml"
 POOL, CLASS = "worker-scalable", "default"

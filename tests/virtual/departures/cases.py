@@ -10,6 +10,8 @@ from tests.virtual.departures.reasons import REASONS, Reason
 
 DEPLOYMENTS = {"two": 2, "one": 1, "handed-over": 1, "many": 8}
 """The values of ``pods`` that are a Deployment with a Service, and its replicas."""
+STATEFUL_SETS = {"member": 1, "quorum": 3}
+"""The values of ``pods`` that are a StatefulSet on EBS volumes, and its members. It serves while most of them do."""
 TIED = ("data", "tied", "pinned")
 """The values of ``pods`` that can run on no other node: for a volume, a node selector or ``spec.nodeName``."""
 KEPT = ("second-is-kept", "second-has-data", "second-has-last-copy", "second-is-dead")
@@ -17,7 +19,7 @@ KEPT = ("second-is-kept", "second-has-data", "second-has-last-copy", "second-is-
 EMPTY_NODES = 5
 VALUES = {
     "why": tuple(REASONS),
-    "pods": (*DEPLOYMENTS, "coredns", "work", *TIED, "node-pod", "last-copy", "primary"),
+    "pods": (*DEPLOYMENTS, "coredns", "work", *TIED, "node-pod", "last-copy", "primary", *STATEFUL_SETS),
     "budget": ("", "budget", "closed-budget"),
     "shutdown": ("", "long-shutdown", "slow-neighbour"),
     "traffic": ("", "host-port", "local"),

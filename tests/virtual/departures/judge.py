@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from agent.model import names
 from tests.virtual import history as h
+from tests.virtual.claims import reason_of
 from tests.virtual.departures.balancers import CHECK_SECONDS
 from tests.virtual.departures.cases import KEPT, TIED
 from tests.virtual.departures.pods import APP, OPERATOR, SLOW_STOP, START, WORK
@@ -20,7 +21,6 @@ from tests.virtual.departures.stage import Stage
 from tests.virtual.histories.controllers import annotation, is_deleted, label, name_of
 from tests.virtual.histories.steps import MINUTE
 from tests.virtual.kubernetes import NODES, PODS, Json
-from tests.virtual.record import reason_of
 from tests.virtual.target_groups import DRAINING_SECONDS, INITIAL_SECONDS
 from tests.virtual.workloads import TOLERATED
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agent.model import names
-from tests.virtual.departures.cases import DEPLOYMENTS, TIED
+from tests.virtual.departures.cases import DEPLOYMENTS, STATEFUL_SETS, TIED
 from tests.virtual.histories.controllers import IN_DEFAULT, VOLUMES, annotation, is_deleted, label, name_of
 from tests.virtual.histories.pods import CRITICAL, IN_BUDGETS, SERVICES, WORKER, app, guard, stateful
 from tests.virtual.histories.steps import MINUTE
@@ -41,7 +41,7 @@ class Pods:
         self._kind = stage.case.pods
         self.grace = LONG_GRACE if stage.case.shutdown == "long-shutdown" else 30
         self.stop = LONG_STOP if stage.case.shutdown == "long-shutdown" else 5
-        self.replicas = DEPLOYMENTS.get(self._kind, 1 if self._kind in {"work", *TIED} else 2)
+        self.replicas = (DEPLOYMENTS | STATEFUL_SETS).get(self._kind, 1 if self._kind in {"work", *TIED} else 2)
         self._site: Website | None = None
         self._template = app(APP, cpu="150m", memory="128Mi", grace_seconds=int(self.grace))
         self._template.annotations |= {START_SECONDS: str(START), STOP_SECONDS: str(self.stop)}
@@ -66,6 +66,9 @@ class Pods:
             )
         elif self._kind == "data":
             stateful(self._run, APP, 1, "local-path", annotations=self._template.annotations)
+        elif self._kind in STATEFUL_SETS:
+            small = {"cpu": "150m", "memory": "128Mi"}
+            stateful(self._run, APP, self.replicas, "ebs", annotations=self._template.annotations, **small)
         elif self._kind == "primary":
             self._create_database()
         else:
@@ -172,7 +175,10 @@ class Pods:
         pods = self.of()
         if self._kind == "primary":
             pods = [pod for pod in (*pods, *self.of("standby")) if label(pod, "primary")]
-        return [p for p in pods if is_ready(p) and not is_deleted(p) and self._stage.is_up(p["spec"]["nodeName"])]
+        ready = [p for p in pods if is_ready(p) and not is_deleted(p) and self._stage.is_up(p["spec"]["nodeName"])]
+        if self._kind in STATEFUL_SETS and len(ready) <= self.replicas // 2:
+            return []
+        return ready
 
     @property
     def should_serve(self) -> bool:

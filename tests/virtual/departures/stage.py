@@ -78,7 +78,6 @@ class Stage:
             process.spawn(process.poll_ec2, "polling")
             prepare(process)
 
-        self.run.land.spreads = True
         self.run.land.suits = self._suits
         self._write_pools()
         self.world.supervise("one", started)
@@ -163,8 +162,6 @@ class Stage:
         if not self.has_begun and app == APP:
             homes = self.nodes if self.case.second == "second-goes" else self.nodes[:1]
             return name == homes[sum("nodeName" in one["spec"] for one in self.pods.of()) % len(homes)]
-        if self.case.traffic == "host-port" and app == APP and any(label(one, "app") == APP for one in there):
-            return False
         return self.run.controllers.suits(node, pod, there)
 
     # The departure.

@@ -44,6 +44,11 @@ def has_taint(node: Json, key: str) -> bool:
     return any(taint["key"] == key for taint in node["spec"].get("taints") or ())
 
 
+def host_ports(pod: Json) -> set[int]:
+    ports = (port for container in pod["spec"]["containers"] for port in container.get("ports", ()))
+    return {port["hostPort"] for port in ports if "hostPort" in port}
+
+
 class Controllers:
     def __init__(self, world: World) -> None:
         self._world, self._cluster, self._land = world, world.cluster, world.land
@@ -66,11 +71,13 @@ class Controllers:
         return [pod for pod in self._cluster.objects[PODS].values() if label(pod, "app") == app]
 
     def suits(self, node: Json, pod: Json, neighbours: Iterable[Json]) -> bool:
-        """Return whether the pod's volume, device and required anti-affinity allow the node."""
+        """Return whether the pod's volume, host ports, device and required anti-affinity allow the node."""
         spec = pod["spec"]
         tie = self.ties.get(pod["metadata"].get("name"))
         if tie is not None and label(node, tie[0]) != tie[1]:
             return False
+        if ports := host_ports(pod):
+            return not any(ports & host_ports(other) for other in neighbours)
         if "resourceClaims" in spec:
             is_free = not any("resourceClaims" in other["spec"] for other in neighbours)
             return is_free and label(node, names.INSTANCE_TYPE) == WITH_DEVICE

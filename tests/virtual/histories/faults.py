@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from agent.model import names
+from tests.virtual.claims import accounts
 from tests.virtual.cloud import TYPES, ZONES
 from tests.virtual.histories import pools  # noqa: F401 - it has features that those here need
 from tests.virtual.histories.controllers import is_deleted, name_of
@@ -15,7 +16,6 @@ from tests.virtual.histories.steps import DAY, HOUR, feature
 from tests.virtual.kubernetes import CLAIMS, NODES, PODS, SECRETS, Json, Refused, path_of, stamp
 from tests.virtual.land import condition
 from tests.virtual.line import Call, Mishap
-from tests.virtual.record import accounts
 from tests.virtual.workloads import tolerates
 
 NODE, BRIEF = (0, 1, 2), (120, 30, 400)
@@ -327,6 +327,10 @@ def claims_vanish(run, which, seconds):
 @feature(0.08, node=NODE, mark=("cordon", names.DO_NOT_DISRUPT, names.DO_NOT_REPAIR), seconds=(3 * HOUR, 400))
 def node_is_marked(run, node, mark, seconds):
     def set_mark(value: bool | None) -> None:
+        if value:
+            run.forbidden_since.setdefault((instance.id, mark), run.now)
+        else:
+            run.forbidden_since.pop((instance.id, mark), None)
         annotated = {"metadata": {"annotations": {mark: value and "true"}}}
         run.cluster.change(
             f"/{NODES}/{instance.id}", {"spec": {"unschedulable": value}} if mark == "cordon" else annotated
@@ -388,7 +392,7 @@ def daemon_is_stopped(run, seconds):
 @feature(0.05, by=(240, -240, 60, -60), seconds=BRIEF)
 def clock_steps(run, by, seconds):
     record = run.world.record
-    record.skew = max(record.skew, timedelta(seconds=by))
+    record.skew = max(record.skew, timedelta(seconds=abs(by)))
     record.is_skewed = True
 
     def count(step: int) -> None:

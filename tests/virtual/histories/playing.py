@@ -10,6 +10,7 @@ from typing import NamedTuple
 from agent.model import names
 from agent.report.fleet import needs_attention
 from tests.virtual import history as h
+from tests.virtual.claims import reason_of
 from tests.virtual.histories.controllers import is_deleted, name_of
 from tests.virtual.histories.faults import adopt
 from tests.virtual.histories.pods import deploy
@@ -21,7 +22,6 @@ from tests.virtual.invariants import Violation
 from tests.virtual.kubernetes import CLAIMS, GONE, NODES, PDBS, PODS, POOLS, Json, path_of
 from tests.virtual.line import Call, Mishap
 from tests.virtual.process import Process
-from tests.virtual.record import reason_of
 from tests.virtual.world import Still, World
 
 OF_DEPARTURES = {"FailedDraining", "MoveHalted", "NodeKept", "NodeRepairBlocked", "TargetGroupUnreadable"}
@@ -82,10 +82,9 @@ class Judge:
             run.busy_at = run.now
 
     def _recorded(self, record: h.Record) -> None:
-        for name, one in self._at_records.get(type(record), {}).items():
-            if one.despite_faults or self._run.is_calm():
-                truth = Truth(self._run)
-                self._break(name, truth, one.find(truth, record))
+        for name, promise in self._at_records.get(type(record), {}).items():
+            truth = Truth(self._run)
+            self._break(name, truth, promise.find(truth, record))
 
     def _changed(self, collection: str, kind: str, one: Json) -> None:
         run = self._run
@@ -163,6 +162,8 @@ class Player:
             self.run.calls[call.action, call.subject] += 1
         mishap = next(filter(None, (one(call) for one in self.run.mishaps)), None)
         self._counts["requests that went wrong"] += mishap is not None
+        if mishap is not None and call.action == "DeregisterTargets":
+            self.run.deregistration_failed_at.setdefault(call.subject, self.run.now)
         return mishap
 
     def _heal(self) -> None:

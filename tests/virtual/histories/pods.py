@@ -115,9 +115,19 @@ def coredns(run, prefers_apart):
 
 @feature(0.08, replicas=(1, 2), unavailable=(1, 0))
 def typha(run, replicas, unavailable):
-    """Tolerate every taint, as Calico's Typha did."""
-    deploy(run, "typha", replicas, grace_seconds=300, extra=EVERY_TAINT)
+    """Tolerate every taint and listen on the host's network, as in Calico's manifest. Two cannot share a node."""
+    [container] = app("typha").pod()["spec"]["containers"]
+    container["ports"] = [{"containerPort": 5473, "hostPort": 5473}]
+    on_host = {"hostNetwork": True, "containers": [container]}
+    deploy(run, "typha", replicas, grace_seconds=300, extra=EVERY_TAINT | on_host)
     budget(run.world, "typha", unavailable)
+
+
+@feature(0, replicas=(1, 2), unavailable=(1, 0))
+def tolerant(run, replicas, unavailable):
+    """Tolerate every taint without a host port, so that replicas can meet on a draining node. It is never drawn."""
+    deploy(run, "tolerant", replicas, grace_seconds=300, extra=EVERY_TAINT)
+    budget(run.world, "tolerant", unavailable)
 
 
 @feature(0.08, mark=(names.DO_NOT_DISRUPT, names.SAFE_TO_EVICT), replicas=(1, 2, 0))
@@ -217,7 +227,7 @@ def local_volume(run, storage, replicas, seconds):
     run.later(seconds, lambda: stateful(run, storage, 0, storage))
 
 
-@feature(0.1, replicas=(1, 3), grace_seconds=(30, 7 * DAY))
+@feature(0.2, replicas=(1, 3), grace_seconds=(30, 7 * DAY))
 def ebs_volume(run, replicas, grace_seconds):
     stateful(run, "queue", replicas, "ebs", grace_seconds=grace_seconds)
 

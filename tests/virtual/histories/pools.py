@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 
 import msgspec
 
@@ -167,9 +168,10 @@ def fixed_worker(run):
     run.cluster.put(f"/{NODES}/{instance.id}", {"metadata": {"labels": labels}, "spec": spec, "status": status})
 
 
-@feature(0.6, setup=True)
-def scheduler_spreads(run):
-    run.land.spreads = True
+@feature(0, setup=True, value=(True, False))
+def scheduler_spreads(run, value):
+    """With False, take the first node that fits, whatever its soft taints. Only stored histories do that."""
+    run.land.spreads = value
 
 
 @feature(0.3, setup=True, seconds=(60, 200))
@@ -199,8 +201,13 @@ def upgrade(run):
 
 @feature(0.05, seconds=(600, 2 * HOUR))
 def pause(run, seconds):
+    def resume() -> None:
+        run.approve(paused=None)
+        run.paused_since = math.inf
+
     run.approve(paused="true")
-    run.later(seconds, lambda: run.approve(paused=None))
+    run.paused_since = min(run.paused_since, run.now)
+    run.later(seconds, resume)
     run.excuse(seconds)
 
 

@@ -7,6 +7,7 @@ The five outcomes of a departure are held against the same table as in `tests/vi
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -14,14 +15,16 @@ from typing import Any
 from agent.model import names
 from tests.virtual import gangs
 from tests.virtual import history as h
+from tests.virtual.claims import SAVINGS, UNBUDGETED, accounts, instance_of, reason_of
 from tests.virtual.cloud import nano_usd
 from tests.virtual.histories.controllers import annotation, has_taint, is_deleted, label, name_of
 from tests.virtual.histories.pods import RESIZED
 from tests.virtual.histories.steps import DAY, HOUR, MINUTE
-from tests.virtual.histories.truth import SAVINGS, Truth, is_in_gang, time_of
-from tests.virtual.kubernetes import PODS, Json
+from tests.virtual.histories.truth import Truth, is_in_gang, owner_of
+from tests.virtual.invariants import UNDER_WAY
+from tests.virtual.kubernetes import CLAIMS, PODS, Json, time_of
 from tests.virtual.land import is_ready, requests_of
-from tests.virtual.record import accounts, deadline_of, reason_of
+from tests.virtual.record import deadline_of
 from tests.virtual.work import FINAL
 from tests.virtual.workloads import STOP_SECONDS, Deployment
 
@@ -36,7 +39,7 @@ class Promise:
     within: float = 0
     at: type[h.Record] | None = None
     despite_faults: bool = False
-    """Otherwise it is not judged while a fault excuses delays."""
+    """Whether its time runs even during a failure. A promise with ``at`` is about a deed, which no failure excuses."""
 
 
 PROMISES: dict[str, Promise] = {}
@@ -149,7 +152,7 @@ def drains_end(truth: Truth) -> Wrong:
             continue
         began = time_of(claim["metadata"]["deletionTimestamp"])
         stop = max((float(annotation(pod, STOP_SECONDS) or 0) for pod in pods), default=0)
-        allowed = HOUR + (grace if deadline_of(claim) else stop)
+        allowed = HOUR + (grace if truth.deadline(node) < math.inf else stop)
         if truth.run.changed_at < began < truth.now - allowed and not truth.has_obstacle(node):
             left = ", ".join(map(name_of, pods)) or "no pod"
             yield node, f"{node} was given up ({reason_of(claim)}) and still has {left}; nothing else has changed"
@@ -158,7 +161,7 @@ def drains_end(truth: Truth) -> Wrong:
 # No data and no work is lost, and no budget is broken.
 
 
-@promise(at=h.Terminated, despite_faults=True)
+@promise(at=h.Terminated)
 def data_stays(truth: Truth, ended: h.Terminated) -> Wrong:
     """Data and tied pods keep even a stopped or dead machine."""
     instance = truth.run.cloud.instances[ended.instance]
@@ -167,16 +170,16 @@ def data_stays(truth: Truth, ended: h.Terminated) -> Wrong:
             yield instance.id, f"{instance.id} is terminated with {data}"
 
 
-@promise(at=h.PodDeleted, despite_faults=True)
+@promise(at=h.PodDeleted)
 def budgets_get_their_time(truth: Truth, deleted: h.PodDeleted) -> Wrong:
     """A budget gets half of a drain's time, and no pod of a healthy node is cut short for a saving."""
     pod = truth.run.cluster.objects[PODS].get(deleted.pod)
     claim = truth.claims.get(pod["spec"].get("nodeName")) if pod else None
-    if claim is None or not is_deleted(claim) or (deadline := deadline_of(claim)) is None:
+    if claim is None or not is_deleted(claim) or annotation(pod, names.HANDED_OVER):
         return
-    began, ends = time_of(claim["metadata"]["deletionTimestamp"]), time_of(deadline.isoformat())
-    is_early = truth.now + truth.run.world.record.skew.total_seconds() + 5 < (began + ends) / 2
     node = pod["spec"]["nodeName"]
+    began, ends = time_of(claim["metadata"]["deletionTimestamp"]), truth.deadline(node)
+    is_early = truth.run.world.record.latest_clock + 5 < (began + ends) / 2
     is_healthy = not truth.run.world.record.is_due_for_repair(node) and not truth.is_lost(node)
     if reason_of(claim) in SAVINGS and is_healthy:
         yield deleted.pod, f"pod {deleted.pod} is cut short for a saving"
@@ -185,6 +188,17 @@ def budgets_get_their_time(truth: Truth, deleted: h.PodDeleted) -> Wrong:
             deleted.pod,
             f"pod {deleted.pod} is deleted despite its budget, {ends - truth.now:.0f} s before the deadline",
         )
+
+
+@promise(at=h.Write)
+def deadlines_are_not_early(truth: Truth, write: h.Write) -> Wrong:
+    claim = truth.run.cluster.objects[CLAIMS].get(write.subject) if write.action == "PATCH nodeclaims" else None
+    if claim is None or not is_deleted(claim) or not annotation(claim, names.TERMINATION_TIMESTAMP):
+        return
+    node, announced = instance_of(claim), time_of(deadline_of(claim).isoformat())
+    early = truth.deadline(node) - announced
+    if truth.tenants(node) and early > truth.run.world.record.skew.total_seconds() + UNDER_WAY:
+        yield node, f"the deadline of {node} ({reason_of(claim)}) is {early:.0f} s too early"
 
 
 @promise(at=h.Evicted)
@@ -197,19 +211,88 @@ def critical_pods_go_one_by_one(truth: Truth, evicted: h.Evicted) -> Wrong:
             yield evicted.pod, f"pod {evicted.pod} is evicted together with another of its owner"
 
 
+# What a user has forbidden does not happen. `pods-respected` has the annotations of pods.
+
+OPTIONAL = {*SAVINGS, "Drifted", "Maintenance", "Rebalance", "Closed"}
+"""The reasons against which a node's do-not-disrupt and a pod without a controller keep it."""
+REPAIRS = {"Unhealthy", "Stopped", "Interrupted"}
+"""If EC2 has neither stopped nor reclaimed the instance, the last two stand for a failed status check."""
+
+
+@promise(at=h.Chosen)
+def freezes_hold(truth: Truth, chosen: h.Chosen) -> Wrong:
+    """No node is chosen while a scheduled budget allows none. One that was chosen before may still go."""
+    node = truth.nodes.get(chosen.node)
+    if node is None or chosen.node not in truth.claims or chosen.reason in UNBUDGETED:
+        return
+    if chosen.reason == "Static" and not is_ready(node):
+        return  # a surplus node that is not ready counts as gone already
+    reason = "Drifted" if chosen.reason == "Maintenance" else chosen.reason
+    doubt = truth.run.world.record.skew.total_seconds() + UNDER_WAY
+    if truth.is_frozen(truth.pool_of(chosen.node), reason, -doubt):
+        yield chosen.node, f"{chosen.node} is chosen to go ({chosen.reason}) during a freeze"
+
+
+@promise(at=h.Chosen)
+def pauses_hold(truth: Truth, chosen: h.Chosen) -> Wrong:
+    if truth.run.paused_since + UNDER_WAY < truth.now and chosen.reason not in {"Interrupted", "Stopped"}:
+        yield chosen.node, f"{chosen.node} is chosen to go ({chosen.reason}) while Joinery is paused"
+
+
+@promise(at=h.Write)
+def annotated_nodes_stay(truth: Truth, write: h.Write) -> Wrong:
+    """No drain begins against a node's do-not-disrupt or do-not-repair, even if its replacement is there by now."""
+    claim = truth.run.cluster.objects[CLAIMS].get(write.subject) if write.action == "DELETE nodeclaims" else None
+    if claim is None or instance_of(claim) in truth.run.by_hand:
+        return
+    node, reason = instance_of(claim), reason_of(claim)
+    instance = truth.run.cloud.instances.get(node)
+    if instance is None or instance.state != "running" or instance.noticed_at is not None:
+        return
+    for mark, reasons in ((names.DO_NOT_DISRUPT, OPTIONAL), (names.DO_NOT_REPAIR, REPAIRS)):
+        if reason in reasons and truth.run.forbidden_since.get((node, mark), math.inf) + UNDER_WAY < truth.now:
+            yield node, f"{node} is drained ({reason}) although it has {mark}"
+
+
+@promise(at=h.Evicted)
+def bare_pods_stay(truth: Truth, evicted: h.Evicted) -> Wrong:
+    pod = pod_owed_care(truth, evicted)
+    if pod is None or owner_of(pod) or pod["spec"]["nodeName"] in truth.run.by_hand:
+        return
+    if evicted.why in OPTIONAL:
+        yield evicted.pod, f"pod {evicted.pod} has no controller, and is evicted ({evicted.why})"
+
+
 # Downtime: no request fails, except at a deadline or by a person's order.
 
 
+def pod_owed_care(truth: Truth, evicted: h.Evicted) -> Json | None:
+    """Return the evicted pod if it served and there was time to move it with care. A gang restarts as one."""
+    pod = truth.run.cluster.objects[PODS].get(evicted.pod)
+    if pod is None or not is_ready(pod) or evicted.is_hurried or truth.is_expendable(pod) or is_in_gang(pod):
+        return None
+    return pod
+
+
 def is_ordered(truth: Truth, pod: Json) -> bool:
-    """Return whether a person's order takes the pod's node away although the pod has no other place."""
+    """Return whether a person's order takes the pod's node away, and no other place is there or can be bought."""
     node = pod["spec"]["nodeName"]
-    if node not in truth.claims:
+    if node not in truth.claims or not must_go(truth, node):
         return False
-    pool = truth.pool_of(node)
-    is_scarce = "replicas" in pool["spec"] or label(truth.claims[node], names.CAPACITY_TYPE) == "reserved"
-    must_go = is_scarce or node in truth.run.by_hand or truth.is_closed(pool, HOUR)
-    successors = [successor_of(truth, one) for one in truth.tenants(node) or [pod]]
-    return must_go and not truth.has_room_elsewhere(successors, node)
+    successors = [successor_of(truth, tenant) for tenant in (pod, *truth.tenants(node))]
+    return not truth.has_room_elsewhere(successors, node) and not truth.purchase_for(successors[0], len(successors))
+
+
+def must_go(truth: Truth, node: str) -> bool:
+    """Return whether the node was deleted, closed or scaled away, or may have to end before its replacement begins."""
+    claim, pool = truth.claims[node], truth.pool_of(node)
+    replicas = pool["spec"].get("replicas")
+    if node in truth.run.by_hand or truth.is_closed(pool, HOUR):
+        return True
+    if replicas is not None and (replicas == 0 or reason_of(claim) == "Static"):
+        return True
+    is_at_limit = replicas is not None and replicas >= pool["spec"]["limits"]["nodes"]
+    return truth.settings.terminate_first and (is_at_limit or label(claim, names.CAPACITY_TYPE) == "reserved")
 
 
 def successor_of(truth: Truth, pod: Json) -> Json:
@@ -222,25 +305,54 @@ def successor_of(truth: Truth, pod: Json) -> Json:
 
 @promise(at=h.Evicted)
 def workloads_keep_a_ready_pod(truth: Truth, evicted: h.Evicted) -> Wrong:
-    """That holds for several replicas, and for one that may be handed over. A gang restarts as one."""
-    pod = truth.run.cluster.objects[PODS].get(evicted.pod)
-    if pod is None or not is_ready(pod) or evicted.is_hurried or truth.is_expendable(pod) or is_in_gang(pod):
+    """That holds for several replicas of any controller, and for one that may be handed over."""
+    pod = pod_owed_care(truth, evicted)
+    if pod is None or (workload := truth.workload_of(pod)) is None:
         return
-    app, site = label(pod, "app"), truth.run.website
-    if site is not None and app == site.name:
-        is_promised = site.replicas > 1 or (truth.settings.hand_over and site.quota > site.replicas == 1)
+    if workload is truth.run.website:
+        is_promised = workload.replicas > 1 or (truth.settings.hand_over and workload.quota > workload.replicas == 1)
     else:
-        placeless = sum(label(one, "app") == app and not truth.purchase_for(one) for one in truth.pending)
-        wanted = truth.run.land.deployments[app].replicas if app in truth.run.land.deployments else 0
-        is_promised = wanted - placeless * (pod["spec"]["nodeName"] in truth.run.by_hand) > 1
-    serving = (one for one in truth.run.controllers.pods_of(app) if is_ready(one) and not is_deleted(one))
-    if is_promised and not any(serving) and not is_ordered(truth, pod):
+        is_promised = workload.replicas - placeless_replicas(truth, pod) > 1
+    if is_promised and not truth.serving_beside(pod) and not is_ordered(truth, pod):
         yield evicted.pod, f"{evicted.pod} is the last ready pod of its workload, and is evicted ({evicted.why})"
+
+
+def placeless_replicas(truth: Truth, pod: Json) -> int:
+    """Return how many replicas can get no node, if the pod's own was deleted by hand. Its drain cannot await them."""
+    if pod["spec"]["nodeName"] not in truth.run.by_hand:
+        return 0
+    return sum(label(other, "app") == label(pod, "app") and not truth.purchase_for(other) for other in truth.pending)
+
+
+@promise(at=h.Evicted)
+def members_leave_in_turn(truth: Truth, evicted: h.Evicted) -> Wrong:
+    """A member of a StatefulSet leaves only while all others serve, because two that are away may cost the quorum."""
+    pod = pod_owed_care(truth, evicted)
+    if pod is None or owner_of(pod) != "StatefulSet":
+        return
+    members = truth.workload_of(pod).replicas - placeless_replicas(truth, pod)
+    serving = len(truth.serving_beside(pod))
+    if serving < members - 1 and not is_ordered(truth, pod):
+        yield evicted.pod, f"{evicted.pod} is evicted ({evicted.why}), which leaves {serving} of {members} members"
+
+
+@promise(at=h.Evicted)
+def single_replicas_have_a_place(truth: Truth, evicted: h.Evicted) -> Wrong:
+    """A single replica is down while its successor starts, but not while a machine boots."""
+    pod = pod_owed_care(truth, evicted)
+    if pod is None or (workload := truth.workload_of(pod)) is None or workload.replicas != 1:
+        return
+    if not truth.serving_beside(pod) and not truth.has_place_ready(pod) and not is_ordered(truth, pod):
+        yield evicted.pod, f"{evicted.pod} is a single replica, and is evicted ({evicted.why}) before it has a place"
 
 
 @promise(at=h.Terminated)
 def target_groups_let_go_first(truth: Truth, ended: h.Terminated) -> Wrong:
+    """The manual has one exception: a node that cannot be deregistered goes five minutes later."""
     record = truth.run.world.record
+    failed_at = truth.run.deregistration_failed_at.get(ended.instance, math.inf)
+    if ended.instance in record.target_groups.registered and record.latest_clock + UNDER_WAY >= failed_at + 5 * MINUTE:
+        return
     state = record.target_groups.states().get(ended.instance)
     is_asked = record.names_target_group() and truth.settings.load_balancer_seconds > 0
     if state and is_asked and ended.has_claim and not record.is_hurried(ended.instance):
@@ -382,7 +494,8 @@ def all_is_well_only_if_so(truth: Truth) -> Wrong:
     ours = [i for i in truth.run.cloud.alive() if names.TAG_POOL in i.tags]
     lost = [f"{i.id} has no NodeClaim" for i in ours if not any(accounts(c, i) for c in truth.claims.values())]
     untagged = [f"{i.id} has lost a tag" for i in ours if not truth.run.world.record.ours(i)]
-    going = (n for n, claim in truth.claims.items() if is_deleted(claim) and not (deadline_of(claim) and truth.on(n)))
+    draining = (node for node, claim in truth.claims.items() if is_deleted(claim))
+    going = (node for node in draining if truth.deadline(node) == math.inf or not truth.on(node))
     hanging = [f"{node} does not go" for node in going if not _waits_for_an_end(truth, node)]
     due = truth.run.due_since.items()
     kept = [f"{node} is kept for days" for (node, why), at in due if truth.now - at > 2 * DAY and why != "Empty"]

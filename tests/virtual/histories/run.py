@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -44,6 +45,11 @@ class Run:
         """When the class got another plain image. Older nodes have drifted."""
         self.by_hand: set[str] = set()
         """The instances whose removal somebody has caused by hand."""
+        self.forbidden_since: dict[tuple[str, str], float] = {}
+        """By node and annotation: since when the node has had it."""
+        self.paused_since = math.inf
+        self.deregistration_failed_at: dict[str, float] = {}
+        """By instance: when a call to take it out of its target group first went wrong."""
         self.broken_zones: set[str] = set()
         """Machines there do not join."""
         self.faulty_until: dict[object, float] = {}

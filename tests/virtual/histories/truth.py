@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from functools import cached_property
 
 from agent.model import names
@@ -16,31 +15,21 @@ from agent.model.quantity import format_resources
 from agent.model.resources import ZERO
 from agent.report.fleet import Fleet, verdict
 from tests.virtual import gangs
+from tests.virtual.claims import SAVINGS, reason_of
 from tests.virtual.cloud import TYPES, ZONES, nano_usd
+from tests.virtual.deadlines import TOLERATED_SECONDS
 from tests.virtual.histories.controllers import annotation, is_deleted, label, name_of
 from tests.virtual.histories.pods import OPENS
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import HOUR, MINUTE
-from tests.virtual.kubernetes import CLAIMS, EPOCH, NODES, PDBS, PODS, POOLS, Json, guards
+from tests.virtual.kubernetes import CLAIMS, EPOCH, NODES, PDBS, PODS, POOLS, Json, guards, seconds_of, time_of
 from tests.virtual.land import amounts, is_ready, requests_of
-from tests.virtual.record import TOLERATED_SECONDS, reason_of
+from tests.virtual.websites import Website
 from tests.virtual.work import FINAL
-from tests.virtual.workloads import CORDON, NEVER_STARTS, NODE_POD, admits, has_ended, tolerates
+from tests.virtual.workloads import CORDON, NEVER_STARTS, NODE_POD, Deployment, admits, has_ended, tolerates
 
-SAVINGS = {"Empty", "Underutilized"}
 DRAINED_AT_ONCE = {"Maintenance", "Rebalance", "Closed", "Static"}
 """For these reasons, all of terminationGracePeriod belongs to the drain, which begins whatever protects the pods."""
-
-
-def seconds_of(duration: str | None) -> float:
-    """Parse a duration of one unit. A missing one and "Never" are endless."""
-    return (
-        float("inf") if duration in {None, "Never"} else int(duration[:-1]) * {"s": 1, "m": 60, "h": HOUR}[duration[-1]]
-    )
-
-
-def time_of(stamp: str) -> float:
-    return (datetime.fromisoformat(stamp) - EPOCH).total_seconds()
 
 
 def owner_of(pod: Json) -> str:
@@ -110,6 +99,28 @@ class Truth:
                 return True
         return False
 
+    def has_place_ready(self, pod: Json) -> bool:
+        """Return whether another node could take the pod at once, if need be from expendable pods."""
+        for name in self.nodes.keys() - {pod["spec"]["nodeName"]}:
+            staying = [other for other in self.on(name) if not self.is_expendable(other)]
+            if self.fits(self.nodes[name], pod, staying):
+                return True
+        return False
+
+    def workload_of(self, pod: Json) -> Deployment | Website | None:
+        """Return the Deployment, StatefulSet or operator's set that keeps the pod running, or None."""
+        app, run = label(pod, "app"), self.run
+        if run.website is not None and app == run.website.name:
+            return run.website
+        if app in run.controllers.stateful:
+            return run.controllers.stateful[app][0]
+        return run.land.deployments.get(app)
+
+    def serving_beside(self, pod: Json) -> list[Json]:
+        """Return the other pods of its workload that are ready and stay."""
+        others = (other for other in self.run.controllers.pods_of(label(pod, "app")) if other is not pod)
+        return [other for other in others if is_ready(other) and not is_deleted(other)]
+
     def closed_budgets(self, pod: Json) -> list[Json]:
         return [b for b in self.run.cluster.items(PDBS) if guards(b, pod) and not b["status"]["disruptionsAllowed"]]
 
@@ -122,6 +133,13 @@ class Truth:
 
     def is_closed(self, pool: Json, margin: float = 0) -> bool:
         return any(self.is_within(window, margin) for window in json.loads(annotation(pool, names.CLOSED) or "[]"))
+
+    def is_frozen(self, pool: Json, reason: str, margin: float) -> bool:
+        """Return whether a scheduled budget of zero nodes forbids the reason now."""
+        for budget in pool["spec"]["disruption"]["budgets"]:
+            if "schedule" in budget and reason in budget.get("reasons", [reason]) and self.is_within(budget, margin):
+                return True
+        return False
 
     def of_pool(self, pool: Json) -> dict[str, Json]:
         return {node: claim for node, claim in self.claims.items() if label(claim, names.NODEPOOL) == name_of(pool)}
@@ -193,6 +211,9 @@ class Truth:
         """The nodes of Joinery's that have become ready and are not being removed."""
         staying = (node for node, claim in self.claims.items() if not is_deleted(claim) and node in self.nodes)
         return [node for node in staying if label(self.nodes[node], names.INITIALIZED)]
+
+    def deadline(self, node: str) -> float:
+        return self.run.world.record.deadlines.of(node)
 
     def faults_of(self, node: str) -> list[Json]:
         conditions = self.nodes[node]["status"]["conditions"] if node in self.nodes else ()
@@ -366,8 +387,7 @@ class Truth:
             yield "headroom for which EC2 has no other machine"
         if reason == "Expired":
             return
-        windows = (b for b in pool["spec"]["disruption"]["budgets"] if "schedule" in b and self.is_within(b, MINUTE))
-        if any(reason in window.get("reasons", [reason]) for window in windows):
+        if self.is_frozen(pool, reason, MINUTE):
             yield "a freeze"
         for node, claim in others.items():
             hangs = is_deleted(claim) and self.now - time_of(claim["metadata"]["deletionTimestamp"]) > 15 * MINUTE

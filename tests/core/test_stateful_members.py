@@ -1,0 +1,49 @@
+"""The members of a StatefulSet leave a draining node one at a time, also without a PodDisruptionBudget."""
+
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import EvictPod
+from agent.model.kubernetes import DISRUPTED, Workload
+from agent.model.volumes import Volume, VolumeClaim
+from tests.build import NOW, meta
+from tests.core.rules_disruption_helpers import OLD, own, small, world
+
+DATABASE = Workload(meta("db", namespace="default"), "StatefulSet", (), 3)
+NAMES = ("db-0", "db-1", "db-2")
+OF_DATABASE = {"owner_kind": "StatefulSet", "owner_uid": DATABASE.meta.uid, "ready_since": OLD}
+FIRST, SECOND, THIRD = (small(name, claims=(name,), **OF_DATABASE) for name in NAMES)
+
+
+def evicted(draining, moved=()):
+    """Return the members that are evicted from a draining node. Each has a volume, and another node has room."""
+    old = own(
+        1, *draining, labels={names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}, taints=(DISRUPTED,), unschedulable=True
+    )
+    old = old._replace(
+        claim=replace(
+            old.claim, meta=replace(old.claim.meta, deleted_at=NOW, finalizers=(names.TERMINATION_FINALIZER,))
+        )
+    )
+    snapshot = world(
+        old,
+        own(2, *moved),
+        workloads={DATABASE.meta.uid: DATABASE},
+        volumes=tuple(Volume(meta(name), claim=f"default/{name}") for name in NAMES),
+        volume_claims=tuple(VolumeClaim(meta(name, namespace="default"), name, phase="Bound") for name in NAMES),
+    )
+    return [action.pod.name for action in decide(snapshot).actions if isinstance(action, EvictPod)]
+
+
+def test_only_one_of_three_members_leaves():
+    assert evicted([FIRST, SECOND, THIRD]) == ["db-0"]
+
+
+def test_no_member_leaves_until_the_first_is_created_again():
+    assert evicted([SECOND, THIRD]) == []
+
+
+def test_the_second_member_leaves_only_when_the_first_serves_again():
+    assert evicted([SECOND, THIRD], moved=[replace(FIRST, ready=False)]) == []
+    assert evicted([SECOND, THIRD], moved=[FIRST]) == ["db-1"]
