@@ -14,7 +14,7 @@ from agent.kube.api import KubeApi
 from agent.kube.kubeconfig import Access, Identity
 from tests.kube.apiserver import status
 from tests.virtual.fibers import Fiber
-from tests.virtual.kubernetes import Answer, Change, Cluster, parsed, selected
+from tests.virtual.kubernetes import CLAIMS, PODS, Answer, Change, Cluster, parsed, selected
 from tests.virtual.line import Line, Mishap
 
 SERVER = "https://api.virtual:6443"
@@ -89,6 +89,11 @@ class Pool:
         return self._line.call("kube", f"GET {resource}/watch", "", execute, lambda m: _failed(m, path))
 
 
+def is_unused(cluster: Cluster, collection: str) -> bool:
+    """Return whether the kind has never had an object. Pods and claims count as used: their watches may stall."""
+    return not (collection in {PODS, CLAIMS} or cluster.changes[collection] or cluster.compacted[collection])
+
+
 def _failed(mishap: Mishap, url: str) -> Any:
     if mishap.kind == "refuse":
         code = int(mishap.code)
@@ -140,7 +145,7 @@ class VirtualWatch(urllib3.HTTPResponse):
                 yield b"".join(due)
             elif fibers.now >= self._ends and not stalled:
                 return
-            elif fibers.now - heard >= BOOKMARK_SECONDS and not stalled:
+            elif fibers.now >= self._bookmark_at(heard) and not stalled:
                 heard = fibers.now
                 yield self._bookmark()
             else:
@@ -179,6 +184,11 @@ class VirtualWatch(urllib3.HTTPResponse):
             newest -= 1
         return itertools.islice(listed, newest, None)
 
+    def _bookmark_at(self, heard: float) -> float:
+        """Return when the next bookmark is due. An unused kind gets only one, just before its watch ends."""
+        usual = heard + BOOKMARK_SECONDS
+        return max(usual, self._ends - 2) if is_unused(self._cluster, self._collection) else usual
+
     def _bookmark(self) -> bytes:
         if next(self._since(), None) is not None:
             return b"\n"
@@ -187,7 +197,7 @@ class VirtualWatch(urllib3.HTTPResponse):
 
     def _rest(self, heard: float, *, stalled: bool) -> None:
         fibers = self._line.fibers
-        until = heard + self._silence if stalled else min(self._ends, heard + BOOKMARK_SECONDS)
+        until = heard + self._silence if stalled else min(self._ends, self._bookmark_at(heard))
         waiting = next(self._since(), None)
         if waiting is not None and not stalled:
             until = min(until, waiting.at + self._weather.lag_of(self._resource))

@@ -52,7 +52,8 @@ from agent.report.summary import summary
 from tests.virtual import history as h
 from tests.virtual.awslink import aws_session
 from tests.virtual.fibers import Fiber, VirtualExecutor
-from tests.virtual.kubelink import kube_api
+from tests.virtual.kubelink import BOOKMARK_SECONDS, is_unused, kube_api
+from tests.virtual.kubernetes import parsed
 from tests.virtual.line import Line
 
 if TYPE_CHECKING:
@@ -197,6 +198,7 @@ class Process:
         if self.world.settings.bake_images or self.world.images.builders:
             self.spawn(lambda: self._job(20.0, lambda: self.bakery.refresh() and self._look_soon()), "baking")
         self.spawn(lambda: self._every(self._read_targets), "targets")
+        self.spawn(lambda: self._job(BOOKMARK_SECONDS, self._hear_bookmarks), "bookmarks")
         self.spawn(self.loop.run, "loop")
         if self.interruptions._queue is not None:
             self.spawn(lambda: self._every(self._read_notices), "interruptions")
@@ -212,6 +214,12 @@ class Process:
         if kind not in self._watched:
             self._watched.add(kind)
             self.spawn(self.cache._watchers[kind]._run, f"watch-{kind}")
+
+    def _hear_bookmarks(self) -> None:
+        """Stand in for the bookmarks of unused kinds. Most kinds are unused, and waking a thread for each is slow."""
+        for watcher in self.cache._watchers.values():
+            if watcher._watch is not None and is_unused(self.world.cluster, parsed(watcher._path).collection):
+                watcher.store.heard()
 
     def kill(self) -> None:
         """kill -9, from outside."""
