@@ -4,10 +4,10 @@ import pytest
 
 from agent.model import names
 from tests.virtual.history import Launched
-from tests.virtual.kubernetes import NODES, PODS, POOLS, path_of, stamp
+from tests.virtual.kept_nodes_helpers import Story, put_volume
+from tests.virtual.kubernetes import NODES, PODS, POOLS, path_of
 from tests.virtual.land import Joining
 from tests.virtual.scenarios import budget, delete_claim, drift
-from tests.virtual.work import Work
 from tests.virtual.world import POOL, World
 
 HOUR, FOR_EVER = 3600.0, 1e9
@@ -16,68 +16,10 @@ FULL_STATIC = {"replicas": 1, "limits": {"nodes": "1"}, "disruption": {"budgets"
 ANYWHERE = {"extra": {"tolerations": [{"operator": "Exists"}]}, "selector": {names.NODEPOOL: POOL}}
 
 
-class Story:
-    """A running daemon with a pool of the given on-demand types."""
-
-    def __init__(self, world, types=("t3.xlarge",), pool=None, **template):
-        allowed = {names.INSTANCE_TYPE: list(types), names.CAPACITY_TYPE: ["on-demand"]}
-        rules = [{"key": key, "operator": "In", "values": values} for key, values in allowed.items()]
-        world.template(requirements=rules, **template)
-        world.pool(**({"limits": {"cpu": 100}} | (pool or {})))
-        world.start("one")
-        world.run(200 if pool and "replicas" in pool else 20)
-        self.world, self.work = world, Work(world.fibers, world.cluster)
-
-    def deploy(self, name, replicas, **about):
-        self.world.land.deploy(name, replicas, **about)
-        self.world.run(200)
-
-    def submit(self, owner, seconds, **about):
-        self.work.submit(owner, seconds, **about)
-        self.world.run(200)
-
-    def node_of(self, prefix):
-        pods = self.world.cluster.items(PODS)
-        return next(pod["spec"].get("nodeName") for pod in pods if pod["metadata"]["name"].startswith(prefix))
-
-    def node(self, name):
-        return self.world.cluster.get(f"/{NODES}/{name}")
-
-    def report(self, name, kind="AcceleratedHardwareReady", status="False", reason="NvidiaXID79Error"):
-        found = {
-            "type": kind,
-            "status": status,
-            "reason": reason,
-            "lastTransitionTime": stamp(self.world.cluster.now()),
-        }
-        others = [one for one in self.node(name)["status"]["conditions"] if one["type"] != kind]
-        self.world.cluster.change(f"/{NODES}/{name}", {"status": {"conditions": [*others, found]}})
-
-    def plan(self):
-        return self.world.processes[-1].journal.last()[1]
-
-    def warnings(self):
-        return {notice.reason.code: notice.reason.message for notice in self.plan().notices if notice.warning}
-
-    def size(self):
-        return self.world.fleet().total()
-
-
 @pytest.fixture
 def world(request):
     with World(seed=1, leaseDurationSeconds=300, **getattr(request, "param", {})) as made:
         yield made
-
-
-def put_volume(world, node):
-    """Bind a volume on the node's disk, and return the path of its claim."""
-    term = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "values": [node]}]}
-    spec = {"claimRef": {"namespace": "default", "name": "data"}, "local": {"path": "/mnt/data"}}
-    spec["nodeAffinity"] = {"required": {"nodeSelectorTerms": [term]}}
-    world.cluster.put("/api/v1/persistentvolumes/disk", {"metadata": {}, "spec": spec, "status": {"phase": "Bound"}})
-    claim = "/api/v1/namespaces/default/persistentvolumeclaims/data"
-    world.cluster.put(claim, {"metadata": {}, "spec": {"volumeName": "disk"}, "status": {"phase": "Bound"}})
-    return claim
 
 
 # Data.

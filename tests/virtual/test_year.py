@@ -6,9 +6,9 @@ import pytest
 
 from agent.model import names
 from agent.report.fleet import needs_attention
+from tests.virtual.kept_nodes_helpers import Story, put_volume
 from tests.virtual.kubernetes import CLAIMS, NODES, PODS, POOLS, path_of
 from tests.virtual.land import Joining
-from tests.virtual.test_kept_nodes import Story, put_volume
 from tests.virtual.websites import Website
 from tests.virtual.workloads import Deployment
 from tests.virtual.world import APPROVALS, POOL, World
