@@ -75,6 +75,8 @@ class Land:
     """The scheduler avoids soft taints and takes the emptiest node, as kube-scheduler does; else the first."""
     paused: bool = False
     """The scheduler and the controllers stand still."""
+    _unreachable: dict[str, set[str]] = field(default_factory=dict)
+    """By node: the UIDs of the pods that are ready again when its kubelet returns."""
     _due: bool = False
     _pods: int = 0
 
@@ -167,10 +169,21 @@ class Land:
         """Its network is there: Ready, and the taint of it gone. A silent kubelet cannot report that."""
         if name not in self.silent:
             self._set_ready(name, "True", more)
+            self._set_pods_ready(self._unreachable.pop(name, set()), "True")
 
     def make_unready(self, name: str, status: str = "Unknown") -> None:
-        """Nothing is heard of it any more."""
+        """Nothing is heard of it any more. kube-controller-manager marks its pods as not ready in the same second."""
         self._set_ready(name, status, ({"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"},))
+        pods = (pod for pod in self.cluster.items(PODS) if pod["spec"].get("nodeName") == name)
+        ready = {pod["metadata"]["uid"] for pod in pods if is_ready(pod)}
+        self._unreachable.setdefault(name, set()).update(ready)
+        self._set_pods_ready(ready, "False")
+
+    def _set_pods_ready(self, uids: set[str], status: str) -> None:
+        conditions = [condition("PodScheduled", "True"), condition("Ready", status)]
+        for pod in self.cluster.items(PODS):
+            if pod["metadata"]["uid"] in uids:
+                self.cluster.change(path_of(PODS, pod), {"status": {"conditions": conditions}})
 
     def _set_ready(self, name: str, status: str, more: tuple[Json, ...]) -> None:
         node = self.cluster.get(f"/{NODES}/{name}")

@@ -50,15 +50,12 @@ def report(run: Run, node: str, kind: str, status: str, reason: str) -> None:
 def silence(run: Run, node: str, seconds: float) -> None:
     """Let a kubelet fall silent. Its pods are unready, and after five minutes terminating."""
 
-    def set_pods(status: str) -> None:
+    def catch_up() -> None:
         for pod in list(run.controllers.pods_on(node)):
-            conditions = [condition("PodScheduled", "True"), condition("Ready", status)]
-            if pod["status"]["phase"] == "Running":
-                run.cluster.change(path_of(PODS, pod), {"status": {"conditions": conditions}})
-            elif status == "True" and not is_deleted(pod):
-                run.land._bind(pod, node)
-            elif status == "True":
+            if is_deleted(pod):
                 run.land._finish(pod)
+            elif pod["status"]["phase"] != "Running":
+                run.land._bind(pod, node)
 
     def evict() -> None:
         for pod in list(run.controllers.pods_on(node)) if node in run.land.silent else ():
@@ -69,13 +66,12 @@ def silence(run: Run, node: str, seconds: float) -> None:
         run.land.silent.discard(node)
         if node in run.cloud.instances and run.cloud.instances[node].state == "running":
             run.land.make_ready(node)
-            set_pods("True")
+            catch_up()
 
     if node not in run.land.silent:
         run.land.silent.add(node)
         run.land.make_unready(node)
         report(run, node, "Ready", "Unknown", "NodeStatusUnknown")
-        set_pods("False")
         run.world.fibers.after(300, evict)
         run.later(seconds, recover)
 
