@@ -24,7 +24,7 @@ fail() {
   exit 1
 }
 
-# Instances are launched so that a shutdown from within terminates them: a machine that cannot join costs nothing.
+# A machine that cannot join powers off, which ends its bill and tells the daemon to terminate it.
 finish() {
   local status=$?
   trap - EXIT ERR
