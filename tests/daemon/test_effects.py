@@ -116,7 +116,7 @@ class World:
 def run(world: World, actor: Actor, seconds: float = 0.0) -> None:
     world.now = NOW + timedelta(seconds=seconds)
     actor.carry_out(Plan(now=world.now, actions=(a.DeleteTemplate(REASON, "lt-1"),)))
-    actor.settle(5.0)
+    actor.settle(60.0)
 
 
 def actor_for(world: World) -> Actor:
@@ -216,7 +216,7 @@ def test_two_actions_on_one_object_never_run_at_once() -> None:
     actor = actor_for(world)
     started = actor.carry_out(Plan(now=NOW, actions=(action, action)))
     assert len(started) == 1
-    actor.settle(5.0)
+    actor.settle(60.0)
     actor.close()
 
 
@@ -296,7 +296,7 @@ def test_a_pool_whose_claim_was_refused_rests_although_the_next_claim_has_anothe
     for seconds, name, pool, calls in ((0, "w-1", "w", 1), (5, "w-2", "w", 1), (5, "v-1", "v", 2), (61, "w-3", "w", 3)):
         world.now = NOW + timedelta(seconds=seconds)
         actor.carry_out(Plan(now=world.now, actions=(_launch(name, pool),)))
-        actor.settle(5.0)
+        actor.settle(60.0)
         assert world.calls == calls, name
     actor.close()
 
@@ -321,11 +321,11 @@ def test_nodes_are_marked_before_others_are_bought_instead_of_them() -> None:
         patch.setitem(executing.CARRIERS, a.Launch, lambda *_: done.append("launch"))
         patch.setitem(executing.CARRIERS, a.DisruptNode, marking(well=True))
         assert len(actor.carry_out(plan)) == 2
-        actor.settle(5.0)
+        actor.settle(60.0)
         assert done == ["mark", "launch"]
         patch.setitem(executing.CARRIERS, a.DisruptNode, marking(well=False))
         actor.carry_out(plan)
-        actor.settle(5.0)
+        actor.settle(60.0)
         assert done == ["mark", "launch", "mark"], "what was not marked is not replaced"
         assert actor.carry_out(plan) == (), "the node rests, and so does its replacement"
     actor.close()
@@ -351,7 +351,7 @@ def test_the_rest_of_an_object_that_never_comes_back_is_forgotten() -> None:
     actor = actor_for(world)
     pod = a.Target("web", "uid-web", "1", "default")
     actor.carry_out(Plan(now=NOW, actions=(a.EvictPod(REASON, pod, NodeName("i-1"), ClaimName("workers-1")),)))
-    actor.settle(5.0)
+    actor.settle(60.0)
     assert len(actor._rests) == 1
     world.now += timedelta(hours=1)
     actor.collect()

@@ -36,7 +36,8 @@ def summary(plan):
         "launches": len(plan.launches),
         "disrupted": sorted(a.claim.name for a in plan.actions if isinstance(a, DisruptNode)),
         "refusals": sorted({why.code for refusal in plan.refusals for _, why in refusal.reasons}),
-        "notices": sorted({notice.reason.code for notice in plan.notices}),
+        # One cluster has an instance of a namesake, about which that release was silent.
+        "notices": sorted({notice.reason.code for notice in plan.notices} - {"EarlierCluster"}),
     }
 
 

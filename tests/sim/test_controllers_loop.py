@@ -1,6 +1,7 @@
 """The sandbox's controllers at work on a real API server: together they bring about what is wanted."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +9,7 @@ import pytest
 
 from agent.kube import paths
 from agent.kube.api import KubeApi
+from agent.kube.errors import AlreadyExists
 from agent.kube.kinds import items
 from agent.sim.apiserver import ApiServer, User
 from agent.sim.controllers.loop import Controllers
@@ -90,7 +92,8 @@ def test_a_deleted_deployment_takes_its_pods_along_and_can_be_made_again(api: Ku
         # A controller that has not yet seen the deletion makes both anew, for an owner that is no more.
         wait_until("an empty namespace", lambda: not (pods(api) or items(api, SETS)))
         for collected, found in zip((SETS, paths.pods("default")), late, strict=True):
-            api.create(collected, found)
+            with suppress(AlreadyExists):  # The running controller was that late itself.
+                api.create(collected, found)
         wait_until("an empty namespace again", lambda: not (pods(api) or items(api, SETS)))
         api.create(DEPLOYED, deployment(2))
         wait_until("the pods of the new one", lambda: len(pods(api)) == 2)

@@ -15,8 +15,14 @@ def test_check_and_sweep_give_the_price_and_the_command_unless_the_other_cluster
         name = load(str(sandbox.settings)).cluster_name
         tags = {names.TAG_CLUSTER: name, names.TAG_CLUSTER_UID: "before-the-reset", names.TAG_MANAGED: "true"}
         tagging = {"ResourceType": "instance", "Tags": [{"Key": key, "Value": value} for key, value in tags.items()]}
-        [instance] = world.session.once().run_instances(
-            ImageId=UBUNTU, InstanceType="t3.medium", MinCount=1, MaxCount=1, TagSpecifications=[tagging]
+        ec2 = world.session.once()
+        [instance] = ec2.run_instances(
+            ImageId=UBUNTU,
+            InstanceType="t3.medium",
+            MinCount=1,
+            MaxCount=1,
+            SubnetId=ec2.describe_subnets()["Subnets"][0]["SubnetId"],
+            TagSpecifications=[tagging],
         )["Instances"]
 
         def output(*command):
