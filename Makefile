@@ -12,10 +12,12 @@ unexport PYTHONDONTWRITEBYTECODE
 APART  := migration real virtual
 # These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes.
 NEWEST_ONLY := kueue story hollow devices allocation_agrees
+SLOW   := aws/iam/test_filled_in.py core/forecast/test_edits.py daemon/crashes daemon/faults daemon/interruptions groups install \
+          join/test_certificate.py join/test_script.py preflight/needs sim/test_nights.py sim/test_observing.py sim/test_trying.py
 QUICK  := core manifests released report test_settings.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo picture bundle check test-quick test test-cluster test-system test-virtual test-systemd test-roots test-migration test-machine test-terraform story bench hours lock generate clean
+.PHONY: help setup demo picture bundle check test-quick test test-slow test-cluster test-system test-virtual test-systemd test-roots test-migration test-machine test-terraform story bench hours lock generate clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -53,8 +55,11 @@ check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 test-quick: $(STAMP)  ## Test the decision and what is stored, without servers and generated cases (about a minute)
 	$(PYTEST) -q -n auto -m "not hypothesis" $(QUICK:%=tests/%)
 
-test: $(STAMP)  ## Run all tests that need only Python
-	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(APART:%=--ignore=tests/%) tests
+test: $(STAMP)  ## Run the test suite, with the demo's story from end to end (about five minutes)
+	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(addprefix --ignore=tests/,$(APART) $(SLOW)) tests
+
+test-slow: $(STAMP)  ## Run the tests that start many processes or play long stories (about ten minutes)
+	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(SLOW:%=tests/%)
 
 test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (needs Go and micromamba)
 	$(BIN)/python tests/real/cluster/build.py
