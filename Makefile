@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Tests that take long, or need more than Python, have targets of their own.
 APART  := migration real virtual
 # These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes.
-NEWEST_ONLY := kueue story hollow devices allocation_agrees
+NEWEST_ONLY := trying kueue story hollow devices allocation_agrees
 SLOW   := aws/iam/test_filled_in.py core/forecast/test_edits.py daemon/crashes daemon/faults daemon/interruptions groups install \
           join/test_certificate.py join/test_script.py preflight/needs sim/test_nights.py sim/test_observing.py sim/test_trying.py
 QUICK  := core manifests released report test_settings.py

@@ -38,7 +38,7 @@ def test_an_operator_that_switches_over_at_a_cordon_gets_its_node_replaced(stack
     stack.apply(_work("db", 1, "300m"), _budget("db", 0))
     stack.wait("the database", lambda: _settled(stack, "db", 1, 1))
     (old,) = _running(stack, "db").values()
-    stack.apply(*manifests(expire_after="75s", generation="2"))
+    stack.apply(*manifests(expire_after="150s", generation="2"))
     stack.wait("the cordon", lambda: stack.our_nodes()[0]["spec"].get("unschedulable"))
     assert (len(stack.ec2.alive()), list(_running(stack, "db").values())) == (1, [old])
     stack.apply(_budget("db", 1))  # the operator has made another pod the primary
@@ -46,7 +46,7 @@ def test_an_operator_that_switches_over_at_a_cordon_gets_its_node_replaced(stack
 
 
 def test_a_local_volume_outlives_a_saving_drift_and_expiry(stack):
-    stack.apply(*manifests(expire_after="75s", generation="2"), _work("db", 1, "300m"))
+    stack.apply(*manifests(expire_after="150s", generation="2"), _work("db", 1, "300m"))
     stack.wait("the database", lambda: _settled(stack, "db", 1, 1))
     (node,) = _running(stack, "db").values()
     stack.apply(*local_volume(node))

@@ -33,7 +33,9 @@ NODE_CLASS = {
 
 
 @contextmanager
-def cluster(folder: Path, flags: Mapping[str, Sequence[str]] | None = None, **more: object) -> Iterator[Stack]:
+def cluster(
+    folder: Path, flags: Mapping[str, Sequence[str]] | None = None, pace: Pace = PACE, **more: object
+) -> Iterator[Stack]:
     """Start everything in a new folder.
 
     ``flags`` are added to the components of the control plane, by their names. ``more`` are settings of the daemon.
@@ -56,7 +58,7 @@ def cluster(folder: Path, flags: Mapping[str, Sequence[str]] | None = None, **mo
         seen = Cache(api, (*machine_kinds(), kind(CLAIMS, paths.node_claims())), wake=lambda: None)
         seen.start()
         try:
-            with MachineRoom(World(stack.ec2, stack.ec2.endpoint, folder / "machines", seen, PACE)):
+            with MachineRoom(World(stack.ec2, stack.ec2.endpoint, folder / "machines", seen, pace)):
                 stack.start_daemon()
                 stack.wait("the daemon has published a token", lambda: stack.ec2.calls("PutParameter"), 300.0)
                 yield stack
