@@ -55,6 +55,8 @@ REPLACED_WITHIN = 60.0
 """A pod that its controller creates later than this after an eviction is not the evicted one's successor."""
 IN_FLIGHT_SECONDS = 2.0
 """A call that arrives so soon after a change may have been sent before it."""
+PROVEN_AFTER = 15.0
+"""The old node of a single replica is kept until the successor has been ready for so long."""
 
 
 class Recorder:
@@ -88,6 +90,8 @@ class Recorder:
         """By controller: when pods were evicted that have no successor yet."""
         self._moved: dict[str, float] = {}
         """By pod: when the pod that it replaces was evicted."""
+        self._ways_back: dict[str, tuple[str, float]] = {}
+        """By controller: the node from which its last ready pod was evicted, and until when that node may be kept."""
         self._bound_at: dict[str, float] = {}
         """By UID: when the pod got its node."""
         self._generations: dict[str, int] = {}
@@ -211,6 +215,17 @@ class Recorder:
             pod = self._cluster.objects[PODS].get(record.pod) if isinstance(record, h.Evicted) else None
             if pod is not None and self._is_move(record.pod, pod):
                 self._evicted.setdefault(_owner(pod), []).append(self.now)
+                if _owner(pod) and not any(_owner(p) == _owner(pod) and _serves(p) for p in self._cluster.items(PODS)):
+                    self._ways_back[_owner(pod)] = pod["spec"]["nodeName"], math.inf
+
+    def is_way_back(self, node: str | None) -> bool:
+        """Return whether a single replica was evicted from the node, and no successor has proven itself since."""
+        return any(old == node and self.now < until for old, until in self._ways_back.values())
+
+    def _note_successor(self, pod: Json) -> None:
+        if _serves(pod) and _owner(pod) in self._ways_back:
+            node, until = self._ways_back[_owner(pod)]
+            self._ways_back[_owner(pod)] = node, min(until, self.now + PROVEN_AFTER + IN_FLIGHT_SECONDS)
 
     def _is_move(self, key: str, pod: Json) -> bool:
         """Return whether the eviction moves the pod. It does not on a dead node, or if the pod never ran."""
@@ -351,13 +366,13 @@ class Recorder:
         return is_ready(pod) and self.now - time_of(pod["metadata"]["creationTimestamp"]) > UNDER_WAY
 
     def _only_waits(self, claim: Json) -> bool:
-        """Return whether a drain waits only for work, protected pods or load balancers. It then uses no budget."""
+        """Return whether a drain uses no budget: it waits for work, protected pods, load balancers or as a way back."""
         node = claim["status"].get("nodeName")
         left = self._left(node, claim)
         has_node_port = any(one["spec"].get("type") == "NodePort" for one in self._cluster.items(SERVICES))
         was_listed = node in self.target_groups.registered | self.target_groups.deregistered
         is_target = has_node_port or was_listed or self.names_target_group()
-        return (bool(left) or is_target) and all(map(self._stays, left))
+        return (bool(left) or is_target or self.is_way_back(node)) and all(map(self._stays, left))
 
     def names_target_group(self) -> bool:
         annotations = (one["metadata"].get("annotations", {}) for one in self._cluster.items(CLASSES))
@@ -410,6 +425,7 @@ class Recorder:
             self._created(body)
         if collection == PODS and body["spec"].get("nodeName"):
             self._bound_at.setdefault(body["metadata"]["uid"], self.now)
+            self._note_successor(body)
         if collection == LEASES and body["metadata"]["name"] == "joinery":
             spec = body["spec"]
             self._lease = (spec.get("holderIdentity", ""), self.now + spec["leaseDurationSeconds"])
@@ -428,6 +444,10 @@ class Recorder:
         if collection == SECRETS:
             secret = base64.b64decode(body["data"]["token-secret"]).decode()
             self.add(h.Secret(at=self.now, text=secret))
+
+
+def _serves(pod: Json) -> bool:
+    return is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
 
 
 def _owner(pod: Json | None) -> str:

@@ -495,3 +495,7 @@ def test_a_pod_that_tolerates_every_taint_may_be_bound_while_its_nodes_terminati
 
 def test_replicas_that_tolerate_every_taint_do_not_meet_on_a_node_that_goes_for_a_saving():
     assert play(found.TOLERANT_REPLICAS_MEETING).violations == []
+
+
+def test_an_empty_node_goes_while_another_is_kept_as_a_way_back():
+    assert play(History(160, 2715, [step(0, "consolidation"), step(461, "resized")])).violations == []
