@@ -194,7 +194,8 @@ spec:
               terminationGracePeriod:
                 pattern: ^(([0-9]+(s|m|h))+)$
                 type: string
-                description: How long draining may take. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets.
+                description: How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining
+                  pods are deleted, regardless of PodDisruptionBudgets.
             required:
             - nodeClassRef
             - requirements

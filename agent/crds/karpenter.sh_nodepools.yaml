@@ -214,8 +214,9 @@ spec:
                       terminationGracePeriod:
                         pattern: ^(([0-9]+(s|m|h))+)$
                         type: string
-                        description: 'How long draining may take. After that, the remaining pods are deleted, regardless of
-                          PodDisruptionBudgets. Unset: as long as it takes.'
+                        description: 'How long pods may keep a node that has to go, counted from its drift or expiry, or else
+                          from the start of its drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets.
+                          Unset: no limit.'
                     required:
                     - nodeClassRef
                     - requirements

@@ -33,7 +33,8 @@ class NodeClaimSpec(Written):
     expire_after: DurationOrNever = "720h"
     """Age at which the node is replaced. Never: it does not expire."""
     termination_grace_period: Duration | None = None
-    """How long draining may take. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets."""
+    """How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining pods are
+    deleted, regardless of PodDisruptionBudgets."""
 
     RULES = (DISTINCT_TAINTS, Rule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
 

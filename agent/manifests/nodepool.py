@@ -99,8 +99,8 @@ class TemplateSpec(Written):
     """Age at which a node is replaced, regardless of disruption budgets, so that images and kubelets stay up to date.
     Never: nodes do not expire."""
     termination_grace_period: Duration | None = None
-    """How long draining may take. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets.
-    Unset: as long as it takes."""
+    """How long pods may keep a node that has to go, counted from its drift or expiry, or else from the start of its
+    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Unset: no limit."""
 
     RULES = (DISTINCT_TAINTS,)
 
