@@ -215,8 +215,14 @@ class Recorder:
             pod = self._cluster.objects[PODS].get(record.pod) if isinstance(record, h.Evicted) else None
             if pod is not None and self._is_move(record.pod, pod):
                 self._evicted.setdefault(_owner(pod), []).append(self.now)
-                if _owner(pod) and not any(_owner(p) == _owner(pod) and _serves(p) for p in self._cluster.items(PODS)):
-                    self._ways_back[_owner(pod)] = pod["spec"]["nodeName"], math.inf
+                self._note_way_back(pod)
+
+    def _note_way_back(self, evicted: Json) -> None:
+        """Note the node of an evicted pod if that was its controller's last ready one."""
+        owner = _owner(evicted)
+        others_serve = any(_owner(pod) == owner and _serves(pod) for pod in self._cluster.items(PODS))
+        if owner and is_ready(evicted) and not others_serve:
+            self._ways_back[owner] = evicted["spec"]["nodeName"], math.inf
 
     def is_way_back(self, node: str | None) -> bool:
         """Return whether a single replica was evicted from the node, and no successor has proven itself since."""
