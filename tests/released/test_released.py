@@ -2,7 +2,7 @@
 
 The folders are named after the commits of those releases, which wrote what is in them: a cluster whose queue has just
 filled, as `kubectl get -o json` and as `joinery plan --save` have it, and the records of a daemon. Some nodes and
-instance types are left out. `interface.json` has what programs may rely on.
+instance types are left out. `interface.json` has what programs may rely on, in all releases up to 9bfef77.
 """
 
 import json
