@@ -224,7 +224,7 @@ class Recorder:
         if owner and is_ready(evicted) and not others_serve:
             self._ways_back[owner] = evicted["spec"]["nodeName"], math.inf
 
-    def is_way_back(self, node: str | None) -> bool:
+    def _is_way_back(self, node: str | None) -> bool:
         """Return whether a single replica was evicted from the node, and no successor has proven itself since."""
         return any(old == node and self.now < until for old, until in self._ways_back.values())
 
@@ -378,7 +378,7 @@ class Recorder:
         has_node_port = any(one["spec"].get("type") == "NodePort" for one in self._cluster.items(SERVICES))
         was_listed = node in self.target_groups.registered | self.target_groups.deregistered
         is_target = has_node_port or was_listed or self.names_target_group()
-        return (bool(left) or is_target or self.is_way_back(node)) and all(map(self._stays, left))
+        return (bool(left) or is_target or self._is_way_back(node)) and all(map(self._stays, left))
 
     def names_target_group(self) -> bool:
         annotations = (one["metadata"].get("annotations", {}) for one in self._cluster.items(CLASSES))

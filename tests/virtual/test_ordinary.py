@@ -206,6 +206,18 @@ def test_the_old_machine_is_the_way_back_until_the_pools_grace_period_ends():
         assert old not in cluster.nodes()
 
 
+def test_the_old_machine_goes_when_its_failing_workload_is_scaled_to_zero():
+    with site("m5") as cluster:
+        cluster.install(App("legacy", 1, 100, 128))
+        cluster.run(5 * MINUTE)
+        [old] = cluster.nodes()
+        cluster.world.land.has_image = lambda _, node: node == old
+        assert cluster.upgrade(30 * MINUTE) == {old}
+        cluster.scale("legacy", 0)
+        cluster.run(10 * MINUTE)
+        assert old not in cluster.nodes()
+
+
 def test_the_old_machine_stays_when_somebody_restarts_the_failing_pod():
     with site("m5") as cluster:
         old, _ = move_database_whose_image_is_gone(cluster)

@@ -342,6 +342,7 @@ def single_replicas_have_a_place(truth: Truth, evicted: h.Evicted) -> Wrong:
     pod = pod_owed_care(truth, evicted)
     if pod is None or (workload := truth.workload_of(pod)) is None or workload.replicas != 1:
         return
+    # Joinery plans with the running pod's requests. A successor that asks for more is a known limit.
     has_place = truth.has_place_ready(pod) or truth.has_place_ready(successor_of(truth, pod))
     if not truth.serving_beside(pod) and not has_place and not is_ordered(truth, pod):
         yield evicted.pod, f"{evicted.pod} is a single replica, and is evicted ({evicted.why}) before it has a place"

@@ -314,7 +314,7 @@ class Truth:
         is_protected = is_protected or any(annotation(pod, names.SAFE_TO_EVICT) == "false" for pod in pods)
         has_grace = "terminationGracePeriod" in self.claims[node]["spec"]
         began_anyway = node in self.run.by_hand or (has_grace and reason_of(self.claims[node]) in DRAINED_AT_ONCE)
-        if self._has_returning_pods(node) or self.run.world.record.is_way_back(node):
+        if self._has_returning_pods(node):
             return True
         return (is_protected and began_anyway) or bool(self.data_on(node)) or any(self._care_keepers(node))
 
