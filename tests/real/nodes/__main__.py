@@ -10,7 +10,7 @@ from tests.real.nodes import images, isolation
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.real.nodes", description=__doc__)
-    parser.add_argument("--upgrade", action="store_true", help="also build what an upgrade of Kubernetes needs")
+    parser.add_argument("--upgrade", action="store_true", help="also build what the stories of upgrades need")
     parser.add_argument("command", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     if missing := isolation.missing_requirement():
@@ -25,6 +25,7 @@ def main() -> int:
             if options.upgrade:
                 images.kubernetes(images.OLDER_KUBERNETES)
                 images.apt_repository(images.KUBERNETES)
+                images.previous_release()
             images.make_bundle(folder / "bundle.tar.gz")
         return isolation.run(folder, options.command or [sys.executable, "-m", "tests.real.nodes.interactive"])
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import cache, cached_property
+from pathlib import Path
 from typing import Any, TypeVar
 
 import yaml
@@ -163,9 +164,9 @@ class Cluster:
         well = "All is well|There is no NodePool"
         self.wait("a daemon without trouble", lambda: bool(re.search(well, self.run(status))), seconds=600, pause=5)
 
-    def install(self, **settings: object) -> None:
-        """Install Joinery from the bundle. Without ``settings``, the installer writes its own."""
-        shutil.copy(isolation.own_folder() / "bundle.tar.gz", self.folder / "shared")
+    def install(self, bundle: Path | None = None, **settings: object) -> None:
+        """Install a bundle, by default the working tree's. Without ``settings``, the installer writes its own."""
+        shutil.copy(bundle or isolation.own_folder() / "bundle.tar.gz", self.folder / "shared/bundle.tar.gz")
         shutil.copytree(images.python_packages() / "wheels", self.folder / "shared/wheels", dirs_exist_ok=True)
         self.run("cat >/etc/pip.conf", "[install]\nno-index = yes\nfind-links = /shared/wheels\ncompile = no\n")
         if queue := settings.get("interruptionQueue"):
@@ -174,7 +175,8 @@ class Cluster:
             usual = {"clusterName": "team", "region": REGION, "admission": "attested"}
             self.run("mkdir -p /etc/joinery; cat >/etc/joinery/agent.yaml", yaml.safe_dump(usual | settings))
         say("installing Joinery")
-        self.run(f"cd; tar -xf /shared/bundle.tar.gz; joinery-*/install.sh --cluster team --region {REGION}")
+        self.run("cd; rm -rf joinery-*; tar -xf /shared/bundle.tar.gz")
+        self.run(f"cd; joinery-*/install.sh --cluster team --region {REGION}")
 
     def enforce_iam(self) -> None:
         """Give both roles a policy that is of no use to Joinery. A simulated role without any may do everything."""

@@ -18,6 +18,8 @@ from agent.trial.pod import IMAGE as BUSYBOX
 from tests.real.machine import packages
 
 KUBERNETES, OLDER_KUBERNETES = "1.34.3", "1.33.4"
+PREVIOUS_RELEASE = "9bfef77"
+"""The commit of the release from which an upgrade of Joinery is tested."""
 ETCD_TAG = "3.5.16-0"
 APP, NGINX = "registry.test/app:1", "registry.test/nginx:1"
 """Both are Debian with bash, nginx and Redis. The second is stopped by SIGQUIT, as nginx's own image is."""
@@ -179,8 +181,15 @@ def python_packages(folder: Path) -> None:
     )
 
 
-def make_bundle(target: Path) -> None:
-    """Bundle the working tree as `make bundle` does, and copy the archive to ``target``."""
+def make_bundle(target: Path, tree: Path = ROOT) -> None:
+    """Bundle a source tree as `make bundle` does, and copy the archive to ``target``."""
     environment = os.environ | {"PYTHON": f"{python_packages()}/venv/bin/python", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
-    said = subprocess.check_output([ROOT / ".ci/bundle"], env=environment, text=True)
-    shutil.copy(ROOT / said.split()[0], target)
+    said = subprocess.check_output([tree / ".ci/bundle"], env=environment, text=True)
+    shutil.copy(tree / said.split()[0], target)
+
+
+@cached(PREVIOUS_RELEASE, make_bundle)
+def previous_release(folder: Path) -> None:
+    """Make the previous release's `bundle.tar.gz` from the history of this clone."""
+    _run(folder, f"git -C '{ROOT}' archive --prefix tree/ {PREVIOUS_RELEASE} | tar -x")
+    make_bundle(folder / "bundle.tar.gz", folder / "tree")
