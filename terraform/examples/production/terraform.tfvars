@@ -8,7 +8,7 @@ zones              = ["ap-northeast-2a", "ap-northeast-2c"]
 # One, as the team has it. Three, behind a load balancer, survive the loss of one.
 control_plane_machines = 1
 
-wheel        = "https://example.com/joinery_agent-0.4.0-py3-none-any.whl"
+wheel        = "https://example.com/joinery_agent-0.5.0-py3-none-any.whl"
 wheel_sha256 = "0000000000000000000000000000000000000000000000000000000000000000"
 
 base_workers = {
