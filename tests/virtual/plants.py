@@ -390,7 +390,7 @@ PLANTS: dict[str, Plant] = {
         10_800,
     ),
     "nothing_is_evicted": Plant(never(a.EvictPod), "drains-end", (WEB, DRIFT), 6000),
-    "way_back_never_ends": Plant(never(a.TerminateMachine), "drains-end", (WEB, DRIFT), 6000),
+    "nothing_is_terminated": Plant(never(a.TerminateMachine), "drains-end", (WEB, DRIFT), 6000),
     "volumes_unseen": Plant(blind_to(volumes=()), "data-stays", (step(30, "local_volume", seconds=300),)),
     "services_unseen": Plant(
         blind_to(services=()), "workloads-keep-a-ready-pod", (step(0, "handOver"), step(30, "website"), DRIFT)

@@ -1,4 +1,4 @@
-"""An upgrade from the previous release of Joinery under traffic, and the way back, as the manual describes them."""
+"""An upgrade from the previous release of Joinery under traffic, and a rollback, as the manual describes them."""
 
 import shutil
 import time
