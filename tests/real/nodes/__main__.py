@@ -5,12 +5,13 @@ import fcntl
 import signal
 import sys
 
-from tests.real.nodes import images, isolation
+from tests.real.nodes import flannel, images, isolation
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.real.nodes", description=__doc__)
     parser.add_argument("--upgrade", action="store_true", help="also build what the stories of upgrades need")
+    parser.add_argument("--flannel", action="store_true", help="also build Flannel, with Go")
     parser.add_argument("command", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     if missing := isolation.missing_requirement():
@@ -22,6 +23,8 @@ def main() -> int:
             fcntl.flock(lock, fcntl.LOCK_EX)
             images.debian()
             images.kubernetes(images.KUBERNETES)
+            if options.flannel:
+                flannel.flannel_images()
             if options.upgrade:
                 images.kubernetes(images.OLDER_KUBERNETES)
                 images.apt_repository(images.KUBERNETES)

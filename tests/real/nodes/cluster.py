@@ -19,10 +19,10 @@ from agent.sim.controllers.view import is_true
 from agent.sim.embedded import REGION
 from tests.groups.commands_helpers import run_aws_calls
 from tests.real.cluster.processes import ClusterError
-from tests.real.nodes import aws, haproxy, images, isolation, kubeadm, mirror
+from tests.real.nodes import aws, flannel, haproxy, images, isolation, kubeadm, mirror
 from tests.real.nodes.balancer import LoadBalancer
 from tests.real.nodes.commands import PATIENCE, every_second, say
-from tests.real.nodes.machine import Machine
+from tests.real.nodes.machine import POD_NETWORK, Machine
 
 Json = dict[str, Any]
 T = TypeVar("T")
@@ -39,10 +39,10 @@ joinery status
 
 
 @contextmanager
-def start(workers: int = 0, kubernetes: str = images.KUBERNETES) -> Iterator["Cluster"]:
+def start(workers: int = 0, kubernetes: str = images.KUBERNETES, *, with_flannel: bool = False) -> Iterator["Cluster"]:
     """Yield a cluster without Joinery, whose fixed workers are named worker-1 and so on."""
     with ExitStack() as stack:
-        cluster = Cluster(stack, kubernetes)
+        cluster = Cluster(stack, kubernetes, with_flannel=with_flannel)
         try:
             cluster.create(workers)
             yield cluster
@@ -52,7 +52,7 @@ def start(workers: int = 0, kubernetes: str = images.KUBERNETES) -> Iterator["Cl
 
 
 class Cluster:
-    def __init__(self, stack: ExitStack, kubernetes: str) -> None:
+    def __init__(self, stack: ExitStack, kubernetes: str, *, with_flannel: bool = False) -> None:
         self.folder = isolation.own_folder() / "machines"
         self.machines: dict[str, Machine] = {}
         """All that were ever launched, by the name of their node."""
@@ -61,6 +61,7 @@ class Cluster:
         self.client = cache(lambda service: stack.enter_context(closing(aws.client(service))))
         self._stack = stack
         self._kubernetes = kubernetes
+        self._with_flannel = with_flannel
         (self.folder / "shared").mkdir(parents=True)
         stack.callback(shutil.rmtree, self.folder)
         for server in (aws, mirror, haproxy):
@@ -79,6 +80,8 @@ class Cluster:
         roles.add_role_to_instance_profile(InstanceProfileName=iam.CONTROL_PLANE, RoleName=iam.CONTROL_PLANE)
         self._launch(kubeadm.CONTROL_PLANE, kubeadm.init(), iam.CONTROL_PLANE, PrivateIpAddress=kubeadm.ADDRESS)
         self.wait("kubeadm init", lambda: self._has_run_kubeadm(kubeadm.CONTROL_PLANE))
+        if self._with_flannel:
+            self.run("kubectl apply -f -", flannel.manifest().replace("10.244.0.0/16", POD_NETWORK))
         # Workers come later, so that CoreDNS is on the control plane in every run.
         dns = "pods -n kube-system -l k8s-app=kube-dns --field-selector spec.nodeName!="
         self.wait("CoreDNS", lambda: len(self.get(dns)) == 2)
@@ -225,7 +228,13 @@ class Cluster:
         for instance in aws.EC2.listed():
             name = instance.id if "joinery.sh/managed" in instance.tags else instance.tags["Name"]
             if name not in self.machines:
-                self.machines[name] = Machine(instance, self.folder / name, self._kubernetes, self.boot_seconds)
+                self.machines[name] = Machine(
+                    instance,
+                    self.folder / name,
+                    self._kubernetes,
+                    self.boot_seconds,
+                    with_bridge=not self._with_flannel,
+                )
             self.machines[name].follow(instance.state)
 
     def _power_off(self) -> None:

@@ -80,14 +80,14 @@ runtime_type = "io.containerd.runc.v2"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
 SystemdCgroup = true
 END
-for registry in registry.k8s.io registry.test; do
+for registry in ghcr.io registry.k8s.io registry.test; do
   printf 'server = "http://%s"\n[host."http://%s"]\n' "$gateway" "$gateway" | put "/etc/containerd/certs.d/$registry/hosts.toml"
 done
 
-# The pod network is a bridge on each node. The gateway routes between them, as a VPC's route table would.
 mkdir -p upper/opt/cni
 ln -s /usr/lib/cni upper/opt/cni/bin
-put /etc/cni/net.d/bridge.conflist <<END
+# With a POD-SUBNET, the pod network is a bridge on each node. The gateway routes between them, as a VPC's route table would.
+[ "$pods" = "" ] || put /etc/cni/net.d/bridge.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [
   {"type": "bridge", "isDefaultGateway": true, "hairpinMode": true,
    "ipam": {"type": "host-local", "subnet": "$pods", "dataDir": "/run/ipam"}},

@@ -31,7 +31,10 @@ POWER_BUTTON = signal.SIGRTMIN + 4
 class Machine:
     """Is on while its instance runs. Its disk outlives a reboot and a stop."""
 
-    def __init__(self, instance: ListedInstance, folder: Path, kubernetes: str, boot_seconds: float) -> None:
+    def __init__(
+        self, instance: ListedInstance, folder: Path, kubernetes: str, boot_seconds: float, *, with_bridge: bool = True
+    ) -> None:
+        """Without the bridge, its pods have no network until a DaemonSet brings one."""
         self.id = instance.id
         self.address = instance.private_ip
         self.folder = folder
@@ -42,7 +45,7 @@ class Machine:
         self._kubernetes = images.kubernetes(kubernetes)
         self._facts = InstanceFacts(self.id, instance.type, zone=instance.zone, private_ip=self.address)
         _, _, subnet, host = IPv4Address(self.address).packed
-        self._pods = f"10.{244 + subnet}.{host}.0/24"
+        self._pods = f"10.{244 + subnet}.{host}.0/24" if with_bridge else ""
         self._link = self.id[:15]
         self._cgroup = Cgroup(self.id)
         self._lock = threading.Lock()
@@ -147,8 +150,7 @@ class Machine:
         """Create the network namespace. Its MAC address is the same at each boot, because neighbours remember it."""
         mac = "02:00:" + IPv4Address(self.address).packed.hex(":")
         outside = f"""netns add {self.id}
-            link add {self._link} master vpc up type veth peer name eth0 address {mac} netns {self.id}
-            route replace {self._pods} via {self.address}"""
+            link add {self._link} master vpc up type veth peer name eth0 address {mac} netns {self.id}"""
         inside = f"""link set lo up
             link set eth0 up
             address add {self.address}/16 dev eth0
@@ -156,6 +158,8 @@ class Machine:
         run("ip", "-batch", "-", stdin=outside)
         self._powered.callback(run, "ip", "netns", "delete", self.id)
         run("ip", "-netns", self.id, "-batch", "-", stdin=inside)
+        if self._pods:
+            run("ip", "route", "replace", self._pods, "via", self.address)
 
     def _serve_metadata(self) -> MetadataServer:
         """Start the metadata service on the machine's loopback. The calling thread stays in that network."""

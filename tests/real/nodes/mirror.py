@@ -1,4 +1,4 @@
-"""Serves the container images and Kubernetes' packages of `images.py` to the machines."""
+"""Serves the container images and Kubernetes' packages of `images.py` and `flannel.py` to the machines."""
 
 import json
 import threading
@@ -8,7 +8,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from tests.real.nodes import images
+from tests.real.nodes import flannel, images
 from tests.real.nodes.isolation import GATEWAY
 
 URL = f"http://{GATEWAY}"
@@ -24,6 +24,10 @@ class _Handler(SimpleHTTPRequestHandler):
         """Return the file for a URL's path, or "" if there is none."""
         folder = images.kubernetes(images.KUBERNETES)
         match Path(unquote(urlsplit(path).path)).parts[1:]:
+            case ("v2", "flannel-io", name, "manifests" | "blobs", reference):
+                folder = flannel.flannel_images()
+                digest = _digests(folder).get(f"flannel-io/{name}:{reference}", reference)
+                return f"{folder}/blobs/{digest.replace('sha256:', 'sha256/')}"
             case ("v2", *repository, "manifests" | "blobs", reference):
                 digest = _digests(folder).get(f"{'/'.join(repository)}:{reference}", reference)
                 return f"{folder}/{_BLOBS}/{digest.replace('sha256:', 'sha256/')}"
