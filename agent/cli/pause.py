@@ -2,15 +2,17 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 
 import click
+import msgspec
 
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.leading import namespace_of, note_if_no_leader
 from agent.cli.options import settings_option
 from agent.kube import paths
 from agent.kube.api import KubeApi
-from agent.kube.approvals import BACKOFFS, accept_smaller_workloads, allow
+from agent.kube.approvals import BACKOFFS, RESUMED_AT, accept_smaller_workloads, allow
 from agent.kube.errors import KubeError, NotFound
 from agent.model import names
 
@@ -33,18 +35,32 @@ def pause(settings: str, kubeconfig: str | None) -> None:
 @settings_option
 @kubeconfig_option
 def resume(pools: tuple[str, ...], settings: str, kubeconfig: str | None) -> None:
-    """End `joinery pause`, pauses after launches that failed, and the protected mode of the named pools."""
+    """End `joinery pause`, and every wait or refusal that follows from failed nodes or pods.
+
+    That includes the protected mode of the named pools, or of all pools if none is named. Your limits stay.
+    """
     with _as_click_errors(), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-        approvals = allow(api, {"paused": None, BACKOFFS: None}, namespace_of(settings))
+        changes = {"paused": None, BACKOFFS: None, RESUMED_AT: datetime.now(UTC).isoformat()}
+        approvals = allow(api, changes, namespace_of(settings))
         accept_smaller_workloads(api, approvals.holds, namespace_of(settings))
         note_if_no_leader(api, namespace_of(settings))
-        for pool in pools:
+        for pool in pools or _protected_pools(api):
             try:
                 api.merge_patch(paths.node_pools(pool), {"metadata": {"annotations": {names.PROTECTED: None}}})
             except NotFound as error:
                 raise click.ClickException(f"there is no NodePool {pool}") from error
             click.echo(f"nodepool/{pool} resumed")
     click.echo("resumed")
+
+
+def _protected_pools(api: KubeApi) -> list[str]:
+    """Return the names of the pools that are in protected mode."""
+    try:
+        listed = msgspec.json.decode(api.get(paths.node_pools()))
+    except NotFound:
+        return []  # the CRDs are not installed
+    metadata = (pool["metadata"] for pool in listed["items"])
+    return [meta["name"] for meta in metadata if names.PROTECTED in (meta.get("annotations") or {})]
 
 
 @contextmanager

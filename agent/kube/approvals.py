@@ -24,6 +24,7 @@ BACKOFFS: Final = "backoffs"
 AT_RISK: Final = "atRisk"
 MOVED: Final = "moved"
 SERVED: Final = "served"
+RESUMED_AT: Final = "resumedAt"
 
 T = TypeVar("T")
 
@@ -35,6 +36,7 @@ def approvals(raw: bytes) -> Approvals:
         sweep_until=parse_time(data.get("sweepUntil", "")),
         adopt_until=parse_time(data.get("adoptUntil", "")),
         paused=data.get("paused") == "true",
+        resumed_at=parse_time(data.get(RESUMED_AT, "")),
         holds=StoredState(
             tuple(map(InstanceId, data.get(HELD, "").split())),
             _parse_backoffs(data.get(BACKOFFS, "")),

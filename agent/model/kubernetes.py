@@ -229,6 +229,8 @@ class Node(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether it has the taint ``joinery.sh/idle``. That is for kube-scheduler alone, so ``taints`` lacks it."""
     addresses: tuple[str, ...] = ()
     """Its IP addresses and host names."""
+    network_available: bool = False
+    """Whether its condition NetworkUnavailable is False. Not every pod network sets that condition."""
 
     @property
     def name(self) -> NodeName:
@@ -468,6 +470,8 @@ class Job(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The UID of its controller, such as a CronJob. Empty: it has none."""
     owner_kind: str = ""
     owner_name: str = ""
+    template_hash: str = ""
+    """A checksum of its pods' spec, if its owner makes all Jobs from one template."""
 
 
 class DaemonSet(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -122,6 +122,8 @@ class Backoff(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     pool_generation: int = 0
     class_generation: int = 0
     """An edit of the pool or of its class ends the delay."""
+    revision: str = ""
+    """If ``pod`` is a StatefulSet's: its revision. The pods of another revision are not delayed."""
 
 
 class KubeletEviction(msgspec.Struct, frozen=True, gc=False):
@@ -207,6 +209,8 @@ class Memory(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """By name: since when each node has been far too large for its pods. None before the first decision."""
     peaks: dict[str, datetime] = {}
     """By name: since when each of the ``oversized`` nodes has been well used again."""
+    folder_nodes: dict[str, str] = {}
+    """By ``namespace/name`` of a single replica with hostPath data: the fixed node on which it last ran."""
 
 
 class Lesson(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -231,6 +235,12 @@ class Approvals(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """`joinery pause`: nothing new is launched or disrupted; what was begun is finished."""
     holds: StoredState = StoredState()
     """The state that the daemon has stored next to the approvals."""
+    resumed_at: datetime | None = None
+    """When `joinery resume` was last run."""
+
+    def is_resumed_since(self, moment: datetime | None) -> bool:
+        """Return whether `joinery resume` was run after this time. A failure from that time then stops no launch."""
+        return self.resumed_at is not None and moment is not None and moment < self.resumed_at
 
 
 class FixedInstance(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -3,6 +3,7 @@
 The rules are those of kubernetes.io/docs/concepts/workloads/controllers/job, "Handling Pod and container failures".
 """
 
+import zlib
 from collections.abc import Callable
 from typing import Final
 
@@ -17,6 +18,8 @@ NO_BACKOFF_LIMIT: Final = 2**31 - 1
 """The default where ``backoffLimitPerIndex`` is set."""
 KILLED: Final = frozenset({137, 143})
 """Exit codes of a container that SIGKILL or SIGTERM has ended."""
+_WITH_ONE_TEMPLATE: Final = frozenset({"CronJob", "ScaledJob"})
+"""The owners whose Jobs differ only after an edit. Others may give each Job its own arguments."""
 
 
 class _OnExitCodes(msgspec.Struct, gc=False):
@@ -53,7 +56,12 @@ class _Policy(msgspec.Struct, gc=False):
     rules: tuple[_Rule, ...] | None = None
 
 
+class _Template(msgspec.Struct, gc=False):
+    spec: msgspec.Raw = msgspec.Raw()
+
+
 class _Spec(msgspec.Struct, gc=False, rename="camel"):
+    template: _Template | None = None
     backoff_limit: int | None = None
     backoff_limit_per_index: int | None = None
     active_deadline_seconds: int | None = None
@@ -83,6 +91,9 @@ def job_model(wire: WireJob) -> Job:
     """Convert a Job to its model."""
     spec, status = wire.spec or _Spec(), wire.status or _Status()
     owner = wire.metadata.controller or Owner()
+    template_hash = ""
+    if spec.template is not None and owner.kind in _WITH_ONE_TEMPLATE:
+        template_hash = f"{zlib.crc32(spec.template.spec):08x}"
     return Job(
         wire.metadata.model(frozenset()),
         _retries(spec, status),
@@ -91,6 +102,7 @@ def job_model(wire: WireJob) -> Job:
         owner_uid=owner.uid or "",
         owner_kind=owner.kind or "",
         owner_name=owner.name or "",
+        template_hash=template_hash,
     )
 
 

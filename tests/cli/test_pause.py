@@ -6,6 +6,9 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from agent.cli import root
+from agent.kube import paths
+from agent.kube.approvals import approvals
+from agent.model import names
 from tests.kube.install_server import InstallServer
 
 APPROVALS = "/api/v1/namespaces/joinery-system/configmaps/joinery-approvals"
@@ -35,5 +38,20 @@ def test_resume_accepts_smaller_workloads_but_keeps_the_way_back_of_a_single_rep
         server.objects[APPROVALS]["data"]["served"] = json.dumps({"operator": {"replicas": 3}, "database": single})
         assert CliRunner().invoke(root, ["resume", "--kubeconfig", kubeconfig]).exit_code == 0
         assert json.loads(server.objects[APPROVALS]["data"]["served"]) == {"database": single}
+    finally:
+        server.close()
+
+
+def test_resume_notes_its_time_and_ends_the_protected_mode_of_the_named_pools_or_of_all(tmp_path: Path) -> None:
+    server = InstallServer()
+    try:
+        kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
+        for name in ("web", "batch"):
+            server.store(paths.node_pools(name), {"metadata": {"name": name, "annotations": {names.PROTECTED: "{}"}}})
+        for named, resumed in ((["web"], "web"), ([], "batch")):
+            done = CliRunner().invoke(root, ["resume", *named, "--kubeconfig", kubeconfig])
+            assert done.stdout == f"nodepool/{resumed} resumed\nresumed\n"
+            assert not server.objects[paths.node_pools(resumed)]["metadata"]["annotations"]
+        assert approvals(json.dumps(server.objects[APPROVALS]).encode()).resumed_at is not None
     finally:
         server.close()

@@ -58,11 +58,12 @@ def unready(*conditions: Condition, **fields: Any) -> NodeClass:
     ],
 )
 def test_a_pool_is_as_ready_as_its_class_and_says_why(classes: tuple[NodeClass, ...], reason: str) -> None:
+    ready = "Unknown" if reason == "NodeClassReadinessUnknown" else "False"
     assert said(status(classes=classes)) == {
         "NodeRegistrationHealthy": ("Unknown", "AwaitingRegistration"),
         "ValidationSucceeded": ("True", "ValidationSucceeded"),
-        "NodeClassReady": ("False", reason),
-        "Ready": ("False", reason),
+        "NodeClassReady": (ready, reason),
+        "Ready": (ready, reason),
     }
     assert said(status())["Ready"] == ("True", "Ready")
 

@@ -14,6 +14,7 @@ from tests.virtual.failures import CRASHES, Kubelets, pods_of, waits
 from tests.virtual.kubernetes import NODES, PODS, path_of
 from tests.virtual.land import Joining, is_ready
 from tests.virtual.told_helpers import Watched, world_with
+from tests.virtual.websites import Website
 from tests.virtual.workloads import Deployment
 
 
@@ -90,18 +91,31 @@ def test_a_reboot_is_no_trouble(it: Story) -> None:
     it.assert_silent()
 
 
-def test_replicas_that_crash_only_on_new_nodes_are_told_once_and_get_no_more(it: Story) -> None:
+def test_replicas_that_crash_only_on_new_nodes_are_told_once(it: Story) -> None:
     it.fail("web", CRASHES, but_on=it.instance.id)
     it.world.land.deploy("web", 3)
     it.wait(9)
     it.assert_told("pods crash on", "CrashLoopBackOff", f"works on node {it.instance.id}")
-    nodes = it.nodes()
     it.world.land.deploy("web", 6)
     it.wait(5)
 
-    assert it.nodes() == nodes
+    assert not it.world.pending(), "more replicas may be what ends the crashes"
     it.world.land.deploy("web", 1)
     it.assert_all_clear()
+
+
+@pytest.mark.parametrize("failure", [CRASHES, waits("ErrImagePull", "not found")], ids=["crashes", "no image"])
+def test_the_fix_of_a_failing_service_gets_its_nodes(it: Story, failure: dict[str, object]) -> None:
+    it.fail("site", failure)
+    site = Website(it.world, replicas=2, cpu="1500m")
+    it.wait(2)
+    site.scale(3)
+    it.wait(5)
+    it.kubelets.fails = lambda _: None
+    site.deploy()
+    it.wait(2)
+
+    assert any(map(is_ready, site.pods()))
 
 
 def test_an_application_that_crashes_everywhere_is_no_trouble(it: Story) -> None:

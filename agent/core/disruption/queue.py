@@ -112,7 +112,8 @@ def _replacement_backoff(cluster: ClusterState, claim: NodeClaim, node: Node) ->
     if before is not None and before.ended_at == began:
         return before
     until = backoffs.next_end(cluster.snapshot.now, kind, before)
-    sentence = f"the last replacement for node {node.name} failed; the next attempt is after {until:%H:%M:%S} UTC"
+    retry = f"the next attempt is after {until:%H:%M:%S} UTC, or `joinery resume`"
+    sentence = f"the last replacement for node {node.name} failed; {retry}"
     pool = cluster.pool_of(claim)
     return backoffs.after_failure(cluster, kind, before, Reason(kind.code, sentence), pool=pool, failed_at=began)
 

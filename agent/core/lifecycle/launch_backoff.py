@@ -66,7 +66,8 @@ def updated_backoffs(cluster: ClusterState) -> Backoffs:
             if before is not None and before.claim == claim.name:
                 failed[need] = _with_latest_cause(cluster, claim, before)
             elif is_new_failure(before, claim, _end_time(claim)):
-                failed[need] = _next_backoff(cluster, need[0], claim, before, pod)
+                backoff = _next_backoff(cluster, need[0], claim, before, pod)
+                failed[need] = replace(backoff, revision=_revision(pods.get(pod)))
     if ended:
         # A failed claim may outlast the node that made up for it, as when its drain hangs. It must not count again.
         failed = _unserved(cluster, failed, pods)
@@ -109,7 +110,7 @@ def after_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], placements: 
                 continue  # nothing more is bought for the pod, and its node may still take it
             backoff = _after_useless_node(cluster, claim, pod)
             if backoff is not None:
-                started[need_of(pod)] = backoff
+                started[need_of(pod)] = replace(backoff, revision=_revision(pod))
     return keyed(BackoffKind.LAUNCH, started)
 
 
@@ -180,7 +181,7 @@ def held_back(cluster: ClusterState, pods: Iterable[Pod], retried: Collection[Po
         failed = active(snapshot, BackoffKind.LAUNCH, need_of(pod)) or active(snapshot, BackoffKind.LAUNCH, pod.key)
         if refused is not None and pod.key not in retried:
             held[pod.key] = refused.reason
-        elif failed is not None:
+        elif failed is not None and failed.revision in {"", _revision(pod)}:
             held[pod.key] = _pod_reason(failed)
     return held
 
@@ -203,6 +204,11 @@ def next_at(cluster: ClusterState, holds: StoredState) -> datetime | None:
 def need_of(pod: Pod) -> str:
     """Return the subject of a back-off of launches for the pod: its owner's UID, else its own UID or key."""
     return pod.owner_uid or pod.meta.uid or pod.key
+
+
+def _revision(pod: Pod | None) -> str:
+    """Return the revision of a StatefulSet's pod, else "". A Deployment's next revision has another owner anyway."""
+    return pod.meta.labels.get(names.CONTROLLER_REVISION_HASH, "") if pod is not None else ""
 
 
 def _end_time(claim: NodeClaim) -> datetime | None:

@@ -93,7 +93,8 @@ def protect(cluster: ClusterState, failures: dict[PoolName, int], joined: frozen
         failed = failures.get(pool.name, 0)
         before = cluster.snapshot.memory.join_failures.get(pool.name, 0)
         if held is None or not held.trial:
-            if failed >= JOIN_FAILURES:
+            # Only a new failure begins it, or it would be back at once after `joinery resume` or an edit.
+            if failed >= JOIN_FAILURES and failed > before:
                 actions.append(_protect_until_trial(cluster, pool, 1, failed))
         elif failed > before and held.until <= cluster.snapshot.now:
             # The trial failed. Earlier launches are no news, and another process may have counted them.
@@ -246,7 +247,8 @@ def _class_ready(cluster: ClusterState, pool: NodePool) -> Condition:
         was_ready = next((c for c in pool.conditions if c.type == "NodeClassReady" and c.status == "True"), None)
         if was_ready is not None:
             return was_ready
-        return Condition("NodeClassReady", "False", "NodeClassReadinessUnknown", f"{name} is not resolved yet")
+        # Argo CD takes False for a fault, and fails the sync that has just created the pool.
+        return Condition("NodeClassReady", "Unknown", "NodeClassReadinessUnknown", f"{name} is not resolved yet")
     return Condition("NodeClassReady", "False", cause.reason or "NodeClassNotReady", f"{name}: {cause.message}")
 
 

@@ -164,7 +164,8 @@ def _protected_mode_refusal(pool: NodePool, inputs: SchedulingInput) -> Reason |
     trial = next((claim for claim in claims if not (claim.is_true("Registered") or claim.is_trial)), None)
     if trial is None:
         return None
-    return Reason("ProtectedMode", f"{name} is in protected mode: its trial launch {trial.name} has not joined yet")
+    sentence = f"{name} is in protected mode: its trial launch {trial.name} has not joined yet"
+    return Reason("ProtectedMode", f"{sentence}; `joinery resume {pool.name}` ends it")
 
 
 def _format_time(moment: datetime) -> str:

@@ -49,7 +49,8 @@ def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Collection
     reasons = held_back(cluster, pods, retried) | refused_pods(cluster, pods)
     by_pod = defaultdict[PodKey, list[_Repelled]](list)
     for repelled in _repelled_pods(cluster, pods):
-        by_pod[repelled.pod].append(repelled)
+        if not cluster.snapshot.approvals.is_resumed_since(repelled.node.meta.created_at):
+            by_pod[repelled.pod].append(repelled)
     return reasons | {key: _runaway_reason(nodes) for key, nodes in by_pod.items() if len(nodes) >= MOST}
 
 
@@ -153,6 +154,6 @@ def _runaway_reason(repelled: list[_Repelled]) -> Reason:
     sentence = (
         f"{len(repelled)} nodes were bought for it, but taints keep it off them ({listed}), so no more are bought. "
         "Find out what sets the taint. If it goes away by itself, add it to the NodePool's startupTaints; otherwise "
-        "tolerate or remove it"
+        "tolerate or remove it. To try new nodes all the same: joinery resume"
     )
     return Reason("FailedScheduling", sentence)
