@@ -215,9 +215,21 @@ def fleet_answer(request: LaunchRequest, result: "CreateFleetResultTypeDef") -> 
     """
     launched = [_parse_instance(request, i) for i in result.get("Instances", ()) if i.get("InstanceIds")]
     errors = tuple(_parse_error(request, e) for e in result.get("Errors", ()))
+    errors = _without_untried(errors)
     if not launched and not errors:
         errors = (FleetError("UnfulfillableCapacity", "EC2 launched nothing and gave no reason"),)
     return FleetAnswer(launched[0] if launched else None, errors, result.get("FleetId", ""))
+
+
+def _without_untried(errors: tuple[FleetError, ...]) -> tuple[FleetError, ...]:
+    """Leave out the errors of offerings that EC2 has not tried, because these may well have capacity.
+
+    After a launch was throttled or refused, EC2 calls the fleet's other offerings unfulfillable.
+    """
+    causes = [error for error in errors if error.code != "UnfulfillableCapacity"]
+    if any(error.kind is not CapacityUnavailable for error in causes):
+        return tuple(causes)
+    return tuple(error for error in errors if "review errors" not in error.message) if causes else errors
 
 
 def offerings_to_leave_out(request: LaunchRequest, error: FleetError, until: datetime) -> tuple[CapacityError, ...]:

@@ -111,7 +111,8 @@ class Loop:
         if self.actor is not None:
             # Collect finished actions first, so that the snapshot does not show them as in progress.
             self.actor.collect()
-        memory = self._absorb_lessons()
+        # The lessons leave their queue here, so they are kept even if this cycle makes no plan.
+        memory = self.memory = self._absorb_lessons()
         try:
             snapshot = self._take_snapshot(now, memory)
         except NotYet as reason:

@@ -197,6 +197,28 @@ def test_a_full_subnet_is_left_out_for_every_type_and_way_of_paying(world: World
     assert (found.subnet, found.zone, found.instance_type, found.capacity_type) == (error.subnet_id, ZONE_A, "", "")
 
 
+@pytest.mark.parametrize(
+    ("cause", "of_the_other", "short"),
+    [
+        ("RequestLimitExceeded", "Please review errors in the response.", []),
+        ("InternalError", "Unable to fulfill capacity.", []),
+        ("InsufficientInstanceCapacity", "Please review errors in the response.", ["t3.medium"]),
+        ("InsufficientInstanceCapacity", "Unable to fulfill capacity.", ["t3.medium", "t3.large"]),
+    ],
+)
+def test_an_offering_that_ec2_has_not_tried_does_not_count_as_sold_out(
+    world: World, cause: str, of_the_other: str, short: list[str]
+) -> None:
+    request = world.request(world.override("t3.medium"), world.override("t3.large"))
+    said = [
+        {"ErrorCode": code, "ErrorMessage": text, "LaunchTemplateAndOverrides": {"Overrides": {"InstanceType": kind}}}
+        for kind, code, text in (("t3.medium", cause, ""), ("t3.large", "UnfulfillableCapacity", of_the_other))
+    ]
+    answer = fleet_answer(request, {"Errors": said})  # type: ignore[typeddict-item]
+    assert answer.errors[0].code == cause
+    assert [one.instance_type for one in answer.errors if one.kind is errors.CapacityUnavailable] == short
+
+
 def test_an_answer_without_instance_or_reason_leaves_out_all_that_was_asked_for(world: World) -> None:
     request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
     answer = fleet_answer(request, {})  # type: ignore[typeddict-item]

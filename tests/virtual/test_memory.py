@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from datetime import timedelta
 from typing import Any
 
 import msgspec
 
 from agent.kube.api import KubeApi
+from agent.model.ec2 import CapacityError
+from agent.model.plan import Lesson
 from tests.virtual.fibers import Fibers
 from tests.virtual.process import Process
 from tests.virtual.world import World
@@ -68,3 +71,15 @@ def test_after_many_changes_the_daemon_holds_no_more_than_after_a_few() -> None:
         world.run(3 * 3600)
         many = sizes(process)
     assert {path: (few[path], n) for path, n in many.items() if n > few[path]} == {}
+
+
+def test_ec2s_answer_outlasts_a_cycle_that_cannot_decide() -> None:
+    with World(1) as world:
+        process = world.start("one")
+        world.run(30)
+        shortage = CapacityError("on-demand", world.cluster.now() + timedelta(hours=1))
+        process.loop.learn(Lesson(capacity_errors=(shortage,)))
+        process.cache.unknown("nodeclaims")
+        process.loop.cycle()
+
+        assert process.loop.memory.capacity_errors == (shortage,)
