@@ -798,8 +798,8 @@ def test_pods_write_on_the_instances_own_disk(make: Make) -> None:
     for folder in ("/var/lib/containerd", "/var/lib/kubelet", "/var/log/pods"):
         own = f"{machine.root}{folder}"
         assert boot.called(f"mount --bind {store}{own} {own}")
-        assert f"{store}{own} {own} none bind 0 0\n" in machine.text("etc/fstab")
-    assert f"LABEL=joinery {store} ext4 defaults 0 2\n" in machine.text("etc/fstab")
+        assert f"{store}{own} {own} none bind,nofail 0 0\n" in machine.text("etc/fstab")
+    assert f"LABEL=joinery {store} ext4 nofail 0 2\n" in machine.text("etc/fstab")
     assert Path(f"{store}{machine.root}/var/lib/containerd/pulled").read_text() == "an image"
     stopped, copied = (boot.calls.index(f"systemctl {what} containerd") for what in ("stop kubelet", "start"))
     assert stopped < copied

@@ -272,8 +272,22 @@ Package: kubelet kubeadm kubectl
 Pin: version $minor.*
 Pin-Priority: 995
 END
+download_packages() {
+  timeout 90 bash -c 'apt-get update; apt-get install -y --download-only "$@"' apt "$@" </dev/null
+}
 install_packages() {
-  apt-get update || true
+  local regional='//[a-z0-9-]+\.ec2\.((archive|ports)\.ubuntu\.com)' sources file
+  sources=$(grep -lsE "^[^#]*$regional" /etc/apt/sources.list /etc/apt/sources.list.d/*.{list,sources}) || true
+  if [ -z "$sources" ]; then
+    apt-get update || true
+  elif ! download_packages "$@"; then
+    echo "joinery: trying Ubuntu's main archive" >&3
+    for file in $sources; do sed -i.bak -E "s,$regional,//\1," "$file"; done
+    if ! download_packages "$@"; then
+      for file in $sources; do mv "$file.bak" "$file"; done
+      return 1
+    fi
+  fi
   apt-get install -y "$@"
 }
 hold_packages() {

@@ -1,0 +1,53 @@
+"""A node joins although Ubuntu's regional mirror has stalled. Its deadline is shortened to a second here."""
+
+import shutil
+
+import pytest
+
+from agent.join.userdata import render
+from tests.join.classes import FACTS, node_class
+from tests.join.machine import BEHAVIOUR
+from tests.join.script_helpers import QUICK, make, metadata, store
+
+__all__ = ["make", "metadata", "store"]
+
+REGIONAL = "deb http://eu-west-1.ec2.archive.ubuntu.com/ubuntu/ jammy main\n"
+STALLS = f'! grep -q ec2 "$sources" || {shutil.which("sleep")} 30'
+FAILS_ONCE = '[ "$1" != install ] || ! mkdir "$RECORD/failed" || exit 100'
+FIREWALL = 'grep -q ec2 "$sources" || exit 100'
+
+
+@pytest.mark.parametrize(
+    ("file", "source", "apt", "afterwards"),
+    [
+        ("sources.list", REGIONAL, STALLS, "deb http://archive.ubuntu.com/ubuntu/ jammy main\n"),
+        (
+            "sources.list.d/ubuntu.sources",
+            "URIs: http://us-east-1.ec2.ports.ubuntu.com/ubuntu-ports/\n",
+            FAILS_ONCE,
+            "URIs: http://ports.ubuntu.com/ubuntu-ports/\n",
+        ),
+        ("sources.list", REGIONAL, f"{FAILS_ONCE}; {FIREWALL}", None),
+        ("sources.list", f"# {REGIONAL}deb http://apt.internal/ubuntu/ jammy main\n", FAILS_ONCE, None),
+    ],
+    ids=["stalled", "failing on arm64", "the main archive is blocked", "a mirror of one's own"],
+)
+def test_the_main_archive_stands_in_for_the_regional_mirror(make, file, source, apt, afterwards):
+    machine = make(False)
+    sources = machine.root / "etc/apt" / file
+    sources.parent.mkdir(exist_ok=True)
+    sources.write_text(source)
+    for name in ("timeout", "sleep"):
+        machine.stand_in(machine.bin / name)
+    if apt == STALLS:
+        machine.behave(
+            "timeout", f'! grep -q ec2 {sources} || set -- 1 "${{@:2}}"; exec {shutil.which("timeout")} "$@"'
+        )
+    else:
+        machine.behave("timeout", 'exec "${@:2}"')
+    machine.behave("apt-get", f"sources={sources}\n{apt}\n[[ $* == *--download-only* ]] || {BEHAVIOUR['apt-get']}")
+
+    boot = machine.boot(render(node_class(), FACTS, options=QUICK))
+
+    assert boot.phases[-1] == "joined", boot.console
+    assert sources.read_text() == (afterwards or source)
