@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from agent.core.lifecycle.pod_network import PLUGINS
 from agent.join.workers import MOST_CLASS_TAGS, cluster_tags
 from agent.kube import paths
 from agent.kube.errors import Denied, NotFound
@@ -28,18 +29,6 @@ _AUTOSCALER: Final = (
     "k8s-app=cluster-autoscaler",
     "app.kubernetes.io/name=aws-cluster-autoscaler",
 )
-
-PLUGINS: Final = {
-    "aws-node": "Amazon VPC CNI",
-    "calico-node": "Calico",
-    "canal": "Canal",
-    "cilium": "Cilium",
-    "kube-flannel-ds": "Flannel",
-    "kube-router": "kube-router",
-    "weave-net": "Weave Net",
-    "antrea-agent": "Antrea",
-}
-"""The known pod networks, by the name of the DaemonSet in their official manifests."""
 
 _SOON_SECONDS = 3 * 3600
 

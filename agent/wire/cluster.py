@@ -84,6 +84,7 @@ def node_model(wire: WireNode) -> Node:
         addresses=tuple(one.address for one in status.addresses or () if one.address),
         capacity=resources(status.capacity),
         allocatable=resources(status.allocatable),
+        network_available=any(c.type == "NetworkUnavailable" and c.status == "False" for c in status.conditions or ()),
         ready=ready.status,
         ready_since=ready.last_transition,
         kubelet_version=(status.node_info and status.node_info.kubelet_version) or "",

@@ -16,10 +16,11 @@ from agent.core.cluster import ClusterState, missing_tags, target
 from agent.core.departures import INTERRUPTED
 from agent.core.lifecycle.failed_joins import avoided
 from agent.core.lifecycle.opening import awaited_pods, cordoned_until
+from agent.core.lifecycle.pod_network import lacks_network
 from agent.core.scheduling.existing_nodes import awaits_reboot
 from agent.core.scheduling.offerings import overrides
 from agent.core.scheduling.pods import is_reschedulable
-from agent.core.scheduling.taints import NEVER_READY, REJOINS_WITHIN, is_ephemeral
+from agent.core.scheduling.taints import NEVER_READY, REJOINS_WITHIN, STARTING, is_ephemeral
 from agent.model import names
 from agent.model.actions import (
     Action,
@@ -366,7 +367,7 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
     """Return the action that copies the claim's labels, annotations and taints to its newly joined node.
 
     The action also lists the pending pods that the node was launched for, so that they get nominated to it. If they
-    cannot be bound yet, it cordons the node instead.
+    cannot be bound yet, or its pod network has yet to start, it cordons the node instead.
     """
     synced = node.meta.labels.get(names.DO_NOT_SYNC_TAINTS) != "true"
     given = (*claim.taints, *claim.startup_taints) if synced else ()
@@ -378,7 +379,8 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
     annotations = {k: v for k, v in claim.meta.annotations.items() if not k.startswith("joinery.sh/")}
     is_booked = names.BOOKED_FOR in claim.meta.annotations
     may_cordon = not is_booked and (not node.unschedulable or names.STARTING in node.meta.annotations)
-    is_starting = may_cordon and cordoned_until(cluster, claim, node, (*kept, *given)) is not None
+    awaits_pods = cordoned_until(cluster, claim, node, (*kept, *given)) is not None
+    is_starting = may_cordon and (awaits_pods or lacks_network(cluster, node))
     return RegisterNode(
         reason=Reason("Registered", f"node {node.name} joined"),
         claim=target(claim.meta),
@@ -394,10 +396,24 @@ def _register_action(cluster: ClusterState, claim: NodeClaim, node: Node) -> Reg
 
 def _opening_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Step:
     """Return the step that opens a node which was cordoned while it started, or that waits until it is time."""
+    if node.unschedulable and lacks_network(cluster, node):
+        # kube-scheduler prefers an empty node, and no pod that it bound here could start.
+        return _network_step(cluster, claim, node)
     if (until := cordoned_until(cluster, claim, node, node.taints)) is not None:
         return Step(next_at=until)
     reason = Reason("Opened", f"node {node.name} is uncordoned for its pods")
     return Step((OpenNode(reason=reason, claim=target(claim.meta), node=target(node.meta)),))
+
+
+def _network_step(cluster: ClusterState, claim: NodeClaim, node: Node) -> Step:
+    """Return the step for a new node without a pod network: wait, or give it up as a failed join after ``STARTING``."""
+    if node.ready != "True":
+        return _wait_or_give_up(cluster, claim, node, "is not ready")
+    deadline = (claim.changed_at("Registered") or cluster.snapshot.now) + STARTING
+    if cluster.snapshot.now < deadline:
+        return Step(next_at=deadline)
+    sentence = f"node {node.name} joined, but its pod network did not start within {duration(STARTING.total_seconds())}"
+    return _give_up(claim, health.UNHEALTHY, sentence)
 
 
 def _impostor_notice(claim: NodeClaim, node: Node) -> Notice:
@@ -418,11 +434,18 @@ def _initialization_step(cluster: ClusterState, claim: NodeClaim, node: Node) ->
     """
     if names.ADOPT in claim.meta.annotations and names.INITIALIZED in node.meta.labels:
         reason = Reason("Initialized", f"node {node.name} was initialized before its NodeClaim was rebuilt")
+    elif lacks_network(cluster, node) and not _runs_workload(cluster, node):
+        return _network_step(cluster, claim, node)
     elif (missing := initialization_blocker(cluster, claim, node)) is not None:
         return _wait_or_give_up(cluster, claim, node, missing.message)
     else:
         reason = Reason("Initialized", f"node {node.name} is ready for pods")
     return Step((InitializeNode(reason=reason, claim=target(claim.meta), node=target(node.meta)),))
+
+
+def _runs_workload(cluster: ClusterState, node: Node) -> bool:
+    """Return whether a pod that would need another node has started on this one."""
+    return any(pod.phase == "Running" and is_reschedulable(pod) for pod in cluster.pods_on.get(node.name, ()))
 
 
 def _problem_of_booked_node(cluster: ClusterState, claim: NodeClaim, node: Node) -> health.Problem | None:
@@ -464,6 +487,8 @@ def initialization_blocker(cluster: ClusterState, claim: NodeClaim, node: Node) 
     if left := [t for t in node.taints if (t.key, t.effect) in startup or is_ephemeral(t)]:
         code = "KnownEphemeralTaintsExist" if is_ephemeral(left[0]) else "StartupTaintsExist"
         return Reason(code, f"still has the taint {left[0].key}")
+    if lacks_network(cluster, node):
+        return Reason("NodeNotReady", "has no working pod network")
     # The kubelet does not report a resource that a DRA driver serves. That the scheduler has bound a pod which asks for
     # it shows that it is there.
     pods = cluster.pods_on.get(node.name, ())

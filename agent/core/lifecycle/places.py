@@ -6,8 +6,10 @@ from typing import Final
 import msgspec
 
 from agent.core.cluster import ClusterState
+from agent.core.lifecycle.pod_network import lacks_network
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.node_fit import fits
+from agent.core.scheduling.taints import is_new
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Refusal
@@ -32,6 +34,10 @@ class Places(msgspec.Struct, frozen=True):
     def of(cls, cluster: ClusterState, scheduled: SchedulingResult) -> "Places":
         """Return the places of a scheduling result."""
         starting = {claim.node_name for claim in cluster.snapshot.claims if not claim.is_true("Initialized")}
+        for node in cluster.snapshot.nodes:
+            # A fixed node has no claim that says when it has started.
+            if is_new(node, cluster.snapshot.now) and lacks_network(cluster, node):
+                starting.add(node.name)
         nodes: dict[str | None, Node] = {
             node.name: node for node in cluster.snapshot.nodes if node.ready == "True" and node.name not in starting
         }
