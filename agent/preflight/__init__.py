@@ -27,6 +27,7 @@ from agent.preflight import (
     scheduling,
     simulated,
     spending,
+    tunnels,
 )
 from agent.preflight.finding import Finding, Level
 from agent.preflight.site import Site
@@ -76,6 +77,7 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     ("reserved", likeness.check_reservations),
     ("registry", likeness.check_registries),
     ("security-groups", likeness.check_security_groups),
+    ("security-groups", tunnels.check_tunnel),
     ("approver", needs.check_other_approver),
     ("kubelet-fields", needs.check_kubelet_fields),
     ("cloud-provider", cluster.check_cloud_provider),

@@ -21,7 +21,7 @@ from agent.model.kubernetes import NodePool
 from agent.model.reasons import count
 from agent.preflight import simulated
 from agent.preflight.finding import Finding, Level
-from agent.preflight.pods import setting
+from agent.preflight.pods import RunningPod, setting
 from agent.preflight.site import Site
 from agent.preflight.statements import allowing
 from agent.preflight.wording import classes, listing
@@ -182,19 +182,37 @@ def check_data_on_nodes(site: Site) -> Iterator[Finding]:
     host_paths = (wire.volume(msgspec.json.encode(one)) for one in site.listed(paths.volumes()))
     claims = {volume.claim for volume in host_paths if volume.host_folder and not volume.terms}
     lasting = with_lasting_folder([pod.model for pod in site.pods], {})
-    writing = list[str]()
+    writing = list[RunningPod]()
     for pod in site.pods:
         model = pod.model
         has_folder = model.key in lasting
         has_volume = any(f"{model.meta.namespace}/{claim}" in claims for claim in model.claims)
         if (has_folder or has_volume) and not model.goes_with_node and any(may_run_in(model, p) for p in site.pools):
-            writing.append(pod.workload)
+            writing.append(pod)
     if writing:
-        message = f"pods of {listing(writing)} keep data in a hostPath, and so would keep a node of Joinery's for ever"
-        yield Finding(check, "warn", message, _TIE_OR_GIVE_UP)
+        message = (
+            f"pods of {listing(pod.workload for pod in writing)} keep data in a hostPath, and nothing ties them to its "
+            "node. On a node of Joinery's they would start without their files, and keep that node for ever"
+        )
+        yield Finding(check, "warn", message, _selector_advice(site, writing))
     if jobs := _jobs_with_folder(site):
         message = f"pods of {listing(jobs)} write to a hostPath, which is lost with each node of Joinery's that goes"
         yield Finding(check, "warn", message, _TIE_OR_GIVE_UP)
+
+
+def _selector_advice(site: Site, pods: list[RunningPod]) -> str:
+    """Return advice that names the nodeSelector for each workload whose pods are all on one node."""
+    nodes = (wire.node(msgspec.json.encode(node)) for node in site.listed(paths.nodes()))
+    host_names = {node.name: node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
+    hosts = dict[str, set[str]]()
+    for pod in pods:
+        if (node := pod.model.node_name) is not None:
+            hosts.setdefault(pod.workload, set()).add(host_names.get(node, node))
+    selectors = list[str]()
+    for workload, (host, *others) in sorted(hosts.items()):
+        if not others:
+            selectors.append(f"the nodeSelector for {workload} is {names.HOSTNAME}={host}")
+    return "; ".join((_TIE_OR_GIVE_UP, *selectors))
 
 
 def _jobs_with_folder(site: Site) -> list[str]:

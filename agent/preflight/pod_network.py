@@ -83,10 +83,10 @@ def _routing_without_tunnel(site: Site) -> str | None:
     daemonsets = site.daemonsets
     for name, config_map in (("kube-flannel-ds", "kube-flannel-cfg"), ("canal", "canal-config")):
         if name in daemonsets:
-            text = _config_map(site, daemonsets[name], config_map).get("net-conf.json")
+            text = config_map_of(site, daemonsets[name], config_map).get("net-conf.json")
             return None if text is None else "Flannel with direct routes" * bool(_FLANNEL_ROUTES.search(text))
     if "cilium" in daemonsets:
-        data = _config_map(site, daemonsets["cilium"], "cilium-config")
+        data = config_map_of(site, daemonsets["cilium"], "cilium-config")
         is_native = data.get("routing-mode") == "native" or data.get("tunnel") == "disabled"
         has_vpc_addresses = data.get("ipam") == "eni" or data.get("cni-chaining-mode") == "aws-cni"
         return "Cilium with native routing" * (is_native and not has_vpc_addresses) if data else None
@@ -100,22 +100,28 @@ def _routing_without_tunnel(site: Site) -> str | None:
     return None
 
 
-def _calico_routing(site: Site, daemonset: Manifest) -> str | None:
-    """Return Calico's mode if it has a pool without a tunnel; "" if it has none, and None if that is not known.
+def calico_pools(site: Site, daemonset: Manifest) -> list[tuple[str | None, str | None]]:
+    """Return ipipMode and vxlanMode of each of Calico's pools. The list is empty if they are not known.
 
     Without IPPools, the variables count from which calico-node makes the first one.
     """
-    pools = [pool["spec"] for pool in items(site.api, _IP_POOLS) if not pool["spec"].get("disabled")]
+    if pools := [pool["spec"] for pool in items(site.api, _IP_POOLS) if not pool["spec"].get("disabled")]:
+        return [(pool.get("ipipMode"), pool.get("vxlanMode")) for pool in pools]
     spec = daemonset["spec"]["template"]["spec"]
-    first = {setting(spec, f"CALICO_IPV4POOL_{tunnel}") for tunnel in ("IPIP", "VXLAN")}
-    modes = [{pool.get("ipipMode"), pool.get("vxlanMode")} for pool in pools] or [first] * (first != {None})
+    first = setting(spec, "CALICO_IPV4POOL_IPIP"), setting(spec, "CALICO_IPV4POOL_VXLAN")
+    return [] if first == (None, None) else [first]
+
+
+def _calico_routing(site: Site, daemonset: Manifest) -> str | None:
+    """Return Calico's mode if it has a pool without a tunnel; "" if it has none, and None if that is not known."""
+    modes = calico_pools(site, daemonset)
     for mode in modes:
         if "Always" not in mode:
             return "Calico with CrossSubnet" if "CrossSubnet" in mode else "Calico without encapsulation"
     return "" if modes else None
 
 
-def _config_map(site: Site, daemonset: Manifest, name: str) -> Mapping[str, str]:
+def config_map_of(site: Site, daemonset: Manifest, name: str) -> Mapping[str, str]:
     """Return the data of a ConfigMap in the DaemonSet's namespace; empty if there is no such ConfigMap."""
     return (read(site.api, paths.config_maps(daemonset["metadata"]["namespace"], name)) or {}).get("data") or {}
 

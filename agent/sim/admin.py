@@ -126,6 +126,7 @@ class Admin:
             subnets[zone] = subnet.id
         group = backend.create_security_group("nodes", "Nodes of the cluster", vpc.id)
         backend.create_tags([group.id], tags)
+        backend.authorize_security_group_ingress(group.id, "-1", "-1", "-1", [], source_groups=[{"GroupId": group.id}])
         name = wanted.get("profile", "karpenter-node-profile")
         role = wanted.get("role", "joinery-node")
         if role not in {r.name for r in iam.get_roles()}:

@@ -95,6 +95,16 @@ def test_storage_that_would_keep_every_node_is_named_with_the_way_to_keep_it_off
     assert not found(cluster, "node-data")
 
 
+def test_a_pod_with_a_folder_is_named_with_its_selector_until_it_has_one(cluster: Cluster) -> None:
+    main = {"name": "app", "image": "app", "volumeMounts": [{"name": "files", "mountPath": "/data"}]}
+    writes = {"containers": [main], "volumes": [{"name": "files", "hostPath": {"path": "/srv/files"}}]}
+    cluster.run(Running(pod="tied", more=writes, selects={names.HOSTNAME: "worker-1"}))
+    assert not found(cluster, "node-data")
+    cluster.run(Running(pod="wiki", more=writes, at="worker-2"))
+    [finding] = found(cluster, "node-data")
+    assert finding.fix.endswith("the nodeSelector for kube-system/wiki is kubernetes.io/hostname=worker-2")
+
+
 def test_the_advice_to_keep_pods_from_the_role_names_those_that_may_use_it(cluster: Cluster) -> None:
     cluster.change_class({"metadataOptions": {"httpPutResponseHopLimit": 2}})
     cluster.run(Running(pod="shop"))
