@@ -58,6 +58,10 @@ class BackoffKind(Enum):
     """A node was repaired. Delays repairs if its replacements have the same problem. Subject: ``pool/condition``."""
     MOVE = "move/", "MoveFailed", timedelta(days=7), timedelta(days=56)
     """A moved pod's successor asked for more, or did not go to the node bought for it. Subject: their owner's UID."""
+    LOST_DATA = "lost/", "DataLost", timedelta(days=1), timedelta(days=1)
+    """Data has ended with its instance. It delays nothing, and only keeps the warning. Subject: the node."""
+    LEFT_FOLDER = "folder/", "DataLeftBehind", timedelta(days=365), timedelta(days=365)
+    """A pod has started away from its hostPath folder. It delays nothing. Subject: ``node/namespace/workload``."""
 
     def __init__(self, prefix: str, code: str, first: timedelta, longest: timedelta) -> None:
         self.prefix, self.code, self.first, self.longest = prefix, code, first, longest

@@ -72,6 +72,17 @@ class LocalVolume(msgspec.Struct, frozen=True):
     """Whether it is recorded, and no pod on the node uses it any more."""
     deletion: str = ""
     """The command that destroys the data. It is shown only to somebody who has asked to remove the node."""
+    folder: str = ""
+    """A phrase that names a pod's hostPath folder, also after the pod has gone. Empty for other data."""
+
+
+class _Unplaced(NamedTuple):
+    """The volumes that do not say on which node their data is."""
+
+    folders: dict[str, LocalVolume]
+    """The hostPath volumes, under each record that may name them."""
+    copied: dict[str, LocalVolume]
+    """One volume of each driver of ``NODE_STORAGE`` that is in use."""
 
 
 def local_volumes(
@@ -86,35 +97,11 @@ def local_volumes(
 ) -> dict[NodeName, list[LocalVolume]]:
     """Return the data of each node that has any.
 
-    A bound volume is on the nodes that its affinity names, or on the fixed node that is its NFS server. Otherwise a
-    folder is where its pods are, and a volume of ``NODE_STORAGE`` may be wherever that storage runs. Pods also write to
-    folders without a claim. The ``node_claims`` add the data that their records name.
+    A bound or retained volume is on the nodes that its affinity names, or on the fixed node that is its NFS server.
+    Otherwise a folder is where its pods are, and a volume of ``NODE_STORAGE`` may be wherever that storage runs. Pods
+    also write to folders without a claim. The ``node_claims`` add the data that their records name.
     """
-    by_name = {volume.meta.name: volume for volume in volumes}
-    disposable = {one.meta.name for one in classes if one.is_disposable}
-    index = _NodesByLabel(nodes)
-    fixed = (node for node in nodes if names.NODEPOOL not in node.meta.labels)
-    at_address = {_host(address): node.name for node in fixed for address in (node.name, *node.addresses)}
-    found = defaultdict[NodeName, list[LocalVolume]](list)
-    host_paths = dict[tuple[str, str], LocalVolume]()
-    copied = dict[str, VolumeClaim]()
-    for claim in claims:
-        volume = by_name.get(claim.volume)
-        if volume is None or claim.phase == "Lost":
-            continue
-        is_disposable = claim.is_disposable or volume.storage_class in disposable
-        named = {node.name for term in volume.terms for rule in term for node in index.named(volume, rule)}
-        for name in named:
-            found[name].append(_of_claim(claim, claim_key=_key(claim), is_disposable=is_disposable))
-        if named or is_disposable:
-            continue
-        if (server := at_address.get(_host(volume.nfs_server))) is not None:
-            data = _of_claim(claim)
-            found[server].append(replace(data, where=f"{data.where}, and is served by NFS"))
-        elif volume.host_folder:
-            host_paths[claim.meta.namespace, claim.meta.name] = replace(_of_claim(claim), record=f"claim:{_key(claim)}")
-        elif volume.driver in NODE_STORAGE:
-            copied.setdefault(volume.driver, claim)
+    found, unplaced = _locate_volumes(nodes, _volumes_with_data(volumes, claims, classes, node_claims))
     node_named = {node.name: node for node in nodes}
     lasting = with_lasting_folder(pods, workloads or {})
     records = {node_claim.node_name: recorded_data(node_claim) for node_claim in node_claims}
@@ -122,9 +109,9 @@ def local_volumes(
     recorded = {pod.key for pod in writers if _folder_record(pod) in records.get(pod.node_name, ())}
     folders = _Folders(lasting, recorded | _with_sure_folder(writers, lasting, workloads or {}))
     for pod in pods:
-        may_have_data = pod.host_folder or (host_paths and pod.claims) or copied
+        may_have_data = pod.host_folder or (unplaced.folders and pod.claims) or unplaced.copied
         if may_have_data and pod.node_name is not None and pod.node_name in node_named:
-            for data in _of_pod(pod, node_named[pod.node_name], host_paths, copied, folders):
+            for data in _of_pod(pod, node_named[pod.node_name], unplaced, folders):
                 if data not in found[pod.node_name]:
                     found[pod.node_name].append(data)
 
@@ -135,17 +122,73 @@ def local_volumes(
         if node is None or node.meta.annotations.get(names.DISPOSABLE) == "true":
             continue
         for record in records[node.name]:
-            is_shown = any(data.record == record for data in found[node.name])
-            if not is_shown and (node.name, record) not in given_up:
-                for data in _of_record(record, node_claim, node, host_paths, copied):
+            for data in _of_record(record, node_claim, node, unplaced):
+                is_shown = any(shown.record == data.record for shown in found[node.name])
+                if not is_shown and (node.name, record) not in given_up:
                     found[node.name].append(replace(data, is_unused=(node.name, record) not in mounted))
     return {name: there for name, there in found.items() if there}
+
+
+def _volumes_with_data(
+    volumes: Iterable[Volume],
+    claims: Iterable[VolumeClaim],
+    classes: Iterable[StorageClass],
+    node_claims: Sequence[NodeClaim],
+) -> Iterator[tuple[Volume, LocalVolume]]:
+    """Yield each volume that is bound, or retained after its claim, with the description of its data."""
+    by_name = {volume.meta.name: volume for volume in volumes}
+    disposable = {one.meta.name for one in classes if one.is_disposable}
+    bound = set[str]()
+    for claim in claims:
+        volume = by_name.get(claim.volume)
+        if volume is not None and claim.phase != "Lost":
+            bound.add(claim.volume)
+            yield volume, _of_claim(claim, is_disposable=claim.is_disposable or volume.storage_class in disposable)
+
+    recorded = {record for node_claim in node_claims for record in recorded_data(node_claim)}
+    for name, volume in by_name.items():
+        if name in bound or not volume.is_retained or volume.storage_class in disposable:
+            continue
+        # To bind a retained volume again, people remove its claimRef. Only the record then tells it from a new one.
+        if volume.claim or f"volume:{name}" in recorded:
+            holder = f"PersistentVolume {name}"
+            where = f"the data of the retained {holder} is on its disk"
+            way_out = f"to give that up: kubectl delete pv {name}"
+            yield volume, LocalVolume(holder, where, way_out, record=f"volume:{name}", is_unused=True)
+
+
+def _locate_volumes(
+    nodes: Sequence[Node], volumes: Iterable[tuple[Volume, LocalVolume]]
+) -> tuple[defaultdict[NodeName, list[LocalVolume]], _Unplaced]:
+    """Return the data of the volumes that name their node, by node, and the volumes that may be on any."""
+    index = _NodesByLabel(nodes)
+    fixed = (node for node in nodes if names.NODEPOOL not in node.meta.labels)
+    at_address = {_host(address): node.name for node in fixed for address in (node.name, *node.addresses)}
+    found = defaultdict[NodeName, list[LocalVolume]](list)
+    unplaced = _Unplaced({}, {})
+    for volume, data in volumes:
+        named = {node.name for term in volume.terms for rule in term for node in index.named(volume, rule)}
+        for name in named:
+            found[name].append(data)
+        if named or data.is_disposable:
+            continue
+        if (server := at_address.get(_host(volume.nfs_server))) is not None:
+            found[server].append(replace(data, where=f"{data.where}, and is served by NFS", claim_key=""))
+        elif volume.host_folder:
+            # Its record changes from one of these to the other when it loses its claim, or gets a new one.
+            of_claim = f"claim:{data.claim_key or volume.claim}"
+            for record in (of_claim, f"volume:{volume.meta.name}"):
+                unplaced.folders.setdefault(record, replace(data, claim_key="", record=data.record or of_claim))
+        elif volume.driver in NODE_STORAGE:
+            unplaced.copied.setdefault(volume.driver, data)
+    return found, unplaced
 
 
 def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
     """Return the records in the claim's annotation joinery.sh/data, each with the time since which no pod uses it.
 
-    A record is ``folder:NAMESPACE:PATH``, ``claim:NAMESPACE/NAME``, ``copies:DRIVER`` or ``forgotten``.
+    A record is ``folder:NAMESPACE:PATH``, ``claim:NAMESPACE/NAME``, ``volume:NAME``, ``copies:DRIVER`` or
+    ``forgotten``.
     """
     text = claim.meta.annotations.get(names.SEEN_DATA)
     if not text:
@@ -157,31 +200,25 @@ def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
     return {record: parse_time(since or "") for record, since in written.items()}
 
 
-def _of_record(
-    record: str,
-    claim: NodeClaim,
-    node: Node,
-    host_paths: Mapping[tuple[str, str], LocalVolume],
-    copied: Mapping[str, VolumeClaim],
-) -> Iterator[LocalVolume]:
-    """Yield the data that a record names, unless its PersistentVolumeClaims are gone or marked as disposable."""
+def _of_record(record: str, claim: NodeClaim, node: Node, unplaced: _Unplaced) -> Iterator[LocalVolume]:
+    """Yield the data that a record names, unless its volumes are given up."""
     kind, _, subject = record.partition(":")
     way_out = f"to give that up for good: kubectl annotate nodeclaim {claim.name} {names.SEEN_DATA}-"
     data: LocalVolume | None
-    if kind == "claim":
-        namespace, _, name = subject.partition("/")
-        data = host_paths.get((namespace, name))
+    if kind in {"claim", "volume"}:
+        data = unplaced.folders.get(record)
     elif kind == "copies":
-        data = _of_storage(subject, copied[subject], node) if subject in copied else None
+        data = _of_storage(subject, unplaced.copied[subject], node) if subject in unplaced.copied else None
     elif kind == "folder":
         namespace, _, folder = subject.partition(":")
-        data = LocalVolume(f"Node {node.name}", f"a pod of namespace {namespace} wrote to {folder} on its disk", "")
+        where = f"a pod of namespace {namespace} wrote to {folder} on its disk"
+        data = LocalVolume(f"Node {node.name}", where, "", folder=f"{folder} of a pod in namespace {namespace}")
     elif kind == FORGOTTEN:
         data = LocalVolume(f"Node {node.name}", "it was adopted, and may have volumes that the backup lacks", "")
     else:
         data = LocalVolume(f"Node {node.name}", f"the annotation {names.SEEN_DATA} of its NodeClaim names data", "")
     if data is not None:
-        yield replace(data, way_out=way_out, record=record)
+        yield replace(data, way_out=way_out, record=data.record or record)
 
 
 class _Folders(NamedTuple):
@@ -267,36 +304,29 @@ def _key(claim: VolumeClaim) -> str:
     return f"{claim.meta.namespace}/{claim.meta.name}"
 
 
-def _of_claim(claim: VolumeClaim, *, claim_key: str = "", is_disposable: bool = False) -> LocalVolume:
+def _of_claim(claim: VolumeClaim, *, is_disposable: bool) -> LocalVolume:
     holder = f"PersistentVolumeClaim {_key(claim)}"
     pvc = f"pvc -n {claim.meta.namespace} {claim.meta.name}"
     way_out = f"to give that up: kubectl annotate {pvc} {names.DISPOSABLE}=true"
     where = f"the data of {holder} (volume {claim.volume}) is on its disk"
-    return LocalVolume(holder, where, way_out, claim_key, is_disposable, deletion=f"kubectl delete {pvc}")
+    return LocalVolume(holder, where, way_out, _key(claim), is_disposable, deletion=f"kubectl delete {pvc}")
 
 
-def _of_pod(
-    pod: Pod,
-    node: Node,
-    host_paths: Mapping[tuple[str, str], LocalVolume],
-    copied: Mapping[str, VolumeClaim],
-    folders: _Folders,
-) -> Iterator[LocalVolume]:
+def _of_pod(pod: Pod, node: Node, unplaced: _Unplaced, folders: _Folders) -> Iterator[LocalVolume]:
     """Yield the data that a pod shows to be on its node.
 
-    ``host_paths`` has the volumes that are folders by namespace and claim, and ``copied`` one claim for each driver of
-    ``NODE_STORAGE`` that is in use. On Joinery's nodes only the lasting ``folders`` count. On fixed nodes those of
-    finished pods count too, such as last night's backup.
+    On Joinery's nodes only the lasting ``folders`` count. On fixed nodes those of finished pods count too, such as
+    last night's backup.
     """
     if node.meta.annotations.get(names.DISPOSABLE) == "true":
         return
-    for driver, claim in copied.items():
+    for driver, example in unplaced.copied.items():
         if NODE_STORAGE[driver].runs_in(pod):
-            yield _of_storage(driver, claim, node)
+            yield _of_storage(driver, example, node)
     if pod.goes_with_node:
         return
     for name in pod.claims:
-        if (data := host_paths.get((pod.meta.namespace, name))) is not None:
+        if (data := unplaced.folders.get(f"claim:{pod.meta.namespace}/{name}")) is not None:
             yield data
     is_lasting = pod.key in folders.lasting or names.NODEPOOL not in node.meta.labels
     if pod.host_folder and is_lasting and pod.meta.annotations.get(names.DISPOSABLE) != "true":
@@ -306,16 +336,17 @@ def _of_pod(
 def _of_folder(pod: Pod, record: str) -> LocalVolume:
     annotate = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.DISPOSABLE}=true"
     where = f"pod {pod.key} writes to {pod.host_folder} on its disk"
-    way_out = f"to give that up: {annotate} (for its successors, annotate its template too)"
-    return LocalVolume(f"Pod {pod.key}", where, way_out, record=record)
+    way_out = f"to give that up, annotate the pod's template like the pod: {annotate}"
+    return LocalVolume(f"Pod {pod.key}", where, way_out, record=record, folder=f"{pod.host_folder} of pod {pod.key}")
 
 
-def _of_storage(driver: str, example: VolumeClaim, node: Node) -> LocalVolume:
+def _of_storage(driver: str, example: LocalVolume, node: Node) -> LocalVolume:
     """Return the copies that a driver of ``NODE_STORAGE`` may keep on the node."""
     storage = NODE_STORAGE[driver]
+    owner = example.claim_key or example.holder
     return LocalVolume(
-        f"PersistentVolumeClaim {_key(example)}",
-        f"{storage.name} may keep the only copy of a volume on its disks, such as that of {_key(example)}",
+        example.holder,
+        f"{storage.name} may keep the only copy of a volume on its disks, such as that of {owner}",
         f"once {storage.name} has none there: kubectl annotate node {node.name} {names.DISPOSABLE}=true",
         record=f"copies:{driver}",
     )

@@ -26,6 +26,7 @@ LONGEST_QUOTATION: Final = 400
 
 _DESTRUCTIVE: Final = {
     "kubectl delete pvc": "destroys the volume's data",
+    "kubectl delete pv ": "lets the data be destroyed",
     "kubectl delete node": "destroys what is on its own disks",
     "aws ec2 terminate-instances": "destroys the data on their disks",
     "aws autoscaling terminate-instance-in-auto-scaling-group": "destroys the data on its disks",

@@ -35,6 +35,8 @@ class Volume(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     host_folder: str = ""
     """The folder of a hostPath or local volume."""
     nfs_server: str = ""
+    is_retained: bool = False
+    """Whether its reclaim policy is Retain, so that its data is meant to outlast its claim."""
 
 
 class VolumeClaim(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -36,6 +36,8 @@ BRAKES: Final = frozenset({"MaxNodes", "MaxPricePerHour", "LimitExceeded"})
 WORST_FIRST: Final = (
     "NoLeader",
     "Unreadable",
+    "DataLost",
+    "DataLeftBehind",
     "CostJump",
     "LaunchFailed",
     "ActionFailed",
@@ -93,6 +95,8 @@ _TITLES: Final = {
     "MoveHalted": "the move of pod {name} and its replicas has halted",
     "TargetGroupUnreadable": "a target group of {kind} {name} cannot be read",
     "DataOnSpot": "data is on a spot instance of {kind} {name}",
+    "DataLost": "the data on node {name} is lost",
+    "DataLeftBehind": "{kind} {name} runs without its earlier files",
     "NodeKept": "node {name} cannot be removed",
     "TagsLost": "{kind} {name} has no instance with all of Joinery's tags",
     "UpgradeFailed": "new nodes of {kind} {name} have an old kubelet",

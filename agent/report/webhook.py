@@ -33,8 +33,8 @@ LONGEST_GAP: Final = timedelta(minutes=2)
 """A trouble that was not posted yet counts as lasting if it returns within this time."""
 ENDED_AFTER: Final = timedelta(minutes=5)
 """A posted trouble is over once it has been absent this long, because limits and launches are tried over and over."""
-NO_ALL_CLEAR: Final = frozenset({"CostJump"})
-"""Codes of troubles that leave the list although nothing has improved: a higher cost becomes the usual one."""
+NO_ALL_CLEAR: Final = frozenset({"CostJump", "DataLost"})
+"""Codes of troubles that leave the list although nothing has improved, as when a higher cost becomes the usual one."""
 LONGEST_TEXT: Final = 1900
 LONGEST_ITEM: Final = 1700
 LONGEST_LINE: Final = 1200
@@ -96,6 +96,7 @@ class Webhook:
         present: dict[str, list[Trouble]] = {}
         for trouble in troubles:
             present.setdefault(topic_of(trouble), []).append(trouble)
+        lost_nodes = {first.name for first, *_ in present.values() if first.code == "DataLost"}
         with self._remembered() as problems:
             explained = {code for topic in present for code in CONSEQUENCES.get(topic, ())}
             posted = {topic for topic, problem in problems.items() if problem.is_posted}
@@ -106,7 +107,7 @@ class Webhook:
                 if topic not in present and is_looked_for(problem.trouble):
                     problem.absent_since = problem.absent_since or now
                     is_silent = not problem.is_posted or problem.trouble.code in NO_ALL_CLEAR
-                    if is_silent and _is_over(problem, now):
+                    if (is_silent and _is_over(problem, now)) or _has_ended_in_loss(problem.trouble, lost_nodes):
                         del problems[topic]
             self._post_due(cluster, present, now)
 
@@ -160,6 +161,13 @@ class Webhook:
 def topic_of(trouble: Trouble) -> str:
     """Return the key under which a trouble is posted once."""
     return trouble.topic or f"{trouble.code}/{trouble.name}"
+
+
+def _has_ended_in_loss(trouble: Trouble, lost_nodes: set[str]) -> bool:
+    """Return whether a trouble that is gone was about data which is now lost. It then gets no all-clear."""
+    if trouble.code == "DataOnSpot":
+        return bool(lost_nodes)  # it names a pool, not a node
+    return trouble.code == "NodeKept" and trouble.name in lost_nodes
 
 
 def _is_over(problem: Problem, now: datetime) -> bool:

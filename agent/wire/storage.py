@@ -80,6 +80,7 @@ class _VolumeSpec(msgspec.Struct, gc=False, rename="camel"):
     node_affinity: _VolumeAffinity | None = None
     storage_class_name: str | None = None
     claim_ref: _Reference | None = None
+    persistent_volume_reclaim_policy: str | None = None
     capacity: Quantities | None = None
     access_modes: tuple[str, ...] | None = None
     volume_mode: str | None = None
@@ -129,6 +130,7 @@ def volume_model(wire: WireVolume) -> Volume:
         traits=_traits(spec.capacity, spec.access_modes, spec.volume_mode),
         host_folder=on_host.folder,
         nfs_server=nfs.server or "",
+        is_retained=spec.persistent_volume_reclaim_policy == "Retain",
     )
 
 

@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from agent.core.cluster import ClusterState, target
+from agent.core.lifecycle import lost_data
 from agent.core.local_volumes import recorded_data, why_data_keeps
 from agent.core.scheduling.marks import KEEPS_NODE, kept_by
 from agent.core.scheduling.offerings import price_of
@@ -41,9 +42,10 @@ def record_update(cluster: ClusterState, claim: NodeClaim) -> StampClaim | None:
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a warning for each node that data keeps which no pod there has used for a while.
 
-    Its workload may be deleted, or may have started on another node with an empty folder.
+    Its workload may be deleted, or may have started on another node with an empty folder. The warnings of
+    ``lost_data`` come first.
     """
-    found = list[Notice]()
+    found = list(lost_data.notices(cluster))
     now = cluster.snapshot.now
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
@@ -68,6 +70,9 @@ def spot_notices(cluster: ClusterState) -> tuple[Notice, ...]:
         pool = cluster.pool_of(claim)
         if pool is None or pool.name in found or claim.meta.labels.get(names.CAPACITY_TYPE) != "spot":
             continue
+        machine = cluster.machine_of(claim)
+        if machine is not None and not machine.alive:
+            continue  # it is too late for this advice
         volumes = cluster.local_volumes.get(NodeName(claim.node_name or ""), ())
         if data := next((one for one in volumes if not one.is_disposable), None):
             sentence = (

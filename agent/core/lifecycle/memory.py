@@ -8,6 +8,7 @@ from agent.core.cluster import ClusterState
 from agent.core.lifecycle.bakes import with_short_refusals
 from agent.core.lifecycle.claims import VISIBLE_AFTER, Step, intent_of
 from agent.core.lifecycle.failed_launches import failed_launch
+from agent.core.lifecycle.lost_data import folder_nodes
 from agent.core.lifecycle.node_pools import recent_joins
 from agent.core.lifecycle.observed import seen_allocatable
 from agent.core.lifecycle.orphans import BRAKE_WINDOW, Sweep
@@ -52,6 +53,7 @@ def next_memory(
         given_up=tuple(sorted(failed_joins | alive.intersection(memory.given_up))),
         seen_allocatable=seen_allocatable(cluster),
         pods=pods,
+        folder_nodes=folder_nodes(cluster),
     )
 
 

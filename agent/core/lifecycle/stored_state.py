@@ -13,6 +13,7 @@ from agent.core.cluster import ClusterState
 from agent.core.lifecycle import launch_backoff
 from agent.core.lifecycle.early_ends import with_early_ends
 from agent.core.lifecycle.failed_joins import with_failed_joins
+from agent.core.lifecycle.lost_data import with_lost_data
 from agent.core.lifecycle.unforeseen import with_unforeseen_daemonsets
 from agent.model.actions import Action, DeleteClaim, WriteHolds
 from agent.model.plan import Plan, Snapshot, StoredState
@@ -35,6 +36,7 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
     current = with_failed_joins(cluster, launch_backoff.updated_backoffs(cluster))
     current = with_early_ends(cluster, current)
     current = with_unforeseen_daemonsets(cluster, current)
+    current = with_lost_data(cluster, current)
     snapshot = backoffs.with_backoffs(cluster.snapshot, current)
     refused = {backoff.pod for backoff in backoffs.of_kind(current, backoffs.BackoffKind.SCHEDULER_REFUSES).values()}
     if not refused:
