@@ -15,7 +15,9 @@ from agent.core.lifecycle.bakes import builders
 from agent.core.lifecycle.node_pools import protection
 from agent.core.lifecycle.observed import corrected_types
 from agent.core.lifecycle.orphans import homeless, untagged_nodes
+from agent.core.lifecycle.pod_network import nodes_with_broken_network
 from agent.core.lifecycle.unbound import Retry, pods_to_retry
+from agent.core.local_volumes import with_lasting_folder
 from agent.core.provisioning.gang_places import with_gang_needs
 from agent.core.provisioning.gangs import schedule_gangs
 from agent.core.provisioning.headroom import headroom, in_preemptible_room, next_change
@@ -23,12 +25,13 @@ from agent.core.provisioning.limits import MINUTE
 from agent.core.provisioning.requests import active_requests, place_on_ready_nodes, with_bookings
 from agent.core.provisioning.runaway import blocked_pods, undeclared_taints
 from agent.core.provisioning.static_pools import as_written, missing_replicas
+from agent.core.scheduling.daemon_affinity import with_daemon_affinity
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
 from agent.core.scheduling.offerings import overrides, with_full_zones
 from agent.core.scheduling.pods import displaced, is_expendable, pending
 from agent.core.scheduling.taints import awaits_agent, is_passing
 from agent.core.scheduling.volume_limits import VolumeLimits
-from agent.core.scheduling.volumes import Storage
+from agent.core.scheduling.volumes import ANYWHERE, Storage
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.constraints import Requirement
@@ -165,6 +168,8 @@ def scheduling_input(
     if retried := pods_to_retry(cluster):
         wanted = tuple(_avoiding_refused_nodes(pod, retried[pod.key]) if pod.key in retried else pod for pod in wanted)
     wanted = _tolerating_savings(cluster, wanted)
+    wanted = _with_data_off_spot(snapshot, storage, wanted)
+    wanted = with_daemon_affinity(cluster, wanted)
     wanted, staying = with_gang_needs(snapshot, wanted, staying)
     limits = VolumeLimits.of(snapshot, storage, wanted)
     starting = frozenset(node.name for node in snapshot.nodes if awaits_agent(node, snapshot.now))
@@ -185,7 +190,7 @@ def scheduling_input(
         launches=_launch_times(snapshot),
         reservations_at=snapshot.reservations_at,
         without=frozenset(without),
-        closed=frozenset(closed) | starting | _unreachable_nodes(snapshot),
+        closed=frozenset(closed) | starting | _unreachable_nodes(snapshot) | cluster.once(nodes_with_broken_network),
         undeleted=cluster.undeleted,
         protected=held,
         namespaces=snapshot.namespaces,
@@ -209,6 +214,22 @@ def _avoiding_refused_nodes(pod: Pod, retry: Retry) -> Pod:
     The restriction is added to ``volume_terms``. As a node affinity, it would also change the pod's topology spread.
     """
     return replace(pod, volume_terms=tuple((*t, retry.elsewhere) for t in pod.volume_terms or ((),)))
+
+
+def _with_data_off_spot(snapshot: Snapshot, storage: Storage, pods: tuple[Pod, ...]) -> tuple[Pod, ...]:
+    """Let the pods that will put data on their node's disks get spot only if their pool has nothing else.
+
+    A pod's alternative terms are tried in order, so each gets a copy in front that rules spot out.
+    """
+    with_folder = with_lasting_folder(pods, snapshot.workloads)
+    not_spot = Requirement(names.CAPACITY_TYPE, "NotIn", ("spot",))
+    planned = list(pods)
+    for index, pod in enumerate(pods):
+        if (pod.host_folder and pod.key in with_folder) or (pod.claims and storage.gets_local_volume(pod)):
+            terms = pod.volume_terms or ANYWHERE
+            off_spot = tuple((*term, not_spot) for term in terms)
+            planned[index] = replace(pod, volume_terms=off_spot + terms)
+    return tuple(planned)
 
 
 def _tolerating_savings(cluster: ClusterState, pods: tuple[Pod, ...]) -> tuple[Pod, ...]:

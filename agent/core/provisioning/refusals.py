@@ -6,7 +6,7 @@ by each constraint of the pod. If two constraints leave no type only in combinat
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
@@ -15,7 +15,7 @@ from agent.core.provisioning.limits import Usage, unmet_min_values
 from agent.core.provisioning.node_templates import NodeTemplate, node_template, why_unusable
 from agent.core.provisioning.offerings import OF_OFFERINGS, OfferingIndex, lowest, union
 from agent.core.scheduling.input import SchedulingInput
-from agent.core.scheduling.node_affinity import node_affinity
+from agent.core.scheduling.node_affinity import node_affinity, widest
 from agent.core.scheduling.pod_groups import PodGroup
 from agent.core.scheduling.requirements import Requirements, ValueSet
 from agent.core.scheduling.selectors import as_written
@@ -23,13 +23,21 @@ from agent.core.scheduling.taints import describe
 from agent.model import names
 from agent.model.devices import CLASS_RESOURCE
 from agent.model.ec2 import FILE_SYSTEM_PERCENT
-from agent.model.kubernetes import NodePool, Pod
+from agent.model.kubernetes import Node, NodePool, Pod
 from agent.model.labels import DECIDED
 from agent.model.names import PoolName
 from agent.model.quantity import format_amount, format_rounded
 from agent.model.quotas import QUOTA_ERRORS, quota_name
 from agent.model.reasons import Reason, count
-from agent.model.resources import ALLOCATIONS, DEVICES, EPHEMERAL_STORAGE, INSTANCE_STORE, PODS, TOO_MANY_DEVICES
+from agent.model.resources import (
+    ALLOCATIONS,
+    DEVICES,
+    EPHEMERAL_STORAGE,
+    INSTANCE_STORE,
+    PODS,
+    TOO_MANY_DEVICES,
+    Resources,
+)
 
 _TOO_MANY_DEVICES: Final = (
     "with allocationMode All, the largest types would give one claim more than the 32 devices that Kubernetes allows; "
@@ -57,7 +65,7 @@ class _Step(NamedTuple):
     """The index of the resource if the constraint is a request, or else -1."""
 
 
-class Refusals(msgspec.Struct):
+class Refusals(msgspec.Struct, dict=True):
     """Explains, for one decision, why pods get no node and what the user can change."""
 
     inputs: SchedulingInput
@@ -84,8 +92,8 @@ class Refusals(msgspec.Struct):
         if (leaving := self._leaving_host(group.example)) is not None:
             sentence = f"{_volume_text(group, names.HOSTNAME)} is on node {leaving}, which is being removed"
             return (("", Reason("FailedScheduling", f"{sentence}; {volume_advice(group.example)}")),)
-        if absent := self._why_host_absent(group.example):
-            return (("", Reason("FailedScheduling", absent)),)
+        if of_host := self._why_host_absent(group.example) or self._why_host_full(group):
+            return (("", Reason("FailedScheduling", of_host)),)
         refusals = []
         for pool in self.inputs.pools:
             unusable = why_unusable(pool, self.inputs)
@@ -127,6 +135,55 @@ class Refusals(msgspec.Struct):
             f"its volume (PersistentVolumeClaim {claims}) was on node {', '.join(rules[0].values)}, which is gone; to "
             f"give its data up for a new volume: kubectl delete pvc -n {pod.meta.namespace} {claims} and then the pod"
         )
+
+    def _why_host_full(self, group: PodGroup) -> str:
+        """Return the cause and the remedy if the pods are tied to one node that lacks room for them, else ""."""
+        node = self._only_host(group)
+        if node is None or node.name in self.inputs.without or group.rules.repelled_by(node.taints) is not None:
+            return ""
+        there = self._pods_by_node.get(node.name, [])
+        needed = Resources(group.requests.cpu_milli, group.requests.memory_bytes, group.requests.pods)
+        if needed.fits_in(node.allocatable - Resources.total(pod.requests for pod in there)):
+            return ""
+        is_selected = all(wanted.get(names.HOSTNAME).single for wanted in node_affinity(group.example))
+        cause = f"its {'node selector' if is_selected else 'volume'} ties it to node {node.name}"
+        look = f"to see what runs there: kubectl describe node {node.name}"
+        if not needed.fits_in(node.allocatable - Resources.total(pod.requests for pod in there if pod.goes_with_node)):
+            return f"{cause}, which is too small for it; lower its requests; {look}"
+        return (
+            f"{cause}, where other pods take its room; delete one that can run elsewhere, or give this pod a higher "
+            f"PriorityClass than theirs, so that kube-scheduler makes room; {look}"
+        )
+
+    def _only_host(self, group: PodGroup) -> Node | None:
+        """Return the existing node that each of the group's alternatives names, or None if there is no such node."""
+        hosts = dict[str, Node]()
+        for wanted in group.alternatives:
+            named = (
+                self._nodes_by_label.get((key, values.single)) for key, values in wanted if _NAMES_NODE.search(key)
+            )
+            node = next(named, None)
+            if node is None:
+                return None
+            hosts[node.name] = node
+        return next(iter(hosts.values())) if len(hosts) == 1 else None
+
+    @cached_property
+    def _nodes_by_label(self) -> dict[tuple[str, str | None], Node]:
+        """The nodes, by the key and the value of each label that names them."""
+        found = dict[tuple[str, str | None], Node]()
+        for node in filter(None, (pair.node for pair in self.inputs.nodes)):
+            labels = {names.HOSTNAME: node.name, **node.meta.labels}
+            found |= {(key, value): node for key, value in labels.items() if _NAMES_NODE.search(key)}
+        return found
+
+    @cached_property
+    def _pods_by_node(self) -> dict[str | None, list[Pod]]:
+        found = dict[str | None, list[Pod]]()
+        for pod in self.inputs.bound:
+            if not pod.is_finished:
+                found.setdefault(pod.node_name, []).append(pod)
+        return found
 
     def _leaving_host(self, pod: Pod) -> str | None:
         """Return the name of the node that holds the pod's local volume, if that node is being removed.
@@ -285,7 +342,7 @@ def _why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup)
         return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name}: {explain_no_types(offerings, pool.name)}")
     if why := _why_devices_missing(offerings, pool, members, group):
         return Reason("FailedScheduling", f"NodePool {pool.name}: {why}")
-    others = len(group.alternatives) - 1
+    others = len(widest(group.alternatives)) - 1
     also = "; the other alternatives of its node affinity leave none either" if others > 1 else ""
     also = "; the other alternative of its node affinity leaves none either" if others == 1 else also
     sentence = _explain_narrowing(offerings, pool, members, group)
@@ -360,7 +417,7 @@ def _pod_steps(offerings: OfferingIndex, members: int, group: PodGroup) -> Itera
 
     Only the first alternative of its node affinity is used. Each step has the offerings in ``members`` that meet it.
     """
-    for key, values in group.alternatives[0]:
+    for key, values in widest(group.alternatives)[0]:
         yield _Step(_requirement_text(key, values), offerings.select(Requirements({key: values})) & members, key)
     amounts = offerings.vector(group.requests)
     for place, (name, amount) in enumerate(zip(offerings.resources, amounts, strict=True)):
@@ -453,7 +510,7 @@ def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step]
         if offerings.resources[step.resource] == EPHEMERAL_STORAGE:
             more = _storage_advice(offerings, pool, left, amount)
         return f"the most that these have is {most}: ask for less, or {more}"
-    key, values = step.key, group.alternatives[0].get(step.key)
+    key, values = step.key, widest(group.alternatives)[0].get(step.key)
     if key == names.OS and values.single == "windows":
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
@@ -477,7 +534,7 @@ def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step]
     if not required.get(key).intersects(values):
         has = _requirement_text(key, required.get(key))
         return f"the NodePool has {has}; remove {step.text} from the pod, or allow it in the NodePool"
-    if waits := _missing_reservation_text(every, pool, key, group.alternatives[0]):
+    if waits := _missing_reservation_text(every, pool, key, widest(group.alternatives)[0]):
         return waits
     partner = _excluding_requirement(every, pool, every.select(Requirements({key: values})))
     if partner is not None:

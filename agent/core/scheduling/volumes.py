@@ -3,6 +3,7 @@
 Sources: kubernetes.io/docs/concepts/storage/persistent-volumes, .../storage-classes and .../storage-limits.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import product
@@ -25,6 +26,8 @@ ATTACHABLE: Final = "attachable-volumes-"
 INSTANCE_STORE_DRIVER: Final = "lis.csi.aws.com"
 """AWS's CSI driver that makes volumes on an instance's own disks."""
 NO_PROVISIONER: Final = "kubernetes.io/no-provisioner"
+_LOCAL_PROVISIONER: Final = re.compile(r"(?<!cluster\.)local|hostpath|lvm|directpv|zfs\.csi\.openebs|lis\.csi\.aws")
+"""Matches the provisioners of volumes on a node's own disks. Helm charts put "cluster.local/" before any name."""
 Terms = tuple[tuple[Requirement, ...], ...]
 Attached = frozenset[tuple[str, str]]
 """The driver and handle of each volume. A volume that does not exist yet has its claim's key as the handle."""
@@ -135,6 +138,22 @@ class Storage(msgspec.Struct, frozen=True):
         claims = (self.claims[key] for key in {key for pod in pods for key in _claim_keys(pod)} if key in self.claims)
         local = (c for c in claims if (made or not c.volume) and self._provisioner(c) == INSTANCE_STORE_DRIVER)
         return sum(max(1, claim.traits.size_bytes) for claim in local)
+
+    def gets_local_volume(self, pod: Pod) -> bool:
+        """Return whether a claim of the pod will put lasting data on the disks of whichever node the pod gets."""
+        for key in _claim_keys(pod):
+            claim = self.claims.get(key)
+            if claim is None or claim.is_disposable:
+                continue
+            storage_class = self._storage_class(claim)
+            if storage_class is not None and storage_class.is_disposable:
+                continue
+            volume = self.volumes.get(claim.volume)
+            if volume is None and _LOCAL_PROVISIONER.search(self._provisioner(claim)):
+                return True
+            if volume is not None and volume.host_folder and not volume.terms:
+                return True
+        return False
 
     def handle(self, volume: str) -> tuple[str, str] | None:
         """Return the driver and handle of a PersistentVolume, or None if it is unknown or has no driver."""

@@ -1,0 +1,102 @@
+"""A node is a place only once its pod network works, and a pod can be planned beside the network's pod."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import DeleteClaim, InitializeNode, OpenNode, RegisterNode
+from agent.model.constraints import PodAffinityTerm, Requirement
+from agent.model.kubernetes import DaemonSet, Taint, Toleration
+from tests.build import NOW, conditions, meta, pod, pool, snapshot
+from tests.core.rules_disruption_helpers import gone, own, small, world
+
+FLANNEL, CALICO = "kube-flannel-ds", "calico-node"
+
+
+def agent(number=0, **fields):
+    about = meta(f"agent-{number}", namespace="default", labels={"app": "agent"})
+    return pod(cpu="10m", memory="10Mi", meta=about, owner_kind="DaemonSet", owner_uid="network", **fields)
+
+
+def network(name=CALICO, **fields):
+    return (DaemonSet(meta(name, namespace="default", uid="network"), agent(**fields)),)
+
+
+def step_of(new, daemonsets, *, works_elsewhere=True):
+    old = own(1, agent(1, ready=works_elsewhere), network_available=True)
+    actions = decide(world(old, new, daemonsets=daemonsets, disrupt=False)).actions
+    return next(
+        (one for one in actions if isinstance(one, RegisterNode | OpenNode | InitializeNode | DeleteClaim)), None
+    )
+
+
+def joined(*pods, minutes=0, **fields):
+    return own(2, *pods, conditions=conditions("Launched", "Registered", at=NOW - timedelta(minutes=minutes)), **fields)
+
+
+def cordoned(new):
+    about = replace(new.node.meta, annotations={names.STARTING: "true"})
+    return new._replace(node=replace(new.node, meta=about, unschedulable=True))
+
+
+@pytest.mark.parametrize(
+    ("new", "daemonsets", "waits"),
+    [
+        pytest.param(joined(agent()), network(), True, id="unready"),
+        pytest.param(joined(), network(), True, id="not created"),
+        pytest.param(joined(agent(ready=True)), network(), False, id="ready"),
+        pytest.param(joined(agent(ready=True)), network(FLANNEL), True, id="Flannel between crashes"),
+        pytest.param(joined(agent(ready=True), network_available=True), network(FLANNEL), False, id="Flannel is up"),
+        pytest.param(joined(agent()), network("home-made"), False, id="unknown"),
+        pytest.param(joined(), network(node_selector={"network": "old"}), False, id="for other nodes"),
+    ],
+)
+def test_a_ready_node_waits_for_its_network(new, daemonsets, waits):
+    assert isinstance(step_of(new, daemonsets), InitializeNode) != waits
+
+
+def test_a_network_that_is_ready_nowhere_delays_nothing():
+    assert isinstance(step_of(joined(agent()), network(), works_elsewhere=False), InitializeNode)
+
+
+def test_a_node_stays_cordoned_until_its_network_starts_or_it_is_given_up():
+    assert step_of(own(2, conditions=conditions("Launched")), network()).cordon
+    assert step_of(cordoned(joined(agent(), minutes=14)), network()) is None
+    assert isinstance(step_of(cordoned(joined(agent(ready=True), minutes=14)), network()), OpenNode)
+    assert "pod network did not start" in step_of(cordoned(joined(agent(), minutes=15)), network()).reason.message
+
+
+def test_a_node_that_somebody_has_opened_stays_while_pods_run_there():
+    assert isinstance(step_of(joined(agent(), minutes=60), network()), DeleteClaim)
+    assert step_of(joined(agent(), small("web"), minutes=60), network()) is None
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_a_saving_counts_on_an_old_node_only_if_its_network_works(works):
+    other = own(2, agent(2, ready=works), annotations={names.DO_NOT_DISRUPT: "true"})
+    going = gone(own(1, agent(1, ready=True), small("web"), kind="t3.medium"), other, daemonsets=network())
+    assert bool(going) == works
+
+
+def relay(**fields):
+    return pod("relay", affinity=(PodAffinityTerm(names.HOSTNAME, (Requirement("app", "In", ("agent",)),)),), **fields)
+
+
+def test_a_pod_that_needs_a_daemonsets_pod_beside_it_gets_a_node_where_that_will_run():
+    pools = pool("first", weight=9, taints=(Taint("own", "NoSchedule"),)), pool("second", weight=5), pool("third")
+    cluster = snapshot(pods=(relay(tolerations=(Toleration(operator="Exists"),)),), pools=pools)
+
+    def bought(daemonsets):
+        return [launch.draft.pool for launch in decide(replace(cluster, daemonsets=daemonsets)).launches]
+
+    assert bought(network()) == ["second"]
+    assert bought(network(node_selector={names.NODEPOOL: "third"})) == ["third"]
+    assert bought((DaemonSet(meta("agent", namespace="other"), agent()),)) == []
+
+
+def test_such_a_pod_is_not_planned_for_an_old_node_that_lacks_that_pod():
+    assert decide(world(own(1), pods=(relay(),), daemonsets=network())).launches
+    assert not decide(world(own(1, agent()), pods=(relay(),), daemonsets=network())).launches
