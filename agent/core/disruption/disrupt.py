@@ -42,7 +42,7 @@ from agent.core.parts import FaultBarrier
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.marks import KEEPS_NODE, KEEPS_POD, ineffective_mark_warnings
 from agent.core.scheduling.pods import is_active
-from agent.model.actions import CordonNode, DisruptNode, RecordPodEvent, SetFinishing, SetIdle, UndisruptNode
+from agent.model.actions import CordonNode, DisruptNode, EvictPod, RecordPodEvent, SetFinishing, SetIdle, UndisruptNode
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName
 from agent.model.plan import Notice
@@ -73,7 +73,7 @@ class Disruption(msgspec.Struct, frozen=True):
     """The decisions about existing nodes. ``scheduled`` also includes the pods that have to move."""
 
     scheduled: SchedulingResult
-    actions: tuple[DisruptNode | UndisruptNode | SetFinishing | SetIdle | CordonNode, ...] = ()
+    actions: tuple[DisruptNode | UndisruptNode | SetFinishing | SetIdle | CordonNode | EvictPod, ...] = ()
     blocked: tuple[Blocked, ...] = ()
     unconsolidatable: tuple[Blocked, ...] = ()
     """The entries of ``blocked`` for nodes that stay because moving their pods is not worthwhile."""
@@ -123,7 +123,7 @@ def plan_disruption(
         planning.times.append(due)
         if due <= snapshot.now:
             kept += (notice,)
-    marks = list[CordonNode | SetFinishing | SetIdle](cordons)
+    marks = list[CordonNode | EvictPod | SetFinishing | SetIdle](cordons)
     if may_mark:
         marks += parts.run("nodes whose work finishes", (), finishing_actions, planning)
         # A second write to the same node would conflict with the first.

@@ -10,6 +10,7 @@ from agent.core.disruption.holds import HoldKind, holds
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.simulation import held_as_last_target
+from agent.core.disruption.switchover import awaiting_standbys
 from agent.core.lifecycle.places import CAPS
 from agent.core.scheduling.pods import is_active
 from agent.model.reasons import duration
@@ -61,7 +62,7 @@ class Empty(Method):
         sentences = self._explanations(cluster, candidates)
         if not sentences or _has_untried_pod(cluster):
             return
-        awaiting = planning.awaiting()
+        awaiting = planning.awaiting() | awaiting_standbys(cluster)
         limited = _pools_at_a_limit(planning)
         going = list[Candidate]()
         leaving = set(planning.gone)

@@ -1,8 +1,8 @@
 """Cordons nodes that only a PodDisruptionBudget keeps, because some operators open their budget at that sign.
 
 CloudNativePG and Zalando's operator then switch over, Longhorn lets go of a node without data, and Strimzi restarts a
-pod whose eviction was refused. No replacement is bought meanwhile. If the budget opens, the node goes like any other.
-If not, it is uncordoned, and left alone for hours.
+pod whose eviction was refused. Meanwhile only standbys that share the primary's node get another place. If the budget
+opens, the node goes like any other. If not, it is uncordoned, and left alone for hours.
 """
 
 from collections import Counter, defaultdict
@@ -17,11 +17,19 @@ from agent.core.departures import policy_of
 from agent.core.disruption.candidates import Candidate
 from agent.core.disruption.holds import holds, opens_when_asked
 from agent.core.disruption.planning import Planning
-from agent.core.scheduling.pods import budgets_refusing_eviction, is_active
+from agent.core.lifecycle.places import Places
+from agent.core.lifecycle.replicas import replicas_of
+from agent.core.scheduling.pods import (
+    budgets_refusing_eviction,
+    is_active,
+    name_stem,
+    promised_pods,
+    standbys_beside_primary,
+)
 from agent.model import names
-from agent.model.actions import CordonNode
+from agent.model.actions import CordonNode, EvictPod
 from agent.model.kubernetes import Node, NodeClaim
-from agent.model.names import PoolName
+from agent.model.names import ClaimName, PoolName
 from agent.model.reasons import Reason, ReasonCode, duration
 from agent.model.times import parse_time
 
@@ -29,11 +37,11 @@ PATIENCE: Final = timedelta(minutes=10)
 """How long a node stays cordoned."""
 
 
-def switchovers(planning: Planning) -> tuple[tuple[CordonNode, ...], Backoffs]:
+def switchovers(planning: Planning) -> tuple[tuple[CordonNode | EvictPod, ...], Backoffs]:
     """Return the actions that cordon and uncordon nodes, and a back-off for each node that is uncordoned."""
     cluster = planning.cluster
     now = planning.cluster.snapshot.now
-    actions = list[CordonNode]()
+    actions = list[CordonNode | EvictPod]()
     started = Backoffs()
     cordoned = Counter[PoolName | None]()
     in_use = {c.node.name for c in planning.candidates if c.pods}
@@ -45,6 +53,7 @@ def switchovers(planning: Planning) -> tuple[tuple[CordonNode, ...], Backoffs]:
             continue
         if now < since + PATIENCE and node.unschedulable and not cluster.snapshot.approvals.paused:
             planning.times.append(since + PATIENCE)
+            actions += _standby_evictions(planning, claim, node)
             continue
         kind = backoffs.BackoffKind.SWITCHOVER
         before = backoffs.last(cluster.snapshot, kind, claim.name)
@@ -52,7 +61,8 @@ def switchovers(planning: Planning) -> tuple[tuple[CordonNode, ...], Backoffs]:
         if before is None or before.ended_at != since:
             sentence = (
                 f"node {node.name} was cordoned at {since:%H:%M} UTC so that an operator could move its pods, but had "
-                f"to stay; that is tried again at {backoffs.next_end(now, kind, before):%Y-%m-%d %H:%M} UTC"
+                f"to stay; that is tried again at {backoffs.next_end(now, kind, before):%Y-%m-%d %H:%M} UTC, "
+                "or after `joinery resume`"
             )
             reason = Reason(kind.code, sentence)
             before = started[claim.name] = backoffs.after_failure(cluster, kind, before, reason, failed_at=since)
@@ -68,6 +78,33 @@ def switchovers(planning: Planning) -> tuple[tuple[CordonNode, ...], Backoffs]:
             is_switching |= bool(candidate.pods)
             actions.append(_cordon(cluster, candidate, why))
     return tuple(actions), backoffs.keyed(backoffs.BackoffKind.SWITCHOVER, started)
+
+
+def _standby_evictions(planning: Planning, claim: NodeClaim, node: Node) -> list[EvictPod]:
+    """Return the eviction of one standby that shares its primary's node, once it has a place and all members serve."""
+    cluster = planning.cluster
+    for pod in filter(is_active, standbys_beside_primary(cluster, node)):
+        replicas = replicas_of(cluster, pod.owner_uid)
+        place = Places.of(cluster, planning.result).ready.get(pod.key)
+        if place is not None and place.name != node.name and replicas.ready >= replicas.size:
+            reason = Reason("Switchover", f"pod {pod.key} leaves node {node.name}, so that its primary can switch over")
+            return [EvictPod(reason, target(pod.meta), node.name, claim.name)]
+    return []
+
+
+def awaiting_standbys(cluster: ClusterState) -> set[ClaimName]:
+    """Return the claims that were launched for a standby during a switchover that is still going on.
+
+    Their nodes look unneeded from the standby's end until its operator creates it again.
+    """
+    found = set[ClaimName]()
+    for _, node, since in _cordoned_nodes(cluster):
+        stems = {name_stem(pod.key) for pod in cluster.pods_on.get(node.name, ()) if not pod.goes_with_node}
+        for claim in cluster.snapshot.claims if stems else ():
+            is_newer = claim.meta.created_at is not None and claim.meta.created_at >= since
+            if is_newer and any(name_stem(key) in stems for key in promised_pods(claim)):
+                found.add(claim.name)
+    return found
 
 
 def _cordoned_nodes(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Node, datetime]]:

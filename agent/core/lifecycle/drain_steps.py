@@ -123,8 +123,14 @@ def _wait_of_database(cluster: ClusterState, drain: Drain, pod: Pod) -> Wait | N
     if departure.is_reclaimed or departure.is_hurried or departure.is_ordered:
         return None
     successor = cluster.once(replicas.starting_successor)
-    if successor is None or not replicas.is_single_database(cluster, pod):
+    unplanned = cluster.once(replicas.unplanned_successors)
+    if not (successor or unplanned) or not replicas.is_single_database(cluster, pod):
         return None
+    if successor is None:
+        # Both might be planned for the same room, and the database would then be down for a whole boot.
+        return Wait(
+            f"pod {pod.key} stays until the pods that have just moved have their nodes", min(unplanned.values())
+        )
     # ``halted_moves`` reports a long wait.
     return Wait(f"pod {pod.key} stays until the moved pod {successor.key} is ready")
 
@@ -282,6 +288,8 @@ def holds_up_no_other(cluster: ClusterState, claim: NodeClaim, *, of_repairs: bo
     if drain is None:
         return claim.node_name in cluster.kept
     if not drain.moving:
+        if not of_repairs and drain.node.name in cluster.once(replicas.unplanned_successors):
+            return False  # the next node would go without a replacement, for room that is about to be taken
         return bool(drain.work or load_balancers.wait_of(cluster, drain) or wait_as_way_back(cluster, drain))
     if not all(_is_protected(cluster, pod) or _wait_of_only_replica(cluster, drain, pod) for pod in drain.moving):
         return False

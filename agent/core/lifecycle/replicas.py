@@ -121,6 +121,15 @@ class Replicas(msgspec.Struct, dict=True):
         return self.uncreated_successors > 0 or self.unready_successor is not None
 
     @cached_property
+    def has_unplanned_successor(self) -> bool:
+        """Whether a successor will take room that looks free: it is not created, or not yet tried by the scheduler."""
+        if not self.unrestored:
+            return False
+        if self.uncreated_successors and self.active == len(self.pods):
+            return True  # until the evicted pod has ended, plans keep room for that
+        return any(pod.node_name is None and not pod.unschedulable and self.is_successor(pod) for pod in self.pods)
+
+    @cached_property
     def shortage(self) -> str:
         """Why no pod of the workload should begin to move, or "" if one may."""
         if self.unready_successor is not None:
@@ -247,6 +256,24 @@ def starting_successor(cluster: ClusterState) -> Pod | None:
             if claim is None or not claim.is_true("Drifted"):
                 return pod
     return None
+
+
+def unplanned_successors(cluster: ClusterState) -> dict[str, datetime]:
+    """Return until when successors are waited for whose room looks free, by the node that a single replica has left.
+
+    The key of other workloads is "". The wait has an end, because the successor may never come.
+    """
+    stored = cluster.snapshot.stored
+    found = dict[str, datetime]()
+    for owner, (since, period_end) in stored.moved.items():
+        replicas = replicas_of(cluster, owner)
+        if not replicas.has_unplanned_successor:
+            continue
+        # A move that has halted keeps its period open.
+        until = min(period_end, last_change(replicas, since) + patience(cluster)) if replicas.pods else period_end
+        if cluster.snapshot.now < until:
+            found[stored.served.get(owner, Served()).node] = until
+    return found
 
 
 def is_broken_member(pod: Pod) -> bool:

@@ -17,7 +17,7 @@ from agent.core.scheduling.selector_index import SelectorIndex, index_of
 from agent.core.scheduling.taints import tolerates
 from agent.model import names
 from agent.model.durations import readable_duration
-from agent.model.kubernetes import NodeClaim, Pod, PodDisruptionBudget, Taint
+from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, Taint
 from agent.model.names import PodKey
 from agent.model.plan import Snapshot
 
@@ -129,7 +129,7 @@ def is_reschedulable(pod: Pod) -> bool:
 
 
 def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
-    """Return the pods on leaving nodes that need room elsewhere before they are evicted.
+    """Return the pods that need room elsewhere before they are evicted, for a drain or a switchover.
 
     Pods that will never be evicted are left out, since their room would stay empty: protected pods, pods whose budget
     never allows an eviction, and pods with several budgets, which the Eviction API refuses.
@@ -138,7 +138,28 @@ def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
     nodes = (*map(cluster.node_of, leaving), *cluster.replaced())
     drained = (node for node in nodes if node is not None and node.name not in cluster.kept)
     on = (pod for node in drained for pod in cluster.pods_on.get(node.name, ()))
-    return tuple(pod for pod in on if is_reschedulable(pod) and needs_place(cluster, pod))
+    moving = [pod for pod in on if is_reschedulable(pod) and needs_place(cluster, pod)]
+    for node in cluster.snapshot.nodes:
+        moving += standbys_beside_primary(cluster, node)
+    return tuple(moving)
+
+
+def standbys_beside_primary(cluster: ClusterState, node: Node) -> list[Pod]:
+    """Return the pods that must leave a node which Joinery has cordoned for a switchover. Other nodes have none.
+
+    CloudNativePG switches over only when no standby shares the primary's node. A primary is known by its closed
+    PodDisruptionBudget, and a standby by having the same owner and no closed budget.
+    """
+    if not node.unschedulable or names.CORDONED_AT not in node.meta.annotations:
+        return []
+    claim = cluster.claim_of(node.name)
+    if claim is None or claim.is_leaving:
+        return []  # its drain moves all pods
+    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if not (pod.is_finished or pod.goes_with_node)]
+    primaries = [pod for pod in pods if is_active(pod) and budgets_refusing_eviction(cluster, pod)]
+    owners = {pod.owner_uid for pod in primaries if pod.owner_kind not in {"ReplicaSet", "Job"}}
+    # One that is ending still needs its room, because an operator creates it again only when it has ended.
+    return [pod for pod in pods if pod.owner_uid in owners and pod not in primaries and needs_place(cluster, pod)]
 
 
 def _stays_after_all(cluster: ClusterState, claim: NodeClaim) -> bool:

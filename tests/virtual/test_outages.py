@@ -1,0 +1,167 @@
+"""A drift costs databases and single replicas no more than their own start, and the chat hears the truth about data."""
+
+import pytest
+
+from agent.model import names
+from tests.chat import Chat
+from tests.virtual import workloads
+from tests.virtual.drift_helpers import nodes, roll
+from tests.virtual.failures import Kubelets, pods_of
+from tests.virtual.kept_nodes_helpers import put_volume
+from tests.virtual.kubernetes import NODES, PODS, path_of
+from tests.virtual.land import condition, is_ready
+from tests.virtual.told_helpers import Watched, world_with
+from tests.virtual.websites import APPS, Website
+from tests.virtual.workloads import Deployment
+from tests.virtual.world import World
+
+DEFAULT = "/api/v1/namespaces/default"
+
+
+@pytest.fixture
+def world():
+    with World(1, listenAddress="none") as running:
+        running.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "0s"})
+        Kubelets(running)
+        running.start("one")
+        yield running
+
+
+def keep_running(world, name, template):
+    """Create the pod again whenever it has ended, as a StatefulSet or an operator does."""
+
+    def reconcile():
+        if world.cluster.get(f"{DEFAULT}/pods/{name}") is None:
+            world.cluster.put(f"{DEFAULT}/pods/{name}", template.pod())
+
+    world.land.controllers.append(reconcile)
+    world.land.soon()
+
+
+def drift(world, seconds=1200):
+    """Let all nodes drift. Return the most pods that were down at once, and those that had to wait for a node."""
+    old, wanted = nodes(world), len(world.cluster.items(PODS))
+    most_down, pending = 0, set()
+    roll(world, 1)
+    for _ in range(seconds):
+        world.run(1)
+        serving = [
+            pod for pod in world.cluster.items(PODS) if is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
+        ]
+        most_down = max(most_down, wanted - len(serving))
+        pending.update(world.pending())
+    assert old.isdisjoint(nodes(world))
+    return most_down, pending
+
+
+def test_single_databases_drift_in_turn(world):
+    world.pool(disruption={"consolidateAfter": "10m"})
+    for name in ("orders", "sessions", "queue"):
+        uid = world.cluster.put(f"{APPS}/statefulsets/{name}", {"metadata": {}, "spec": {}})["metadata"]["uid"]
+        slow = {workloads.START_SECONDS: "40"}
+        keep_running(
+            world, f"{name}-0", Deployment(name, cpu="1500m", owner="StatefulSet", owner_uid=uid, annotations=slow)
+        )
+        world.run(200)
+
+    assert drift(world) == (1, set())
+
+
+@pytest.mark.parametrize("standbys", [1, 2])
+def test_standbys_leave_their_primarys_node_first_for_room_that_is_ready(world, standbys):
+    for role, least in (("primary", 1), ("standby", standbys - 1)):
+        spec = {"selector": {"matchLabels": {"role": role}}, "minAvailable": least}
+        world.cluster.put(
+            f"/apis/policy/v1/namespaces/default/poddisruptionbudgets/{role}", {"metadata": {}, "spec": spec}
+        )
+    template = Deployment("pg", cpu="500m", memory="1Gi", owner="Cluster", labels={"role": "standby"})
+    template.annotations[workloads.STOP_SECONDS] = "25"
+    for number in range(1 + standbys):
+        keep_running(world, f"pg-{number}", template)
+    world.run(200)
+
+    def give(pod, role):
+        world.cluster.change(path_of(PODS, pod), {"metadata": {"labels": {"role": role}}})
+
+    def switch_over():
+        primary, *others = sorted(pods_of(world, "pg"), key=lambda pod: pod["metadata"]["labels"]["role"])
+        node = primary["spec"]["nodeName"]
+        is_alone = all(is_ready(pod) and pod["spec"]["nodeName"] != node for pod in others)
+        if is_alone and world.cluster.get(f"/{NODES}/{node}")["spec"].get("unschedulable"):
+            give(primary, "standby")
+            give(others[0], "primary")
+
+    give(pods_of(world, "pg")[0], "primary")
+    world.land.controllers.append(switch_over)
+    world.run(60)
+    assert len(nodes(world)) == 1
+
+    assert drift(world) == (1, set())
+
+
+def test_a_site_serves_and_deploys_while_new_nodes_get_no_network(world):
+    agent = Deployment(
+        "calico", cpu="0", memory="0", owner="DaemonSet", extra={"tolerations": [{"operator": "Exists"}]}
+    )
+    made = world.cluster.put(f"{APPS}/daemonsets/calico-node", {"metadata": {}, "spec": {"template": agent.pod()}})
+    agent.owner_uid = made["metadata"]["uid"]
+    has_network, can_start = {}, True
+
+    def start_agents():
+        for node in sorted(world.cluster.objects[NODES].keys() - has_network.keys()):
+            has_network[node] = can_start
+            pod = agent.pod() | {"status": {"phase": "Running", "conditions": [condition("Ready", str(can_start))]}}
+            pod["spec"]["nodeName"] = node
+            world.cluster.put(f"{DEFAULT}/pods/calico-{node}", pod)
+
+    world.land.controllers.append(start_agents)
+    world.land.has_image = lambda _, node: has_network[node]
+    site = Website(world)
+    world.run(300)
+    old, began, can_start = nodes(world), world.fibers.now, False
+    roll(world, 1)
+    world.run(800)
+    site.deploy()
+    world.run(300)
+
+    assert site.fewest_since(began) == 1
+    assert [pod["metadata"]["labels"][names.POD_TEMPLATE_HASH] for pod in site.pods()] == ["rev1"]
+    assert nodes(world) == old
+    assert any(key.startswith("join/") for key in world.processes[-1].journal.last()[1].holds.backoffs)
+    can_start = True
+    world.until(lambda: old.isdisjoint(nodes(world)), 1800, 30)
+    assert is_ready(site.pods()[0])
+
+
+def test_data_that_ec2_takes_is_posted_as_lost_and_gets_no_all_clear(tmp_path):
+    with Chat() as chat, world_with(chat, tmp_path) as world:
+        world.template(requirements=[{"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}])
+        watched = Watched(world)
+        put_volume(world, watched.instance.id)
+        watched.wait(5)
+        world.cloud.take_back(watched.instance)
+        watched.wait(15)
+        approvals = "/api/v1/namespaces/joinery-system/configmaps/joinery-approvals"
+        world.cluster.change(approvals, {"data": {"backoffs": None}})  # as `joinery resume` does
+        watched.wait(7)
+
+        warning, loss = chat.lines
+        assert warning.startswith("data is on a spot instance")
+        assert loss.startswith(f"the data on node {watched.instance.id} is lost")
+        assert "DataLost" not in str(watched.reporting.published()[2].trouble)
+
+
+def test_a_retained_volume_keeps_its_node_with_a_warning_until_it_is_deleted(tmp_path):
+    with Chat() as chat, world_with(chat, tmp_path) as world:
+        watched, volume = Watched(world), "/api/v1/persistentvolumes/disk"
+        claim = put_volume(world, watched.instance.id)
+        world.cluster.change(volume, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
+        world.land.deploy("web", 0)
+        world.cluster.remove(claim)
+        watched.wait(16)
+
+        assert watched.instance.alive
+        assert ["kubectl delete pv disk  # lets" in line for line in chat.lines] == [True]
+        world.cluster.remove(volume)
+        watched.wait(3)
+        assert not watched.instance.alive
