@@ -22,7 +22,6 @@ metadata:
   name: spot
 spec:
   template:
-    metadata:
     spec:
       nodeClassRef: {group: karpenter.k8s.aws, kind: EC2NodeClass, name: al2023}
       expireAfter: 720h

@@ -1,7 +1,9 @@
 """Joinery accepts every YAML example of the manual, and the examples do what their pages say."""
 
 import json
+import re
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -61,6 +63,18 @@ def test_every_yaml_example_is_accepted(page: Page) -> None:
 )
 def test_a_mistake_in_an_example_would_be_noticed(example: str) -> None:
     assert complaints(example)
+
+
+def test_no_pool_buys_spot_without_saying_so() -> None:
+    files = [file.read_text() for file in (Path(__file__).parents[2] / "examples").glob("*.yaml")]
+    shown = [text for page in pages() for text in page.blocks("yaml")]
+    documents = [document for text in files + shown for document in text.split("\n---")]
+    # Requirements that are pasted into a pool take the place of those that it had.
+    pools = [
+        text for text in documents if re.search(r"\nkind: NodePool\n|# In the NodePool.*requirements:", text, re.DOTALL)
+    ]
+    assert pools
+    assert [text for text in pools if "karpenter.sh/capacity-type" not in text] == []
 
 
 def test_every_class_that_is_shown_whole_reserves_memory() -> None:

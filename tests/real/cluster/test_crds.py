@@ -6,9 +6,11 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from agent.manifests import load_documents, parse_node_class, parse_node_pool
 from agent.manifests.schema import CRDS
+from tests.docs.pages import pages
 from tests.manifests.cases import CASES, CLAIM, CLASS, MISTAKEN, POOL, Case, changed
 from tests.real.cluster.access import Json
 from tests.real.cluster.controlplane import ControlPlane
@@ -67,6 +69,20 @@ def test_a_sound_example_is_accepted_and_stored_as_it_is_read(cluster: ControlPl
         else:
             node_class = parse_node_class(stored)
             assert (node_class.faults, node_class.spec) == ((), parse_node_class(document.obj).spec)
+
+
+def test_every_example_passes_a_server_side_apply(cluster: ControlPlane) -> None:
+    """Flux always applies that way, which refuses a null that kubectl would drop."""
+    files = [file.read_text() for file in (ROOT / "examples").glob("*.yaml")]
+    shown = [text for page in pages() for text in page.blocks("yaml")]
+    documents = (document for text in files + shown for document in yaml.safe_load_all(text))
+    served = {"apps/v1", "karpenter.sh/v1", "karpenter.k8s.aws/v1"}
+    examples = [one for one in documents if isinstance(one, dict) and one.get("apiVersion") in served]
+    renamed = "\n".join(json.dumps(named(one, f"example-{number}")) for number, one in enumerate(examples))
+
+    said = cluster.kubectl("apply", "--server-side", "--dry-run=server", "-f", "-", stdin=renamed)
+
+    assert said.count("serverside-applied") == len(examples) > 10
 
 
 def test_the_broken_example_is_refused(cluster: ControlPlane) -> None:
