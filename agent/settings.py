@@ -151,7 +151,8 @@ class Settings(Written):
     """How long a pod that has just moved is not moved again for a saving. 0 lets it move at once."""
     hand_over: Flag = False
     """Whether the only pod of a Deployment keeps serving until its successor is ready. This edits the pod, so run
-    `joinery install` after a change: it grants the right to patch pods, or takes it back."""
+    `joinery install` after a change: it grants the right to patch pods, or takes it back. A new installation turns it
+    on, from Kubernetes 1.30 on."""
     hand_over_seconds: Annotated[Whole, Between(0, 86_400)] = 600
     """How long a drain waits for a pod's successor to become ready. After that the move halts, which is trouble. 0
     evicts all pods at once."""

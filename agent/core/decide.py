@@ -21,7 +21,7 @@ from agent.core.disruption.deleted_claims import (
 )
 from agent.core.disruption.disrupt import Disruption, plan_disruption
 from agent.core.disruption.holds import Hold, lasting_hold
-from agent.core.disruption.large_savings import oversized_since, peaks_since
+from agent.core.disruption.large_savings import waste_by_pool
 from agent.core.disruption.recent_moves import evicted_requests, failed_moves, moves_past_replacements, recent_moves
 from agent.core.failing_pods import recent_evictions
 from agent.core.health import UNHEALTHY
@@ -31,6 +31,7 @@ from agent.core.lifecycle import (
     dead_nodes,
     earlier_clusters,
     fixed_drains,
+    hand_over,
     launch_backoff,
     load_balancers,
     node_pools,
@@ -133,6 +134,7 @@ def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
             *parts.run("target groups", (), target_registration.target_group_changes, cluster),
             *parts.run("protected mode", (), node_pools.protect, cluster, memory.join_failures, joined),
             *parts.run("deleted pools", (), unblock_pool_deletions, cluster),
+            *parts.run("cancelled hand-overs", (), hand_over.cancellations, cluster),
             *events,
             *parts.run("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
         ),
@@ -233,8 +235,7 @@ def _report(
         unconsolidatable=disrupted.unconsolidatable,
         unused_images=baking.unused_images,
         placed=unbound.waiting,
-        oversized=parts.run("oversized nodes", seen.memory.oversized, cluster.once, oversized_since),
-        peaks=parts.run("peaks", seen.memory.peaks, cluster.once, peaks_since),
+        waste=parts.run("waste", seen.memory.waste, cluster.once, waste_by_pool),
         kubelet_evictions=parts.run("evictions by kubelets", {}, recent_evictions, seen),
         evicted=evicted,
         holds=stored_state.unwritten(seen.approvals.holds, held),

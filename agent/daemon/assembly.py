@@ -70,6 +70,7 @@ BUFFERS_SECONDS = 15.0
 FACTS_SECONDS = 300.0
 WORKERS_SECONDS = 10.0
 TOKEN_SECONDS = 60.0
+RIGHTS_SECONDS = 60.0
 TEMPLATES_SECONDS = 600.0
 IDENTITY_SECONDS = 600.0
 INTERRUPTIONS_SECONDS = 30.0
@@ -163,6 +164,7 @@ class Daemon:
                 baking=self.bakery.view,
                 fixed_instances=lambda: fixed_instances(self.chores.workers, self.market.catalogue()),
                 target_groups=self.targets.view if actor is not None else lambda: None,
+                may_patch_pods=self.chores.may_patch_pods,
             ),
             actor=actor,
             machines=self.machines,
@@ -255,6 +257,8 @@ class Daemon:
         self.jobs.every(BUFFERS_SECONDS, "buffers", lambda: self._wake_if(self.buffers.refresh()))
         self.jobs.every(CLASSES_SECONDS, "classes", self._resolve_classes)
         self.jobs.every(BAKING_SECONDS, "baking", lambda: self._wake_if(self.bakery.refresh()))
+        if self.settings.hand_over:
+            self.jobs.every(RIGHTS_SECONDS, "rights", self.chores.review_rights)
         if (health := self.admission_health) is not None:
             self.jobs.every(PROBE_SECONDS, "sts", lambda: health.probe(self.wakeup))
             self.jobs.every(

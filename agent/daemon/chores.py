@@ -23,6 +23,7 @@ from agent.join.published import Surroundings, TokenPolicy
 from agent.join.rotation import LOCK_NAME, TokenRotation
 from agent.join.workers import Worker, cluster_tags, read_workers
 from agent.kube import paths
+from agent.kube.access import is_allowed
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.kube.identity import CredentialFiles, IdentityError, renew
@@ -36,7 +37,7 @@ from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 from agent.report.fleet import Trouble
-from agent.report.trouble import credential_not_renewed, token_not_renewed
+from agent.report.trouble import credential_not_renewed, hand_over_denied, token_not_renewed
 from agent.settings import Settings
 
 log = structlog.get_logger(__name__)
@@ -91,16 +92,34 @@ class Chores:
         self._token_error = ""
         self._credential_error = ""
         self._workers_error = ""
+        self._patch_denials = 0
+        """How often in a row the API server has denied the right to patch pods."""
         self._fixed_nodes = set[tuple[str, str]]()
         """The UID and readiness of each fixed node when ``follow_workers`` last read their instances."""
         self.workers: tuple[Worker, ...] = ()
 
     def troubles(self) -> Iterator[Trouble]:
-        """Yield a problem report if the last renewal of the bootstrap token failed, and likewise for our credential."""
+        """Yield a trouble for a failed renewal of the bootstrap token or our credential, and for a missing right."""
+        if not self.may_patch_pods():
+            yield hand_over_denied()
         if self._token_error:
             yield token_not_renewed(self._token_error)
         if self._credential_error:
             yield credential_not_renewed(self._credential_error)
+
+    def may_patch_pods(self) -> bool:
+        """Return False once that right has been denied twice. An API server that is starting may deny anything."""
+        return self._patch_denials <= 1
+
+    def review_rights(self) -> bool:
+        """Ask for the right to patch pods, which handOver needs, and return whether the daemon has it."""
+        try:
+            is_granted = is_allowed(self._api, "patch", "pods")
+        except KubeError as error:
+            log.warning("rights.unreadable", error=str(error))
+            return False
+        self._patch_denials = 0 if is_granted else self._patch_denials + 1
+        return is_granted
 
     def read_cluster_tags(self, session: AwsSession) -> bool:
         """Read the cluster's own machines with the cloud controller's tag, and return whether that worked."""

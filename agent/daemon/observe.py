@@ -48,6 +48,7 @@ class Observer:
     baking: Callable[[], Baking | None] = field(default=lambda: None)
     fixed_instances: Callable[[], dict[str, FixedInstance]] = dict
     target_groups: Callable[[], dict[str, TargetGroup] | None] = field(default=lambda: None)
+    may_patch_pods: Callable[[], bool] = field(default=lambda: True)
 
     def snapshot(self, now: datetime, seed: str, memory: Memory) -> Snapshot:
         """Return the current snapshot. Its ``provision`` is set only if enough is known to buy nodes.
@@ -84,6 +85,7 @@ class Observer:
             busy=self.busy(),
             approvals=next(iter(self.cache.items("approvals")), Approvals()),
             memory=memory,
+            may_patch_pods=self.may_patch_pods(),
         )
         # Of these kinds, the daemon knows more than the cache has.
         known: dict[Kind, tuple[Any, ...]] = {

@@ -12,14 +12,13 @@ from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
-from agent import wire
 from agent.aws.errors import AwsError, mapped
 from agent.aws.session import AwsSession
 from agent.core.cluster import ClusterState
 from agent.core.decide import decide
 from agent.core.lifecycle.draining import patience
 from agent.core.lifecycle.halted_moves import halted_moves
-from agent.core.lifecycle.hand_over import is_released
+from agent.core.lifecycle.hand_over import cancellations
 from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.drain import evict
@@ -30,7 +29,7 @@ from agent.kube.times import utc_now
 from agent.manifests.cluster.kinds import CLASSES, REQUESTS, Kind
 from agent.manifests.cluster.snapshots import build_snapshot
 from agent.model import names
-from agent.model.actions import Action, BeginTermination, CordonNode, EvictPod, RelabelNode
+from agent.model.actions import Action, BeginTermination, CordonNode, EvictPod, RelabelNode, ReturnPod
 from agent.model.kubernetes import Node
 from agent.model.plan import Approvals, FixedInstance, Snapshot
 
@@ -109,10 +108,10 @@ class Replacing:
             labels[names.EXCLUDE_FROM_LOAD_BALANCERS] = None
         annotations = dict.fromkeys((names.CORDONED_AT, names.EXCLUDED_AT))
         self._patch_node(node.name, {"unschedulable": None}, labels=labels, annotations=annotations)
-        pages = self._api.pages(paths.pods(), {"fieldSelector": f"spec.nodeName={node.name}"})
-        for pod in filter(is_released, (pod for page in pages for pod in wire.pods(page))):
-            body = {"metadata": {"labels": {names.POD_TEMPLATE_HASH: pod.released_from.rpartition("-")[2]}}}
-            self._api.merge_patch(paths.pods(pod.meta.namespace, pod.meta.name), body)
+        # The daemon would do the same, but it may be down.
+        for action in cancellations(ClusterState.of(self._current_snapshot(None))):
+            if isinstance(action, ReturnPod) and action.node == node.name:
+                self._api.merge_patch(paths.pods(action.pod.namespace, action.pod.name), {"metadata": action.metadata})
 
     def _patch_node(self, name: str, spec: object = None, **metadata: object) -> None:
         self._api.merge_patch(paths.nodes(name), {"metadata": metadata, "spec": spec or {}})

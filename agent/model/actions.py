@@ -317,11 +317,21 @@ class HandOverPod(Act, frozen=True, gc=False, omit_defaults=True, tag="handOverP
 
 
 class ReturnPod(Act, frozen=True, gc=False, omit_defaults=True, tag="returnPod"):
-    """Give a released pod back to its ReplicaSet, whose quota allows no successor beside it."""
+    """Give a released pod back to its ReplicaSet, because its node stays or a quota allows no successor beside it."""
 
     pod: Target
     node: NodeName
     template_hash: str
+    may_retry: bool = False
+    """Whether its next move may be a hand-over again."""
+
+    @property
+    def metadata(self) -> dict[str, object]:
+        """The merge patch of the pod's metadata. A ReplicaSet adopts a pod that has its label."""
+        changes: dict[str, object] = {"labels": {names.POD_TEMPLATE_HASH: self.template_hash}}
+        if self.may_retry:
+            changes["annotations"] = {names.HANDED_OVER: None}
+        return changes
 
 
 class SetTargetGroups(Act, frozen=True, gc=False, omit_defaults=True, tag="setTargetGroups"):

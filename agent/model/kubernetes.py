@@ -183,6 +183,8 @@ class Pod(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The name and the memory limit in bytes of the container whose limit is highest, if that exceeds the requests."""
     empty_dir: str = ""
     """For a pod of a StatefulSet or ReplicaSet: the name of an emptyDir volume that seems to hold its data."""
+    sign_of_store: str = ""
+    """What suggests that it is a database, a cache or a broker, such as "port 6379". Empty: nothing does."""
 
     @property
     def key(self) -> PodKey:
@@ -503,6 +505,10 @@ class Service(LabelSelection, frozen=True, gc=False, omit_defaults=True):
     """Whether it has the port at which the API server calls webhooks by default, and no node port."""
     is_load_balancer: bool = False
     """Whether a controller fills a load balancer for it, which leaves out nodes with the exclusion label."""
+    is_only_for_metrics: bool = False
+    """Whether it exists only to be scraped, so that a gap costs no more than a sample."""
+    store_port: int = 0
+    """Its first port that is usual for a database, a cache or a broker. Zero: it has none."""
 
 
 class Workload(LabelSelection, frozen=True, gc=False, omit_defaults=True):
@@ -516,6 +522,8 @@ class Workload(LabelSelection, frozen=True, gc=False, omit_defaults=True):
     """Whether a Deployment's strategy allows one more pod than its replicas."""
     is_over_quota: bool = False
     """Whether a ResourceQuota has refused a ReplicaSet's last pod."""
+    claims: tuple[str, ...] = ()
+    """The PersistentVolumeClaims that its pod template names."""
 
 
 class Namespace(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -161,6 +161,22 @@ class StoredState(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """By the same UIDs. If one is missing, as after version 0.4, all pods that its controller wants are expected."""
 
 
+class Waste(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """What a pool pays for nodes that are kept from a saving."""
+
+    measured_at: datetime
+    since: datetime
+    per_hour: int
+    """The average of the last days, in nano-dollars."""
+    large_at: datetime
+    """When it was last large."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that caused it then, the worst first. Empty: it has not been large."""
+    is_told: bool = False
+    is_from_jobs: bool = False
+    """Whether Jobs use these nodes at times."""
+
+
 class Memory(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """What the process remembers between cycles to save effort. Losing it costs efficiency, never correctness."""
 
@@ -206,11 +222,11 @@ class Memory(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     kubelet_evictions: dict[str, KubeletEviction] = {}
     """By the pod's UID: the evictions of the last hours."""
     oversized: dict[str, datetime] | None = None
-    """By name: since when each node has been far too large for its pods. None before the first decision."""
     peaks: dict[str, datetime] = {}
-    """By name: since when each of the ``oversized`` nodes has been well used again."""
+    """Both are stored in snapshots of version 0.5, and are replaced by ``waste``."""
     folder_nodes: dict[str, str] = {}
     """By ``namespace/name`` of a single replica with hostPath data: the fixed node on which it last ran."""
+    waste: dict[PoolName, Waste] = {}
 
 
 class Lesson(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -333,6 +349,10 @@ class Snapshot(msgspec.Struct, frozen=True, omit_defaults=True):
     """By ``offering_key``: the region's prices of what runs, in nano-dollars per hour, whatever the classes allow."""
     prices_of: str = ""
     """The other region whose prices stand in, because this one's are not known. Empty: they are its own."""
+    stopped_workloads: tuple[Workload, ...] = ()
+    """The Deployments and StatefulSets that are scaled to zero."""
+    may_patch_pods: bool = True
+    """False if the API server denies the daemon this right, without which no pod is handed over."""
 
     @property
     def settings(self) -> DecisionSettings:

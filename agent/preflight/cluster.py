@@ -3,11 +3,10 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-import msgspec
-
 from agent.core.lifecycle.pod_network import PLUGINS
 from agent.join.workers import MOST_CLASS_TAGS, cluster_tags
 from agent.kube import paths
+from agent.kube.access import is_allowed
 from agent.kube.errors import Denied, NotFound
 from agent.kube.identity import parse_token_claims
 from agent.kube.install import karpenter_running, serves_admission_policies
@@ -22,8 +21,6 @@ from agent.preflight.site import Site
 from agent.preflight.wording import classes
 from agent.report.leading import START, no_leader_since
 
-_REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-
 _AUTOSCALER: Final = (
     "app=cluster-autoscaler",
     "k8s-app=cluster-autoscaler",
@@ -31,14 +28,6 @@ _AUTOSCALER: Final = (
 )
 
 _SOON_SECONDS = 3 * 3600
-
-
-class _Allowed(msgspec.Struct):
-    allowed: bool = False
-
-
-class _Review(msgspec.Struct):
-    status: _Allowed
 
 
 def check_api_server(site: Site) -> Iterator[Finding]:
@@ -87,7 +76,7 @@ def check_rbac(site: Site) -> Iterator[Finding]:
         for rule in grant.rules:
             for resource, verb, name in _expand_rule(rule):
                 asked += 1
-                if not _is_allowed(site, grant.namespace, rule.group, (resource, verb, name)):
+                if not is_allowed(site.api, verb, resource, group=rule.group, namespace=grant.namespace, name=name):
                     where = f" in {grant.namespace}" if grant.namespace else ""
                     refused.append(f"{verb} {resource}{where} ({rule.reason})")
     if refused:
@@ -117,29 +106,6 @@ def check_secrets_policy(site: Site) -> Iterator[Finding]:
 def _expand_rule(rule: Rule) -> Iterable[tuple[str, str, str]]:
     """Return each (resource, verb, object name) that a rule allows. An empty name stands for all objects."""
     return ((r, v, n) for r in rule.resources for v in rule.verbs for n in (rule.names or ("",)))
-
-
-def _is_allowed(site: Site, namespace: str, group: str, asked: tuple[str, str, str]) -> bool:
-    """Return whether the API server grants the daemon's identity a permission.
-
-    ``asked`` is the permission, as (resource, verb, object name).
-    """
-    resource, verb, name = asked
-    resource, _, subresource = resource.partition("/")
-    attributes = {
-        "namespace": namespace,
-        "group": group,
-        "resource": resource,
-        "subresource": subresource,
-        "verb": verb,
-        "name": name,
-    }
-    body = {
-        "apiVersion": "authorization.k8s.io/v1",
-        "kind": "SelfSubjectAccessReview",
-        "spec": {"resourceAttributes": {k: v for k, v in attributes.items() if v}},
-    }
-    return msgspec.json.decode(site.api.create(_REVIEWS, body), type=_Review).status.allowed
 
 
 def check_daemon(site: Site) -> Iterator[Finding]:

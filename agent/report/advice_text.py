@@ -8,11 +8,13 @@ from typing import Final
 import msgspec
 
 from agent.aws.extras import REGION_FACTORS, Extras
+from agent.core.cluster import ClusterState
 from agent.core.disruption.assumed_memory import ASSUMED_BYTES
 from agent.core.forecast.fixed_nodes import Cause
 from agent.core.forecast.safe_places import MIB, certain_zone, zone_of
 from agent.core.forecast.savings import OPEN_HOURS
 from agent.core.forecast.unrequested import above_request, request_no_memory, use_more_memory, without_memory_request
+from agent.core.lifecycle import hand_over
 from agent.core.provisioning.pool_fit import may_run_in
 from agent.core.scheduling.pods import is_reschedulable
 from agent.manifests.yaml_text import dumped
@@ -198,7 +200,8 @@ def _what_remains(report: Report, step: Step) -> str:
     text = count(left, "worker") + f" in {len(zones)} zones" * (len(zones) > 1)
     text += " remains." if left == 1 else " remain."
     moving = (pod for pod in snapshot.pods if pod.node_name in found.nodes and is_reschedulable(pod))
-    owners = {pod.owner_uid for pod in moving} & snapshot.workloads.keys()
+    cluster = ClusterState.of(snapshot)
+    owners = {pod.owner_uid for pod in moving if not hand_over.is_possible(cluster, pod)} & snapshot.workloads.keys()
     if single := sum(snapshot.workloads[owner].replicas == 1 for owner in owners):
         text += f" {count(single, 'single replica')} may be down while {'it moves' if single == 1 else 'they move'}."
     return text

@@ -13,6 +13,7 @@ from agent.core.lifecycle.only_replicas import stays_in_savings
 from agent.core.scheduling.offerings import price_of
 from agent.model import names
 from agent.model.actions import DisruptNode
+from agent.model.kubernetes import Pod
 from agent.model.plan import Snapshot
 from agent.model.reasons import count
 from agent.report.advice_text import monthly
@@ -34,6 +35,8 @@ class KeptNode(msgspec.Struct, frozen=True):
     pods: tuple[str, ...]
     could_hand_over: bool
     """Whether the setting handOver would let one of the pods move."""
+    lacks_annotation: bool = False
+    """Whether only its age keeps a saving from handing one of the pods over."""
 
 
 class Kept(msgspec.Struct, frozen=True):
@@ -73,8 +76,16 @@ def _held_nodes(cluster: ClusterState) -> list[KeptNode]:
         if pods := [pod for pod in cluster.pods_on.get(node.name, ()) if stays_in_savings(cluster, pod, pool)]:
             could_hand_over = any(hand_over.lacks_only_setting(cluster, pod) for pod in pods)
             keys = tuple(sorted(pod.key for pod in pods))
-            held.append(KeptNode(node.name, pool.name, price_of(cluster, claim), keys, could_hand_over))
+            lacks_annotation = any(_is_only_too_old(cluster, pod) for pod in pods)
+            held.append(
+                KeptNode(node.name, pool.name, price_of(cluster, claim), keys, could_hand_over, lacks_annotation)
+            )
     return sorted(held, key=lambda one: (-one.price_nano_usd, one.node))
+
+
+def _is_only_too_old(cluster: ClusterState, pod: Pod) -> bool:
+    is_stateless = hand_over.can_run_twice(cluster, pod) and not hand_over.sign_of_data(cluster, pod)
+    return is_stateless and bool(hand_over.why_not_for_saving(cluster, pod))
 
 
 def _removed(future: Forecast) -> set[str]:
@@ -87,22 +98,24 @@ def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
     if not kept.nodes:
         return []
     shown = kept.nodes if is_verbose else kept.nodes[:_MOST_SHOWN]
-    setting = "set handOver: true, " * any(one.could_hand_over for one in kept.nodes)
+    extra = monthly(dollars(kept.saving))
+    found = [f"You pay {extra} a month more because single replicas keep {count(len(kept.nodes), 'node')}."]
+    for one in shown:
+        pods = ", ".join(one.pods) if is_verbose else first_and_count(one.pods)
+        found.append(f"  {one.node} ({monthly(dollars(one.price_nano_usd))} a month): {pods}")
+    if len(shown) < len(kept.nodes):
+        found.append(f"  and {len(kept.nodes) - len(shown)} more")
+
+    for_hand_over = list[str]()
+    if any(one.could_hand_over for one in kept.nodes):
+        for_hand_over.append("set handOver: true")
+    if any(one.lacks_annotation for one in kept.nodes):
+        for_hand_over.append(f'annotate pods that keep no data {names.HAND_OVER}: "true"')
+    remedies = filter(None, ("add a replica", " and ".join(for_hand_over)))
     pools = " ".join(sorted({one.pool for one in kept.nodes}))
-    return [
-        (
-            f"You pay {monthly(dollars(kept.saving))} a month more because single replicas keep "
-            f"{count(len(kept.nodes), 'node')}. A move would take them down."
-        ),
-        *(
-            f"  {one.node} ({monthly(dollars(one.price_nano_usd))} a month): "
-            + (", ".join(one.pods) if is_verbose else first_and_count(one.pods))
-            for one in shown
-        ),
-        *[f"  and {len(kept.nodes) - len(shown)} more"] * (len(shown) < len(kept.nodes)),
-        f"To save that, add a replica, {setting}or accept the downtime:",
-        f"  kubectl annotate nodepool {pools} {names.ALLOW_DOWNTIME}=true",
-    ]
+    found.append(f"To save that, {', '.join(remedies)}, or accept the downtime:")
+    found.append(f"  kubectl annotate nodepool {pools} {names.ALLOW_DOWNTIME}=true")
+    return found
 
 
 def document(kept: Kept) -> Json:

@@ -11,6 +11,7 @@ import msgspec
 from agent.aws.shipped import PriceTable, shipped_catalog
 from agent.core.cluster import ClusterState, waits_for
 from agent.core.disruption.budgets import UNLIMITED, BudgetUse, next_change
+from agent.core.disruption.candidates import finishing_reason
 from agent.core.disruption.holds import HoldKind
 from agent.core.lifecycle.hand_over import is_released
 from agent.core.lifecycle.startup import FIRST_POD, startup
@@ -120,7 +121,7 @@ def _fleet_nodes(cluster: ClusterState, plan: Plan, prices: Prices) -> Iterator[
     held |= {str(p.node_name): f"pod {p.key} has been handed over" for p in cluster.snapshot.pods if is_released(p)}
     noticed = {n.name: n.reason.message for n in plan.notices if n.kind == "Node"}
     held |= noticed
-    finishing = {node.name for node in cluster.snapshot.nodes if node.has_taint(names.FINISHING_TAINT)}
+    finishing = {node.name for node in cluster.snapshot.nodes if finishing_reason(node)}
     for one in reversed(plan.blocked):
         # That a node in use is not cheaper elsewhere, or has just been used, is the usual state.
         is_usual = one.reason == "Underutilized" or one.kind == HoldKind.CONSOLIDATE_AFTER
@@ -227,7 +228,7 @@ def _phase(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> tuple[
         return "NotReady", None
     if names.BOOKED_FOR in claim.meta.annotations:
         return "Booked", _condition_time(claim, "Initialized")
-    is_closed = node.unschedulable or node.has_taint(names.FINISHING_TAINT)
+    is_closed = node.unschedulable or finishing_reason(node)
     return ("Cordoned", None) if is_closed else ("Ready", _condition_time(claim, "Initialized"))
 
 

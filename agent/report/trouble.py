@@ -188,6 +188,16 @@ def credential_not_renewed(error: str) -> Trouble:
     return Trouble("Daemon", "credential", "CredentialNotRenewed", message, title=title)
 
 
+def hand_over_denied() -> Trouble:
+    """Return the trouble that handOver is set, but the daemon lacks its right."""
+    title = "handOver is on, but the daemon may not patch pods"
+    message = (
+        f"{title}; so savings move no single replica, and other moves interrupt it; before Kubernetes 1.30, set "
+        "handOver: false; from 1.30 on, grant the right: joinery install"
+    )
+    return Trouble("Daemon", "rights", "HandOverDenied", message, title=title)
+
+
 def prices_unreadable(kind: str, error: str, instead: str, *, is_denied: bool) -> Trouble:
     """Return the trouble that on-demand or spot prices cannot be read. Only a missing right needs somebody."""
     title = f"{kind} prices cannot be read"
@@ -240,7 +250,11 @@ def _notice_troubles(cluster: ClusterState, plan: Plan, nodes: Iterable[FleetNod
     """Yield a trouble for each notice, but only one for a pool's nodes that are kept from a saving or a replacement."""
     kept = dict[tuple[str, bool], dict[str, str]]()
     for notice in plan.notices:
-        if notice.reason.code == "NodeKept" and (cause := notice.reason.quoted) is not None:
+        cause = notice.reason.quoted if notice.reason.code == "NodeKept" else None
+        if cause is not None and notice.kind == "NodePool":
+            topic = f"saving/{notice.name}"
+            yield Trouble(notice.kind, notice.name, "NodeKept", notice.reason.message, cause.message, topic=topic)
+        elif cause is not None:
             key = pool_of(cluster, notice.name), policy_of(cause.code).is_saving
             kept.setdefault(key, {})[notice.name] = cause.message
         elif notice.reason.code not in _SHOWN_ELSEWHERE:

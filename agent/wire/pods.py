@@ -27,6 +27,7 @@ from agent.wire.requests import (
     why_waiting,
 )
 from agent.wire.storage import HostPath
+from agent.wire.stores import sign_of_store
 
 _EVERY_ADDRESS = frozenset({None, "", "0.0.0.0", "::"})  # noqa: S104 - what a manifest may say, not what is bound to
 _UNPLACED = frozenset({"Unschedulable", "Schedulable", "Undetermined"})
@@ -178,10 +179,9 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
         """
         if not any(c.ports for c in self._all_containers()):
             return ()
-        sidecars = (c for c in self.init_containers or () if c.restart_policy == "Always")
         found = {
             HostPort(number, port.protocol or "TCP", "" if port.host_ip in _EVERY_ADDRESS else port.host_ip or "")
-            for container in (*sidecars, *(self.containers or ()))
+            for container in self.lasting_containers()
             for port in container.ports or ()
             if (number := port.host_port or (self.host_network and port.container_port) or 0)
         }
@@ -227,6 +227,11 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
     def pulls_from_ecr(self) -> bool:
         """Return whether the pod has an image from ECR and no secret to pull it with."""
         return not self.image_pull_secrets and any(names.is_ecr_image(c.image or "") for c in self._all_containers())
+
+    def lasting_containers(self) -> tuple[Container, ...]:
+        """Return the sidecars and the containers, which run for as long as the pod."""
+        sidecars = (c for c in self.init_containers or () if c.restart_policy == "Always")
+        return (*sidecars, *(self.containers or ()))
 
     def _all_containers(self) -> tuple[Container, ...]:
         return (*(self.init_containers or ()), *(self.containers or ()))
@@ -312,6 +317,7 @@ def pod_model(wire: WirePod) -> Pod:
         requests=requests,
         memory_limit=spec.memory_limit(requests.memory_bytes),
         empty_dir=spec.empty_dir(owner.kind) if owner is not None else "",
+        sign_of_store=sign_of_store(spec.lasting_containers()),
         phase=status.phase or "Pending",
         node_name=NodeName(spec.node_name) if spec.node_name else None,
         nominated_node=NodeName(status.nominated_node_name) if status.nominated_node_name else None,

@@ -566,6 +566,7 @@ NOT_HANDED_OVER = {
     "depends on other pods": {"pod": web("a", anti_affinity=(PodAffinityTerm(names.ZONE, WEB),))},
     "on other pods": {"pod": web("a", spread=(TopologySpread(names.ZONE, 1, WEB),))},
     "is annotated": {"pod": annotated(web("a"), **{names.HAND_OVER: "false"})},
+    "may not patch pods": {"may_patch_pods": False},
     "by pod-template-hash": {"services": (replace(SERVICE, selector=BY_HASH),)},
 }
 
@@ -638,6 +639,36 @@ def test_a_released_pod_that_its_replica_set_no_longer_wants_is_deleted_with_its
     [action] = done(single(replace(released(), termination_grace_seconds=45), workloads=scaled))
     assert (type(action), action.grace_seconds) == (a.DeletePod, 45)
     assert done(single(released(), workloads={})) == []  # nothing is known of its owners
+
+
+STAYING = {"old": running(OLD), "nodes": (node(OLD, taints=()), node(NEW, taints=()))}
+
+
+def test_a_released_pod_whose_node_stays_goes_back_and_may_be_handed_over_again():
+    [action] = done(single(released(), **STAYING))
+    assert action.metadata == {"labels": {names.POD_TEMPLATE_HASH: "abc"}, "annotations": {names.HANDED_OVER: None}}
+
+
+@pytest.mark.parametrize("fields", [{}, STAYING], ids=["draining", "staying"])
+def test_a_released_pod_outlives_its_replica_set_until_another_release_serves(fields):
+    later = replace(workloads(1)["uid-web-abc"], meta=meta("web-def", namespace="default"))
+    rolling = {"uid-web": workloads(1)["uid-web"], "uid-web-def": later}
+    for ready, expected in ((None, []), (0, [a.DeletePod])):
+        successor = web("b", NEW, ready=ready, owner_uid="uid-web-def")
+        assert kinds_of(single(released(), successor, workloads=rolling, **fields)) == expected
+
+
+def test_a_store_is_handed_over_for_a_drift_but_never_for_a_saving():
+    store = web("a", created=0, sign_of_store="port 6379")
+    frugal = annotated(pool(consolidate_after_seconds=None), **{names.ALLOW_DOWNTIME: "true"})
+    saving = {"old": going(OLD, "Underutilized"), "pools": (frugal,)}
+    assert kinds_of(single(store)) == kinds_of(single(web("a"), **saving)) == [a.HandOverPod]
+    assert kinds_of(single(store, **saving)) == [a.EvictPod]
+
+
+def test_a_pod_that_comes_of_age_during_a_saving_is_still_handed_over():
+    found = single(web("a", created=LONG_AGO + 60), old=going(OLD, "Underutilized"), seconds=120)
+    assert kinds_of(found) == [a.HandOverPod]
 
 
 @pytest.mark.parametrize("why", NOTICES)

@@ -13,7 +13,7 @@ from agent.report.fleet import Fleet, needs_attention
 from agent.report.webhook import Webhook
 from tests.build import NOW, meta
 from tests.chat import Chat
-from tests.core.rules_disruption_helpers import ANY, OLD, guard, own, running, small, world
+from tests.core.rules_disruption_helpers import ANY, guard, own, running, small, world
 from tests.report.fleets import drawn
 
 DAY = timedelta(days=1)
@@ -89,10 +89,9 @@ def test_work_that_ends_by_itself_needs_nobody():
 
 
 def peak(*pods, kind="t3.xlarge", days=2.1, **fields):
-    """Return a cluster with a node for each pod. Those that are oversized have been so for that long."""
-    nodes = [own(number, pod, kind=kind) for number, pod in enumerate(pods, 1)]
-    oversized = dict.fromkeys(decide(world(*nodes, **fields)).memory.oversized, NOW - days * DAY)
-    return world(*nodes, memory=Memory(oversized=oversized), **fields)
+    """Return a cluster with a node for each pod, on which that has run for so long."""
+    old = (replace(pod, started_at=NOW - days * DAY) for pod in pods)
+    return world(*(own(number, pod, kind=kind) for number, pod in enumerate(old, 1)), **fields)
 
 
 def test_a_large_saving_is_one_message_with_its_price_and_one_all_clear():
@@ -103,7 +102,7 @@ def test_a_large_saving_is_one_message_with_its_price_and_one_all_clear():
             for minute in range(first, first + 10):
                 hook.post_new(Fleet(at=NOW + timedelta(minutes=minute), trouble=troubles))
 
-    title = "NodePool workers keeps 2 nodes that it hardly uses, for $304 a month"
+    title = "NodePool workers wastes about $228 a month on 2 nodes"  # two t3.medium would do
     assert [line.partition("\n")[0] for line in chat.lines] == [title, f"Over after 20m: {title}"]
 
 
@@ -112,31 +111,45 @@ def test_a_large_saving_is_one_message_with_its_price_and_one_all_clear():
     [
         peak(debug(), days=1.9),
         peak(debug(), kind="t3.large"),
+        peak(debug(1), debug(2), kind="t3.medium"),
         peak(running("debug", cpu="3", owner_kind="")),
         peak(debug(), pools=(replace(ANY, consolidation_policy="WhenEmpty"),)),
         peak(debug(), pools=(replace(ANY, budgets=(Budget(nodes="0"),)),)),
     ],
-    ids=["not yet", "small", "well used", "policy", "budget"],
+    ids=["not yet", "small", "two nodes", "well used", "policy", "budget"],
 )
 def test_no_other_kept_saving_is_told(seen):
     assert told(peak(debug())) != []
     assert told(seen) == []
 
 
-@pytest.mark.parametrize(("peak_hours", "told_on_day"), [(1, 2), (6, 3), (13, None)])
-def test_a_daily_peak_only_puts_the_warning_off(peak_hours, told_on_day):
-    memory, days = Memory(oversized={}), []
+def test_the_waste_of_small_nodes_adds_up():
+    [trouble] = told(peak(*map(debug, range(4)), kind="t3.medium"))
+    assert trouble.title == "NodePool workers wastes about $76 a month on 2 nodes"
+
+
+def warnings_by_hour(pods_at):
+    memory, found = Memory(), []
     for hour in range(5 * 24):
-        load = [running("batch", cpu="3")] * (hour % 24 < peak_hours)
-        seen = world(own(1, debug(), *load, kind="t3.xlarge"), memory=memory, now=NOW + timedelta(hours=hour))
-        plan = decide(seen)
+        plan = decide(world(own(1, *pods_at(hour), kind="t3.xlarge"), memory=memory, now=NOW + timedelta(hours=hour)))
         memory = plan.memory
-        days += [hour // 24 for notice in plan.notices if notice.reason.code == "NodeKept"]
-    assert min(days, default=None) == told_on_day
+        found.append("".join(notice.reason.message for notice in plan.notices if notice.kind == "NodePool"))
+    return found
 
 
-def test_the_two_days_begin_with_the_oldest_pod_after_a_restart():
-    one = own(1, debug(started_at=OLD), kind="t3.xlarge")
+@pytest.mark.parametrize(("peak_hours", "told_at"), [(1, 49), (12, 60), (18, 120)])
+def test_a_daily_peak_ends_no_warning_and_counts_as_no_waste(peak_hours, told_at):
+    found = warnings_by_hour(lambda hour: [debug(), *[running("web", cpu="3")] * (hour % 24 < peak_hours)])
+    assert [hour for hour, warning in enumerate(found) if warning] == list(range(told_at, 120))
 
-    assert decide(world(one, memory=Memory(oversized={}))).memory.oversized == {one.node.name: NOW}
-    assert decide(world(one)).memory.oversized == {one.node.name: OLD}
+
+@pytest.mark.parametrize(("later", "last_hour"), [([small("a")], 71), ([debug(), running("web", cpu="3")], 90)])
+def test_the_warning_ends_with_its_cause_or_once_the_node_stays_in_use(later, last_hour):
+    found = warnings_by_hour(lambda hour: [debug()] if hour < 72 else later)
+    assert max(hour for hour, warning in enumerate(found) if warning) == last_hour
+
+
+def test_a_pool_for_jobs_is_the_first_remedy_where_jobs_use_the_node():
+    runner = running("runner", cpu="2", restart_policy="Never")
+    last = warnings_by_hour(lambda hour: [debug(), *[runner] * (hour % 24 == 10)])[-1]
+    assert last.split("; ")[1] == "to prevent that, give Jobs and CI runners a tainted NodePool of their own"

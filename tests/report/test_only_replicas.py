@@ -11,14 +11,14 @@ SERVICE = Service(meta("db", namespace="default"), "Service", (Requirement("app"
 
 def kept(memory: str, *services: Service) -> Kept:
     about = meta("db-0", namespace="default", labels={"app": "db"})
-    database = running("db-0", memory=memory, meta=about, owner_kind="StatefulSet", owner_uid="db")
+    database = running("db-0", memory=memory, meta=about, owner_uid="db")
     return kept_by_only_replicas(world(own(1, database, kind="t3.xlarge"), services=services))
 
 
 def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() -> None:
     found = kept("2Gi", SERVICE)
     assert lines(found) == [
-        "You pay $114 a month more because single replicas keep 1 node. A move would take them down.",
+        "You pay $114 a month more because single replicas keep 1 node.",
         f"  {found.nodes[0].node} ($152 a month): default/db-0",
         "To save that, add a replica, or accept the downtime:",
         "  kubectl annotate nodepool workers joinery.sh/allow-downtime=true",

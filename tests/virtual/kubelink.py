@@ -69,7 +69,7 @@ class Pool:
         def execute(effect: str) -> Plain:
             prepared = self._record.before_kube(method, where) if method != "GET" else None
             answer = self._cluster.answer(method, path, body, bearer)
-            if method != "GET":
+            if method != "GET" and resource != "selfsubjectaccessreviews":
                 self._record.after_kube(self._line.process, (action, name, effect), prepared, answer)
             return Plain(answer)
 

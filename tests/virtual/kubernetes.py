@@ -63,6 +63,7 @@ class Cluster:
         self.watchers: list[Callable[[str, str, Json], None]] = []
         self.webhooks: list[Callable[[Json], None]] = []
         """Each is called with a pod whose eviction is asked for, and may raise ``Refused``."""
+        self.may_patch_pods = True
         self.events: list[Json] = []
         self._uids = 0
 
@@ -136,6 +137,8 @@ class Cluster:
     def _answer(self, method: str, path: str, params: dict[str, str], wanted: Any, bearer: str) -> Answer:
         if path.endswith("/selfsubjectreviews"):
             return self._review(bearer)
+        if path.endswith("/selfsubjectaccessreviews"):
+            return self._review_access(wanted["spec"]["resourceAttributes"])
         where = parsed(path)
         if method == "GET":
             return self._read(where, params)
@@ -152,6 +155,11 @@ class Cluster:
         groups = ["system:bootstrappers", "system:bootstrappers:joinery"]
         user = {"username": f"system:bootstrap:{token_id}", "groups": groups}
         return 201, msgspec.json.encode({"status": {"userInfo": user}})
+
+    def _review_access(self, asked: Json) -> Answer:
+        """Answer as the request itself would be authorised, which happens before its object is looked for."""
+        code, _ = self.answer(asked["verb"].upper(), f"/api/v1/namespaces/default/{asked['resource']}/none", b"{}")
+        return 201, msgspec.json.encode({"status": {"allowed": code != 403}})
 
     def _read(self, where: Where, params: dict[str, str]) -> Answer:
         if where.name:
@@ -177,6 +185,8 @@ class Cluster:
         return 201, msgspec.json.encode(self._create(named, wanted))
 
     def _write(self, where: Where, method: str, wanted: Any) -> Answer:
+        if where.collection == PODS and not where.subresource and not self.may_patch_pods:
+            raise Refused(403, "Forbidden", 'cannot patch resource "pods"')
         old = self._found(where)
         if isinstance(wanted, list):
             return 200, msgspec.json.encode(self._operations(where, old, wanted))

@@ -195,6 +195,8 @@ class Process:
         self.spawn(lambda: self._job(60.0, self._tend_token), "token")
         self.spawn(lambda: self._job(60.0, self._read_buffers), "buffers")
         self.spawn(lambda: self._job(600.0, self.chores.list_templates), "templates")
+        if self.world.settings.hand_over:
+            self.spawn(lambda: self._every(self._review_rights), "rights")
         if self.world.settings.bake_images or self.world.images.builders:
             self.spawn(lambda: self._job(20.0, lambda: self.bakery.refresh() and self._look_soon()), "baking")
         self.spawn(lambda: self._every(self._read_targets), "targets")
@@ -272,7 +274,12 @@ class Process:
         if self.targets.refresh():
             self.wakeup()
         has_none = self.synced and not self.targets.view()
-        return 8 * TARGETS_SECONDS if has_none else TARGETS_SECONDS
+        return max(8 * TARGETS_SECONDS, self.world.chore_seconds) if has_none else TARGETS_SECONDS
+
+    def _review_rights(self) -> float:
+        """The first denial is checked again soon, as the daemon does after any job that fails."""
+        is_settled = self.chores.review_rights() or not self.chores.may_patch_pods()
+        return max(60.0, self.world.idle_seconds) if is_settled else 5.0
 
     def _tend_token(self) -> None:
         self.chores.tend_token(self.rotation, self.leadership.leading)
@@ -292,7 +299,7 @@ class Process:
         self._sleep(1.0)
         while True:
             job()
-            self._sleep(seconds)
+            self._sleep(seconds if job == self._hear_bookmarks else max(seconds, self.world.chore_seconds))
 
     def _wake(self) -> None:
         self.wakeup()
@@ -361,6 +368,7 @@ class Process:
             drafts=self.actor.drafts,
             baking=self.bakery.view,
             target_groups=self.targets.view,
+            may_patch_pods=self.chores.may_patch_pods,
         )
         return Loop(
             observer=observer,

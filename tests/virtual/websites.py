@@ -117,6 +117,14 @@ class Website:
             self._resize(new, wanted)
         available = {one.hash: min(one.replicas, sum(map(is_ready, self._pods_of(one)))) for one in (*old, new)}
         spare = sum(available.values()) - (self.replicas - self.replicas // 4)
+        # Old replicas that are not available go first, the oldest first, if the rest could still be enough.
+        removable = sum(one.replicas for one in old) + available[new.hash] - (self.replicas - self.replicas // 4)
+        for one in old:
+            unavailable = min(max(removable, 0), one.replicas - available[one.hash])
+            if unavailable:
+                removable -= unavailable
+                self._resize(one, one.replicas - unavailable)
+                self._soon()
         for one in old:
             fewer = min(max(spare, 0), available[one.hash])
             spare -= fewer

@@ -160,6 +160,8 @@ class World:
         """A wait of the daemon's that is longer than ten seconds lasts at least so long, which saves cycles."""
         self.listing_seconds = 0.0
         """The least time between two listings of instances that nothing calls for."""
+        self.chore_seconds = 0.0
+        """The least time between two runs of a chore that no decision waits for, such as the token's check."""
         self.random = random.Random(seed)
         # A longer Lease than the default, because its renewals would be most of what a long run does.
         about: dict[str, Any] = {"clusterName": "team", "region": REGION, "leaseDurationSeconds": 60}

@@ -9,6 +9,7 @@ import msgspec
 
 from agent.core import departures
 from agent.core.cluster import ClusterState
+from agent.core.provisioning.job_nodes import is_for_jobs
 from agent.core.scheduling.gangs import gang_name, running_gangs
 from agent.core.scheduling.must_finish import came_too_late, has_run_long, must_finish
 from agent.core.scheduling.offerings import price_of
@@ -83,7 +84,9 @@ def _start_timestamp(pod: Pod) -> float:
 
 
 def finishing_reason(node: Node) -> ReasonCode:
-    """Return the value of the node's taint ``joinery.sh/finishing``, or the empty string if it has none."""
+    """Return why the node goes once its work has finished, by its taint, or "" if it does not."""
+    if is_for_jobs(node):
+        return ""  # it takes further Jobs
     return next((taint.value or "Unknown" for taint in node.taints if taint.key == names.FINISHING_TAINT), "")
 
 

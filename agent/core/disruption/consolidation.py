@@ -24,6 +24,7 @@ from agent.core.disruption.savings import LEAST_SAVING, Command, Replacement, Sa
 from agent.model import names
 from agent.model.kubernetes import NodePool
 from agent.model.names import PoolName
+from agent.model.resources import Resources
 
 POLICIES: Final = frozenset({"WhenEmptyOrUnderutilized", "Balanced"})
 DEAR: Final = 0.1
@@ -176,6 +177,12 @@ class Consolidation(ABC):
                     most = saving
                     best = nodes[:size]
         return most, best
+
+
+def has_few_servers(candidate: Candidate) -> bool:
+    """Return whether the pods that run for ever need at most a quarter of the node."""
+    servers = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy == "Always")
+    return Resources.total([servers] * 4).fits_in(candidate.node.allocatable)
 
 
 def _without_like_for_like(going: Sequence[Candidate], replacement: Replacement) -> list[Candidate]:

@@ -14,14 +14,22 @@ from agent.core.disruption.closing import Closed
 from agent.core.disruption.drift import Drifted
 from agent.core.disruption.emptiness import Empty
 from agent.core.disruption.expiration import Expired
-from agent.core.disruption.holds import OF_THE_POOL, HoldKind, hold_deadline, holds, opens_when_asked
+from agent.core.disruption.holds import (
+    OF_THE_POOL,
+    HoldKind,
+    hold_deadline,
+    holds,
+    opens_when_asked,
+)
 from agent.core.disruption.interruption import Maintenance, Rebalance
+from agent.core.disruption.job_taints import nodes_for_jobs
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.simulation import SCARCE
 from agent.core.disruption.static import Static
 from agent.core.disruption.underutilization import Underutilized
 from agent.core.lifecycle.delays import may_never_end, when_finished
+from agent.core.provisioning.job_nodes import JOBS, is_for_jobs
 from agent.core.scheduling.node_fit import fits
 from agent.model import names
 from agent.model.actions import SetFinishing
@@ -45,12 +53,13 @@ WAITING: Final[tuple[Method, ...]] = (
 def finishing_actions(planning: Planning) -> tuple[SetFinishing, ...]:
     """Return the actions that set or remove the finishing taint.
 
-    The taint keeps new pods off a node that will be disrupted once its pods have finished. Also updates
-    ``planning.blocked`` to say which pods each tainted node waits for.
+    The taint keeps new pods off a node that will be disrupted once its pods have finished, and servers off a node
+    that runs only Jobs. Also updates ``planning.blocked`` to say which pods each tainted node waits for.
     """
     cluster = planning.cluster
     wanted = {} if cluster.snapshot.approvals.paused else _nodes_to_taint(planning)
     _report_work(planning, wanted.values())
+    for_jobs = set() if cluster.snapshot.approvals.paused else nodes_for_jobs(planning)
     actions = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
@@ -61,6 +70,13 @@ def finishing_actions(planning: Planning) -> tuple[SetFinishing, ...]:
             if candidate.unfinished and not _is_tainted_for(node, code):
                 reason = Reason(code, f"node {node.name} takes no new pods, and {when_finished(candidate.unfinished)}")
                 actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), code))
+        elif claim.name in for_jobs:
+            if not is_for_jobs(node):
+                reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
+                actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), JOBS))
+        elif is_for_jobs(node):
+            reason = Reason("StatusChanged", f"node {node.name} takes new pods again")
+            actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), ""))
         elif finishing_reason(node):
             reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
             actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), ""))

@@ -13,17 +13,18 @@ from agent.core.departures import REASONS, policy_of
 from agent.core.disruption.candidates import Candidate
 from agent.core.disruption.emptiness import Empty
 from agent.core.disruption.holds import Hold, HoldKind, held_by_annotation, holds, lasting_hold
-from agent.core.disruption.large_savings import oversized_since, peaks_since, requested_share
+from agent.core.disruption.large_savings import kept_nodes, waste_by_pool
 from agent.core.disruption.planning import Planning
 from agent.core.disruption.underutilization import Underutilized
+from agent.core.lifecycle import hand_over
 from agent.core.lifecycle.delays import KEPT_TOO_LONG, kept_notice, may_never_end
 from agent.core.lifecycle.halted_moves import halted_moves
 from agent.core.lifecycle.replicas import replicas_of
 from agent.core.scheduling.pods import budgets_of, pods_of_budget
 from agent.model import names
 from agent.model.kubernetes import Pod
-from agent.model.plan import Notice
-from agent.model.reasons import Blocked, Reason, ReasonCode
+from agent.model.plan import Notice, Waste
+from agent.model.reasons import Blocked, Reason, ReasonCode, count
 from agent.model.resources import Resources
 from agent.model.times import HOURS_PER_MONTH
 
@@ -38,6 +39,7 @@ STALLED_AFTER: Final = timedelta(minutes=45)
 """A drift or an expiry that only a person can continue is told after this long, which is within the hour."""
 _STARTS_WITHIN: Final = timedelta(minutes=30)
 """A pod that is not ready, and younger than this, may yet open the budget or end the shortage of its workload."""
+_MOST_NAMED: Final = 5
 _DEAD_AFTER: Final = timedelta(minutes=3)
 """A node that is not ready for this long is not just rebooting."""
 
@@ -47,7 +49,7 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
 
     A node that is annotated do-not-disrupt is kept on purpose, and gets none. Some reasons are told at once, and a
     drift after ``STALLED_AFTER`` if only a person can continue it. The warnings that are not urgent quote their
-    cause, and reports join them into one message for each pool.
+    cause, and reports join them into one message for each pool. A pool's waste gets one warning too.
     """
     cluster = planning.cluster
     by_node = dict[str, list[Blocked]]()
@@ -60,8 +62,11 @@ def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
         if sentence:
             yield Notice("Node", name, Reason("NodeKept", sentence), uid=candidate.node.meta.uid)
         elif name not in planning.gone and not _is_told_or_meant(cluster, candidate):
-            found = (find(cluster, candidate, blocked) for find in (_kept_for_long, _stalled, _large_saving))
+            found = (find(cluster, candidate, blocked) for find in (_kept_for_long, _stalled))
             yield from islice(filter(None, found), 1)
+    for waste in cluster.once(waste_by_pool).values():
+        if waste.is_told and (kept := kept_nodes(cluster, waste)):
+            yield _waste_notice(cluster, waste, kept)
 
 
 def _is_told_or_meant(cluster: ClusterState, candidate: Candidate) -> bool:
@@ -134,20 +139,24 @@ def _pods_of_halted_moves(cluster: ClusterState) -> set[str]:
     return {notice.uid for _, notice in halted_moves(cluster)}
 
 
-def _large_saving(cluster: ClusterState, candidate: Candidate, _blocked: Sequence[Blocked]) -> Notice | None:
-    """Return a warning if the node has been far too large for days, and a hold prevents the saving; else None."""
-    since, reason = cluster.once(oversized_since).get(candidate.node.name), Underutilized.reason
-    if since is None or cluster.snapshot.now - since < KEPT_TOO_LONG or not Underutilized().why(cluster, candidate):
-        return None
-    always = (one for one in candidate.pool.budgets if one.schedule is None and reason in (one.reasons or (reason,)))
-    is_closed = any(one.nodes in {"0", "0%"} for one in always)
-    causes = [hold for hold in holds(cluster, candidate, reason) if not hold.passes]
-    if not causes or any(one.kind in _MEANT for one in causes) or is_closed:
-        return None
-    price, share = candidate.price * HOURS_PER_MONTH / 1e9, requested_share(cluster, candidate.node)
-    use = "needed only at peaks" if candidate.node.name in cluster.once(peaks_since) else f"only {share:.0%} requested"
-    state = f"costs ${price:,.0f} a month and is {use}"
-    return _notice(cluster, candidate, state, causes[0].of(candidate.node.name, reason))
+def _waste_notice(cluster: ClusterState, waste: Waste, kept: Sequence[tuple[Candidate, Hold]]) -> Notice:
+    """Return the warning of a pool's waste: its sum, how to prevent it, and what keeps the worst node."""
+    worst, hold = kept[0]
+    pool = worst.pool
+    dollars = waste.per_hour * HOURS_PER_MONTH / 1e9
+    title = f"NodePool {pool.name} wastes about ${dollars:,.0f} a month on {count(len(kept), 'node')}"
+    clauses = [title]
+    if waste.is_from_jobs:
+        clauses.append("to prevent that, give Jobs and CI runners a tainted NodePool of their own")
+    elif any(hand_over.lacks_only_setting(cluster, pod) for pod in worst.pods):
+        clauses.append("to prevent that from Kubernetes 1.30 on, turn on the setting handOver")
+    cause = _with_way_out(cluster, worst, hold.of(worst.node.name, Underutilized.reason))
+    clauses.append(f"node {worst.node.name} stays: {cause}")
+    if len(kept) > 1:
+        clauses.append(f"to see the other nodes: joinery explain nodepool/{pool.name}")
+    clauses.append(silencing(*(candidate.node.name for candidate, _ in kept[:_MOST_NAMED])))
+    reason = Reason("NodeKept", "; ".join(clauses), quoted=Reason(Underutilized.reason, title))
+    return Notice("NodePool", pool.name, reason, uid=pool.meta.uid)
 
 
 def _notice(cluster: ClusterState, candidate: Candidate, state: str, cause: Blocked) -> Notice:

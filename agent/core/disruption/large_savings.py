@@ -1,61 +1,60 @@
-"""Finds nodes that are far too large for their pods, and remembers since when they have been."""
+"""Adds up what each pool wastes on nodes that a saving would remove or shrink, if nothing kept them.
 
+The waste is an estimate from the pods' requests. It is averaged over days, because a daily peak uses these nodes well
+for some hours, and must neither hide the waste nor end its warning.
+"""
+
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.core.cluster import ClusterState
+from agent.core.disruption.candidates import Candidate, as_candidate
+from agent.core.disruption.holds import Hold, HoldKind, holds
+from agent.core.disruption.underutilization import Underutilized
+from agent.core.lifecycle.delays import KEPT_TOO_LONG, may_never_end
 from agent.core.scheduling.node_fit import room_of
-from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model import names
-from agent.model.kubernetes import Node, NodeClaim
-from agent.model.names import NodeName, PoolName
-from agent.model.resources import ZERO, Resources
+from agent.model.kubernetes import Node, NodeClaim, NodePool
+from agent.model.names import PoolName
+from agent.model.plan import Waste
+from agent.model.resources import Resources
 from agent.model.times import HOURS_PER_MONTH
 
-LARGE: Final = 100 * 10**9 // HOURS_PER_MONTH
-"""A saving is large from $100 a month, here in nano-dollars per hour. Small nodes are kept on most clusters."""
+LARGE: Final = 50 * 10**9 // HOURS_PER_MONTH
+"""A pool's waste is told from $50 a month, here in nano-dollars per hour."""
 MOST_USED: Final = 0.5
 """A node of which a larger share is requested is worth its price."""
-LONGEST_PEAK: Final = timedelta(hours=12)
-"""A node that is well used for longer is no longer oversized."""
+FEWEST_NODES: Final = 2
+"""Savings keep replicas on two nodes, so a pool's last two can only shrink."""
+LONGEST_PEAK: Final = timedelta(hours=20)
+"""The waste is over once its nodes have been well used for this long."""
+MEASURE_EVERY: Final = timedelta(minutes=5)
+AVERAGE_OVER: Final = timedelta(days=3)
 
 
-def oversized_since(cluster: ClusterState) -> dict[str, datetime]:
-    """Return, by name, since when each node has been far too large.
-
-    A peak does not start the count anew, or a daily one would hide the node for ever. Its length is taken off instead.
-    A process that has just started goes by the node's oldest pod, so that a restart ends no warning.
-    """
-    memory, now = cluster.snapshot.memory, cluster.snapshot.now
-    known = memory.oversized
-    if known is None:
-        return {name: _oldest_start(cluster, name) for name in cluster.once(_oversized_nodes)}
-    found = {name: known[name] for name in cluster.once(peaks_since)}
-    for name in cluster.once(_oversized_nodes):
-        peak = now - memory.peaks.get(name, now)
-        # The peak has been counted as time in which the node was too large, so it is taken off twice.
-        found[name] = min(known.get(name, now) + 2 * peak, now)
+def waste_by_pool(cluster: ClusterState) -> dict[PoolName, Waste]:
+    """Return the next value of ``Memory.waste``."""
+    known = cluster.snapshot.memory.waste
+    found = dict[PoolName, Waste]()
+    for pool in filter(_wants_savings, cluster.snapshot.pools):
+        before = known.get(pool.name)
+        is_due = before is None or cluster.snapshot.now - before.measured_at >= MEASURE_EVERY
+        found[pool.name] = before if before is not None and not is_due else _measure(cluster, pool, before)
     return found
 
 
-def peaks_since(cluster: ClusterState) -> dict[str, datetime]:
-    """Return, by name, since when each formerly oversized node has been well used, unless that is no mere peak."""
-    memory, now = cluster.snapshot.memory, cluster.snapshot.now
-    known, oversized = memory.oversized or {}, cluster.once(_oversized_nodes)
-    in_use = (node.name for node in cluster.snapshot.nodes if node.name in known and node.name not in oversized)
-    began = {name: memory.peaks.get(name, now) for name in in_use}
-    return {name: since for name, since in began.items() if now - since < LONGEST_PEAK}
-
-
-def _oversized_nodes(cluster: ClusterState) -> dict[str, Node]:
-    nodes = ((claim, cluster.node_of(claim)) for claim in cluster.snapshot.claims)
-    return {node.name: node for claim, node in nodes if node is not None and _is_oversized(cluster, claim, node)}
-
-
-def _oldest_start(cluster: ClusterState, node: str) -> datetime:
-    pods = (pod for pod in cluster.pods_on.get(NodeName(node), ()) if not (pod.goes_with_node or pod.is_finished))
-    return min(filter(None, (pod.started_at for pod in pods)), default=cluster.snapshot.now)
+def kept_nodes(cluster: ClusterState, waste: Waste) -> list[tuple[Candidate, Hold]]:
+    """Return the wasteful nodes that still exist and are still kept, each with its hold, the worst first."""
+    kept = list[tuple[Candidate, Hold]]()
+    for claim in filter(None, map(cluster.claim_of, waste.nodes)):
+        candidate = _as_candidate(cluster, claim)
+        if candidate is not None and (hold := _lasting_hold(cluster, candidate)) is not None:
+            kept.append((candidate, hold))
+    return kept
 
 
 def requested_share(cluster: ClusterState, node: Node) -> float:
@@ -64,38 +63,122 @@ def requested_share(cluster: ClusterState, node: Node) -> float:
     return max((requested.amount(name) / amount for name, amount in node.allocatable.items() if amount), default=1.0)
 
 
-def _is_oversized(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
-    """Return whether the node is half empty, and its pool has the room or a type that would save a ``LARGE`` sum."""
-    price = price_of(cluster, claim)
-    if price < LARGE or claim.pool not in cluster.pool or requested_share(cluster, node) > MOST_USED:
-        return False
-    room = room_of(cluster, node)
-    requested = node.allocatable - room
-    if requested.fits_in(cluster.once(_room_by_pool).get(claim.pool, room) - room):
+def _wants_savings(pool: NodePool) -> bool:
+    """Return False if the pool's consolidateAfter or one of its budgets forbids savings at all times."""
+    for budget in pool.budgets:
+        applies = not budget.reasons or Underutilized.reason in budget.reasons
+        if applies and budget.schedule is None and budget.nodes in {"0", "0%"}:
+            return False
+    return pool.consolidate_after_seconds is not None
+
+
+def _measure(cluster: ClusterState, pool: NodePool, before: Waste | None) -> Waste:
+    """Return the pool's record with its present waste added. ``before`` is None after the daemon's start."""
+    now = cluster.snapshot.now
+    claims = (claim for claim in cluster.snapshot.claims if claim.pool == pool.name)
+    nodes = list(filter(None, (_as_candidate(cluster, claim) for claim in claims)))
+    wasted = _waste_by_node(cluster, nodes)
+    total = sum(wasted.values())
+
+    if before is None:
+        # The oldest pod stands in for the lost memory, so that a restart ends no warning.
+        record = Waste(now, since=_oldest_start(list(wasted), now), per_hour=total, large_at=now)
+    elif _is_over(cluster, before) and not (before.is_told and total >= LARGE):
+        record = Waste(now, since=now, per_hour=total, large_at=now)
+    else:
+        weight = min((now - before.measured_at) / min(now - before.since, AVERAGE_OVER), 1.0)
+        record = replace(before, measured_at=now, per_hour=round(before.per_hour * (1 - weight) + total * weight))
+
+    # A warning outlasts a somewhat smaller waste, so that it does not come and go at the threshold.
+    if total >= (LARGE // 2 if record.is_told else LARGE):
+        worst_first = sorted(wasted, key=lambda candidate: -wasted[candidate])
+        record = replace(record, large_at=now, nodes=tuple(candidate.node.name for candidate in worst_first))
+        if record.per_hour >= LARGE and now - record.since >= KEPT_TOO_LONG:
+            record = replace(record, is_told=True)
+    if any(_is_filled_by_jobs(candidate) for candidate in nodes if candidate.node.name in record.nodes):
+        record = replace(record, is_from_jobs=True)
+    return record
+
+
+def _is_over(cluster: ClusterState, waste: Waste) -> bool:
+    """Return whether the recorded waste has ended, or there was none."""
+    if not waste.nodes or cluster.snapshot.now - waste.large_at >= LONGEST_PEAK:
         return True
-    offered = cluster.once(_offerings, claim.pool, claim.meta.labels.get(names.CAPACITY_TYPE, "on-demand"))
-    cheapest = next((other for other, allocatable in offered if requested.fits_in(allocatable)), price)
-    return price - cheapest >= LARGE
+    return waste.is_told and not kept_nodes(cluster, waste)
 
 
-def _room_by_pool(cluster: ClusterState) -> dict[PoolName | None, Resources]:
-    """Return the free room on each pool's ready nodes that stay."""
-    room = dict[PoolName | None, Resources]()
-    for claim in cluster.snapshot.claims:
-        if (node := cluster.node_of(claim)) is not None and node.ready == "True" and not claim.is_leaving:
-            room[claim.pool] = room.get(claim.pool, ZERO) + room_of(cluster, node)
-    return room
+def _as_candidate(cluster: ClusterState, claim: NodeClaim) -> Candidate | None:
+    """Return the claim's node as a candidate, or None if it has not joined or is leaving."""
+    node, pool = cluster.node_of(claim), cluster.pool_of(claim)
+    if node is None or pool is None or claim.is_leaving or not claim.is_true("Initialized"):
+        return None
+    return as_candidate(cluster, claim, node, pool)
+
+
+def _waste_by_node(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candidate, int]:
+    """Return what the removal or a cheaper type would save for each of a pool's kept nodes, in nano-dollars an hour."""
+    in_use = [candidate for candidate in nodes if candidate.pods]
+    room = Resources.total(room_of(cluster, candidate.node) for candidate in in_use)
+    remaining = len(in_use)
+    wasted = dict[Candidate, int]()
+    for candidate in sorted(in_use, key=lambda one: (-one.price, requested_share(cluster, one.node))):
+        if requested_share(cluster, candidate.node) > MOST_USED or _lasting_hold(cluster, candidate) is None:
+            continue
+        own_room = room_of(cluster, candidate.node)
+        moving = Resources.total(pod.requests for pod in candidate.pods)
+        if remaining > FEWEST_NODES and moving.fits_in(room - own_room):
+            wasted[candidate] = candidate.price
+            room -= own_room + moving
+            remaining -= 1
+        elif own_room.fits_in(room) and (saving := candidate.price - _price_of_smallest(cluster, candidate)) > 0:
+            wasted[candidate] = saving
+            room -= own_room
+    return wasted
+
+
+def _lasting_hold(cluster: ClusterState, candidate: Candidate) -> Hold | None:
+    """Return what keeps a saving from the node until a person acts. None: nothing does, or it is kept on purpose."""
+    if not Underutilized().why(cluster, candidate):
+        return None
+    for hold in holds(cluster, candidate, Underutilized.reason):
+        if hold.kind is HoldKind.ANNOTATION:
+            return None
+        ends_by_itself = hold.kind is HoldKind.WORK and not may_never_end(candidate.unfinished, cluster.snapshot.now)
+        if not (hold.passes or ends_by_itself):
+            return hold
+    return None
+
+
+def _oldest_start(nodes: Sequence[Candidate], now: datetime) -> datetime:
+    return min([now, *(pod.started_at or now for candidate in nodes for pod in candidate.pods)])
+
+
+def _is_filled_by_jobs(candidate: Candidate) -> bool:
+    """Return whether pods that run to an end request more than a quarter of the node."""
+    jobs = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy != "Always")
+    return not Resources.total([jobs] * 4).fits_in(candidate.node.allocatable)
+
+
+def _price_of_smallest(cluster: ClusterState, candidate: Candidate) -> int:
+    """Return the price of the pool's cheapest type that holds the node's pods, or else the node's own."""
+    requested = candidate.node.allocatable - room_of(cluster, candidate.node)
+    capacity_type = candidate.claim.meta.labels.get(names.CAPACITY_TYPE, "on-demand")
+    for price, allocatable in cluster.once(_offerings, candidate.pool.name, capacity_type):
+        if requested.fits_in(allocatable):
+            return price
+    return candidate.price
 
 
 def _offerings(cluster: ClusterState, name: PoolName, capacity_type: str) -> list[tuple[int, Resources]]:
-    """Return the price and the allocatable resources of what the pool allows, cheapest first."""
+    """Return the price and the allocatable resources of each type that the pool allows, cheapest first."""
     pool = cluster.pool[name]
     required = Requirements.of(pool.requirements)
-    named = required.get(names.INSTANCE_TYPE)
-    found = [
-        (min(prices), kind.allocatable)
-        for kind in cluster.snapshot.instance_types.get(pool.node_class, ())
-        if named.allows(kind.name) and type_labels(kind.requirements).overlaps(required)
-        if (prices := [one.price_nano_usd for one in kind.offerings if one.capacity_type == capacity_type])
-    ]
+    allowed_names = required.get(names.INSTANCE_TYPE)
+    found = list[tuple[int, Resources]]()
+    for kind in cluster.snapshot.instance_types.get(pool.node_class, ()):
+        if not allowed_names.allows(kind.name) or not type_labels(kind.requirements).overlaps(required):
+            continue
+        prices = [one.price_nano_usd for one in kind.offerings if one.capacity_type == capacity_type]
+        if prices:
+            found.append((min(prices), kind.allocatable))
     return sorted(found, key=lambda one: one[0])

@@ -1,6 +1,6 @@
 """Searches a snapshot for nodes to consolidate, respecting all pod constraints. Preferences that are met stay met."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from math import inf
 from typing import Final, Protocol
 
@@ -14,7 +14,7 @@ from agent.core.disruption.elsewhere import NewNodePrices
 from agent.core.disruption.holds import Hold, HoldKind
 from agent.core.disruption.moves import Moves
 from agent.core.disruption.savings import LEAST_SAVING, Command, Replacement, Savings, saved
-from agent.core.disruption.spread_replicas import avoiding, nodes_to_avoid, why_gathered
+from agent.core.disruption.spread_replicas import avoiding, nodes_to_avoid
 from agent.core.provisioning.scheduler import start_scheduling
 from agent.core.scheduling.input import SchedulingInput
 from agent.core.scheduling.met_preferences import met_preferences
@@ -46,19 +46,25 @@ class Search(Consolidation):
         budgets: BudgetUse,
         replace: Replace,
         *,
+        why_refused: Callable[[Sequence[Candidate], Replacement], str] = lambda _going, _replacement: "",
         is_frugal: bool = False,
     ) -> None:
         """Prepare a search among ``candidates``: group their pods and estimate prices on new nodes.
 
         All their pods must be in ``inputs``. A scheduling preference that is met now must still be met after a move,
-        and replicas on several nodes must not end up on one, unless ``is_frugal`` is set.
+        and replicas on several nodes must not end up on one, unless ``is_frugal`` is set. No saving is proposed for
+        which ``why_refused`` returns a sentence.
         """
         self._cluster = cluster
         self._budgets = budgets
         self._cheaper = replace
         self._is_frugal = is_frugal
         self._as_given = (inputs, candidates)
-        self.savings = Savings.of(cluster)
+        self._why_refused = why_refused
+        self._unrestricted = {candidate.claim.name: candidate for candidate in candidates}
+        self.refused = set[ClaimName]()
+        """The nodes whose removal would save enough, but was refused."""
+        self.savings = cluster.once(Savings.of)
         self._met_preferences = {} if is_frugal else met_preferences(cluster, (p for c in candidates for p in c.pods))
         self._avoided = {} if is_frugal else nodes_to_avoid(cluster, candidates)
         if self._met_preferences or self._avoided:
@@ -211,9 +217,20 @@ class Search(Consolidation):
     def _replace(self, going: Sequence[Candidate], *, launch: bool, closed: Collection[str]) -> Replacement | str:
         """Return a cheaper replacement for the ``going`` nodes, or a sentence that says why there is none."""
         found = self._cheaper(going, launch=launch, closed=closed)
-        if isinstance(found, str) or self._is_frugal:
-            return found
-        return why_gathered(self._cluster, going, found) or found
+        if isinstance(found, str) or self._is_frugal or not self.savings.justify(going, found):
+            return found  # the caller will not propose it
+        # Validation sees the pods as kube-scheduler does, without the restrictions of this search.
+        unrestricted = [self._unrestricted[candidate.claim.name] for candidate in going]
+        refusal = self._why_refused(unrestricted, found)
+        if refusal and launch:
+            # kube-scheduler prefers a new, empty node to that of the other replicas, but not the gaps of full nodes.
+            every_node = {str(node.name) for node in self._cluster.snapshot.nodes}.union(closed)
+            on_new_nodes = self._cheaper(going, launch=True, closed=every_node)
+            if not isinstance(on_new_nodes, str) and not self._why_refused(unrestricted, on_new_nodes):
+                return on_new_nodes
+        if refusal and len(going) == 1:
+            self.refused.add(going[0].claim.name)
+        return refusal or found
 
     def _without_preferences(self) -> Command | None:
         return Search(self._cluster, *self._as_given, self._budgets, self._cheaper, is_frugal=True).step()

@@ -15,7 +15,7 @@ from agent.core.cluster import ClusterState
 from agent.core.departures import policy_of
 from agent.core.disruption.assumed_memory import with_assumed_memory
 from agent.core.disruption.candidates import Candidate, expires_at
-from agent.core.disruption.consolidation import POLICIES
+from agent.core.disruption.consolidation import POLICIES, has_few_servers
 from agent.core.disruption.emptiness import always_kept, going_empty
 from agent.core.disruption.expiration import EXPIRES_SOON, Expired
 from agent.core.disruption.holds import (
@@ -29,19 +29,22 @@ from agent.core.disruption.planning import Planning
 from agent.core.disruption.savings import Command, Replacement
 from agent.core.disruption.search import Search
 from agent.core.disruption.simulation import Simulation
-from agent.core.disruption.validation import still_valid
-from agent.core.lifecycle.delays import endless_work_advice
+from agent.core.disruption.unused_volumes import unused_claims, why_room_is_kept
+from agent.core.disruption.validation import still_valid, why_refused
+from agent.core.lifecycle.delays import endless_work_advice, may_never_end
 from agent.core.provisioning.node_claims import with_cheaper_fallbacks
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.scheduling.node_fit import room_of, suits
 from agent.core.verification.gangs import check_gangs_stay
 from agent.model import names
 from agent.model.kubernetes import Pod
-from agent.model.reasons import count
+from agent.model.reasons import Blocked, count
 from agent.model.resources import Resources
 
 SHORT_WORK: Final = timedelta(hours=1)
 """Work that has run for less than this is expected to end soon."""
+SEARCHES: Final = 3
+"""How often one decision searches at most, each time without the nodes whose removal was refused."""
 
 
 class Underutilized(Method):
@@ -101,7 +104,8 @@ class Underutilized(Method):
         if not planning.consolidatable:
             return
         going_next = _going_next(planning, empty)
-        planning.closed = planning.no_destinations() | going_next | _passing_room(planning, free)
+        beside_volumes = {claim.node.name for claim in planning.cluster.once(unused_claims)}
+        planning.closed = planning.no_destinations() | going_next | beside_volumes | _passing_room(planning, free)
         if planning.cluster.snapshot.consolidate:
             command = _run_search(planning, free) if free else None
             if command is None and working:
@@ -152,7 +156,8 @@ def _going_next(planning: Planning, empty: Iterable[Candidate]) -> frozenset[str
 def _passing_room(planning: Planning, free: Sequence[Candidate]) -> frozenset[str]:
     """Return the names of the nodes on which the pods of the ``free`` nodes would save nothing for long.
 
-    Spare room would be bought again. And a server would keep a node that otherwise goes when its short work ends.
+    Spare room would be bought again. A server would keep a node that otherwise goes when its short work ends, and
+    would soon move again from a node that is about to shrink.
     """
     now = planning.cluster.snapshot.now
     has_servers = any(pod.restart_policy == "Always" for c in free for pod in c.pods)
@@ -164,7 +169,21 @@ def _passing_room(planning: Planning, free: Sequence[Candidate]) -> frozenset[st
                 planning.times.append(lasts_from)
                 if now < lasts_from:
                     closed.add(candidate.node.name)
+            elif _is_about_to_shrink(planning.cluster, candidate):
+                closed.add(candidate.node.name)
     return frozenset(closed)
+
+
+def _is_about_to_shrink(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the node has few servers, and only Jobs or a timer keep it at its size."""
+    if not has_few_servers(candidate):
+        return False
+    hold = Underutilized().hold(cluster, candidate) if Underutilized().why(cluster, candidate) else None
+    if hold is None or hold.kind is HoldKind.BACKOFF:  # a back-off may last for weeks
+        return False
+    if hold.kind is HoldKind.WORK:
+        return not may_never_end(candidate.unfinished, cluster.snapshot.now)
+    return hold.passes
 
 
 def _has_more_room(planning: Planning, spare: Candidate, free: Iterable[Candidate]) -> bool:
@@ -184,7 +203,9 @@ def _create_search(planning: Planning, candidates: Sequence[Candidate], closed: 
     moving = {pod.key for c in candidates for pod in c.pods}
     inputs = msgspec.structs.replace(inputs, pods=tuple(pod for pod in inputs.pods if pod.key in moving))
     inputs = with_assumed_memory(inputs)
-    return Search(planning.cluster, inputs, candidates, planning.budgets, partial(_cheaper_replacement, planning))
+    cheaper = partial(_cheaper_replacement, planning)
+    validation = partial(why_refused, planning.cluster, planning.pods, planning.result)
+    return Search(planning.cluster, inputs, candidates, planning.budgets, cheaper, why_refused=validation)
 
 
 def _run_search(planning: Planning, free: Sequence[Candidate]) -> Command | None:
@@ -192,11 +213,25 @@ def _run_search(planning: Planning, free: Sequence[Candidate]) -> Command | None
 
     If there is none, records in ``planning`` why each node stays, and returns None.
     """
-    search = _create_search(planning, free, planning.closed)
+    first = search = _create_search(planning, free, planning.closed)
     command = search.step()
+    for _ in range(SEARCHES - 1):
+        # A search plans with the removal of its best nodes. If that is refused, their room may let other nodes go.
+        free = [candidate for candidate in free if candidate.claim.name not in search.refused]
+        if command is not None or not search.refused or not free:
+            break
+        search = _create_search(planning, free, planning.closed)
+        command = search.step()
     if command is None:
-        planning.unconsolidatable = tuple(hold.of(c.node.name, "Underutilized") for c, hold in search.why_not())
+        planning.unconsolidatable = tuple(_why_it_stays(planning.cluster, *entry) for entry in first.why_not())
     return command
+
+
+def _why_it_stays(cluster: ClusterState, candidate: Candidate, hold: Hold) -> Blocked:
+    """Return the search's explanation as an entry of the plan, with the room that the search was not to use."""
+    if kept_room := why_room_is_kept(cluster, candidate.pods, cluster.once(unused_claims)):
+        hold = msgspec.structs.replace(hold, message=f"{hold.message}; {kept_room}")
+    return hold.of(candidate.node.name, "Underutilized")
 
 
 def _note_unwanted(planning: Planning, working: Sequence[Candidate], going_next: frozenset[str]) -> None:

@@ -31,6 +31,13 @@ ATTEMPTS: Final = 5
 """How often the check runs at most, each time without the nodes whose pods have lost their place."""
 
 
+class _Objection(msgspec.Struct, frozen=True):
+    """Why a saving is refused, and the pods that have no valid place, if that is the reason."""
+
+    sentence: str
+    pods: frozenset[PodKey] = frozenset()
+
+
 def extract_consolidation(snapshot: Snapshot, plan: Plan) -> Consolidated:
     """Extract the consolidation from a plan, so that it can be validated and carried out in a later cycle."""
     disrupted = [a for a in plan.actions if isinstance(a, DisruptNode) and a.reason.code == "Underutilized"]
@@ -76,19 +83,45 @@ def still_valid(
         if not candidates:
             return None
         replacement = _build_replacement(candidates, before, launches, places)
-        try:
-            _check_replacement(cluster, candidates, pods, before, replacement)
-        except PlanInvalid as error:
-            wrong = set(error.pods)
-            kept = [c for c in candidates if wrong.isdisjoint(pod.key for pod in c.pods)]
-            if len(kept) == len(candidates):
-                return None
-            candidates = kept
-        else:
-            is_worthwhile = Savings.of(cluster).justify(candidates, replacement)
-            is_safe = not why_gathered(cluster, candidates, replacement)
-            return (candidates, replacement) if is_worthwhile and is_safe else None
+        objection = _objection(cluster, candidates, pods, before, replacement)
+        if objection is None:
+            return candidates, replacement
+        kept = [c for c in candidates if objection.pods.isdisjoint(pod.key for pod in c.pods)]
+        if len(kept) == len(candidates):
+            return None
+        candidates = kept
     return None
+
+
+def why_refused(
+    cluster: ClusterState, pods: Iterable[Pod], before: SchedulingResult, going: Sequence[Candidate], found: Replacement
+) -> str:
+    """Return why ``still_valid`` would refuse this saving in an unchanged cluster, or "" if it would not.
+
+    The search asks before it proposes a saving. Otherwise it would propose a refused one for ever, and no other.
+    """
+    launches = {launch.id: launch for launch in found.launches}
+    places = {p.pod: p for p in found.result.placements if p.launch in launches or p.node}
+    objection = _objection(cluster, going, pods, before, _build_replacement(going, before, launches, places))
+    return objection.sentence if objection is not None else ""
+
+
+def _objection(
+    cluster: ClusterState,
+    going: Sequence[Candidate],
+    pods: Iterable[Pod],
+    before: SchedulingResult,
+    replacement: Replacement,
+) -> _Objection | None:
+    """Return what speaks against a saving, or None. ``before`` has the placements of the other ``pods``."""
+    if gathered := why_gathered(cluster, going, replacement):
+        return _Objection(gathered)
+    try:
+        _check_replacement(cluster, going, pods, before, replacement)
+    except PlanInvalid as error:
+        return _Objection(str(error), frozenset(error.pods))
+    too_little = cluster.once(Savings.of).objection(going, replacement)
+    return _Objection(too_little) if too_little else None
 
 
 def _have_places(

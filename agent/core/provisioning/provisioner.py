@@ -18,6 +18,7 @@ from agent.core.lifecycle.orphans import homeless, untagged_nodes
 from agent.core.lifecycle.pod_network import nodes_with_broken_network
 from agent.core.lifecycle.unbound import Retry, pods_to_retry
 from agent.core.local_volumes import with_lasting_folder
+from agent.core.provisioning import job_nodes
 from agent.core.provisioning.gang_places import with_gang_needs
 from agent.core.provisioning.gangs import schedule_gangs
 from agent.core.provisioning.headroom import headroom, in_preemptible_room, next_change
@@ -170,6 +171,7 @@ def scheduling_input(
     wanted = _tolerating_savings(cluster, wanted)
     wanted = _with_data_off_spot(snapshot, storage, wanted)
     wanted = with_daemon_affinity(cluster, wanted)
+    wanted = job_nodes.with_tolerations(cluster, wanted)
     wanted, staying = with_gang_needs(snapshot, wanted, staying)
     limits = VolumeLimits.of(snapshot, storage, wanted)
     starting = frozenset(node.name for node in snapshot.nodes if awaits_agent(node, snapshot.now))

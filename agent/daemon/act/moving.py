@@ -38,7 +38,7 @@ def release_pod(context: EffectContext, action: HandOverPod) -> None:
 @effect
 def return_pod(context: EffectContext, action: ReturnPod) -> None:
     """Give a released pod its label back, so that its ReplicaSet adopts it again."""
-    _patch_pod(context, action.pod, {"labels": {names.POD_TEMPLATE_HASH: action.template_hash}})
+    _patch_pod(context, action.pod, action.metadata)
 
 
 @effect

@@ -1,5 +1,6 @@
 """Reads Services and workloads: their selectors for default spread constraints, and what a drain needs of them."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
@@ -12,6 +13,7 @@ from agent.manifests.text import TextError
 from agent.model.kubernetes import LabelSelection, Meta, Service, Workload
 from agent.wire.objects import LabelSelector, Texts, WireFault, WireMeta
 from agent.wire.reading import reader
+from agent.wire.stores import store_port
 
 SELECTING: Final = (
     ("v1", "Service", "services"),
@@ -22,6 +24,7 @@ SELECTING: Final = (
 )
 """API version, kind and plural of the objects whose selectors count."""
 _WEBHOOK_PORT: Final = 443
+_METRICS_PORT: Final = re.compile(r"\b(metrics|servicemonitor)\b")
 
 
 class _CoreSpec(msgspec.Struct, gc=False, rename="camel"):
@@ -33,7 +36,9 @@ class _CoreSpec(msgspec.Struct, gc=False, rename="camel"):
 
 
 class _Port(msgspec.Struct, gc=False, rename="camel"):
+    name: str | None = None
     port: int | None = None
+    target_port: int | str | None = None
     node_port: int | None = None
 
 
@@ -51,11 +56,32 @@ class _Strategy(msgspec.Struct, gc=False, rename="camel"):
     rolling_update: _RollingUpdate | None = None
 
 
+class _ClaimSource(msgspec.Struct, gc=False, rename="camel"):
+    claim_name: str | None = None
+
+
+class _Volume(msgspec.Struct, gc=False, rename="camel"):
+    persistent_volume_claim: _ClaimSource | None = None
+
+
+class _PodSpec(msgspec.Struct, gc=False):
+    volumes: tuple[_Volume, ...] | None = None
+
+
+class _Template(msgspec.Struct, gc=False):
+    spec: _PodSpec | None = None
+
+    def claims(self) -> tuple[str, ...]:
+        sources = (volume.persistent_volume_claim for volume in (self.spec or _PodSpec()).volumes or ())
+        return tuple(source.claim_name for source in sources if source is not None and source.claim_name)
+
+
 class _AppsSpec(msgspec.Struct, gc=False, rename="camel"):
     selector: LabelSelector | None = None
     replicas: int | None = None
     min_ready_seconds: int | None = None
     strategy: _Strategy | None = None
+    template: _Template | None = None
 
 
 class _Condition(msgspec.Struct, gc=False):
@@ -93,9 +119,28 @@ def _service(read: _Core, kind: str) -> LabelSelection:
     has_node_port = allocates or bool(node_ports)
     is_local = has_node_port and spec.external_traffic_policy == "Local"
     may_be_webhook = not has_node_port and any(port.port == _WEBHOOK_PORT for port in spec.ports or ())
+    is_exposed = has_node_port or spec.type == "LoadBalancer"
+    numbers = [port.port for port in spec.ports or ()]
+    numbers += [port.target_port for port in spec.ports or () if isinstance(port.target_port, int)]
     return Service(
-        meta, kind, selector, has_node_port, is_local, node_ports, may_be_webhook, spec.type == "LoadBalancer"
+        meta,
+        kind,
+        selector,
+        has_node_port,
+        is_local,
+        node_ports,
+        may_be_webhook,
+        is_load_balancer=spec.type == "LoadBalancer",
+        is_only_for_metrics=not is_exposed and _is_named_for_metrics(meta.name, spec.ports or ()),
+        store_port=store_port(numbers),
     )
+
+
+def _is_named_for_metrics(name: str, ports: tuple[_Port, ...]) -> bool:
+    """Return whether all ports of a Service are named for metrics, or the Service is, as those of Kubebuilder are."""
+    if name.endswith(("-controller-manager-metrics-service", "kube-state-metrics")):
+        return True
+    return bool(ports) and all(_METRICS_PORT.search(port.name or "") for port in ports)
 
 
 def _workload(read: _Apps, kind: str) -> Workload:
@@ -112,11 +157,12 @@ def _workload(read: _Apps, kind: str) -> Workload:
         min_ready_seconds=spec.min_ready_seconds or 0,
         may_surge=strategy.type != "Recreate" and surge not in {0, "0%"},
         is_over_quota=any(c.type == "ReplicaFailure" and "exceeded quota" in (c.message or "") for c in conditions),
+        claims=(spec.template or _Template()).claims(),
     )
 
 
 def _identity(about: WireMeta) -> Meta:
-    return Meta(about.name or "", about.namespace or "", about.uid or "")
+    return Meta(about.name or "", about.namespace or "", about.uid or "", created_at=about.creation_timestamp)
 
 
 def selections(documents: Iterable[Document]) -> Iterator[LabelSelection]:

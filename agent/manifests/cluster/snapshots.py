@@ -89,10 +89,11 @@ def with_overlays(snapshot: Snapshot) -> Snapshot:
 
 
 def with_workloads(snapshot: Snapshot, read: Read) -> Snapshot:
-    """Return the snapshot with its Services, its Deployments, and the other workloads that want pods."""
+    """Return the snapshot with its Services and workloads. ReplicaSets that want no pods are left out."""
     wanting = (one for kind in (REPLICA_SETS, STATEFUL_SETS) for one in read(kind) or () if one.replicas)
     workloads = {one.meta.uid: one for one in (*(read(DEPLOYMENTS) or ()), *wanting) if one.meta.uid}
-    return replace(snapshot, services=read(SERVICES) or (), workloads=workloads)
+    stopped = tuple(one for kind in (DEPLOYMENTS, STATEFUL_SETS) for one in read(kind) or () if not one.replicas)
+    return replace(snapshot, services=read(SERVICES) or (), workloads=workloads, stopped_workloads=stopped)
 
 
 def with_admission(snapshot: Snapshot, read: Read) -> Snapshot:

@@ -12,7 +12,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
+from agent.core.decide import decide
 from agent.model import names
+from agent.model.actions import DisruptNode
+from agent.model.plan import Snapshot
 from tests.virtual import gangs
 from tests.virtual import history as h
 from tests.virtual.claims import SAVINGS, UNBUDGETED, accounts, instance_of, reason_of
@@ -383,12 +388,15 @@ def marks_are_lifted(truth: Truth) -> Wrong:
 
 @promise(at=h.Launched)
 def room_is_used_first(truth: Truth, launched: h.Launched) -> Wrong:
-    """No node is bought for pods that all fit on one that is tainted only for a saving."""
+    """No node is bought for pods that all fit on one that is tainted only for a saving. Servers avoid those of Jobs."""
     keys = json.loads(annotation(truth.claim_of(launched.claim_uid), names.PODS) or "[]")
     pods = [pod for pod in truth.pending if f"default/{name_of(pod)}" in keys and not is_in_gang(pod)]
     if not pods or len(pods) < len(truth.pending) or truth.now - launched.claimed > 5:
         return
     for name in truth.settled:
+        is_for_jobs = any(taint.get("value") == "Jobs" for taint in truth.nodes[name]["spec"].get("taints") or ())
+        if is_for_jobs and any(pod["spec"].get("restartPolicy", "Always") == "Always" for pod in pods):
+            continue
         node, there = without_finishing(truth.nodes[name]), truth.on(name)
         is_spare = has_taint(truth.nodes[name], names.FINISHING_TAINT) and not any(truth.due(name))
         is_spare = is_spare and time_of(node["metadata"]["creationTimestamp"]) > truth.run.image_changed_at
@@ -453,6 +461,22 @@ def bill_is_near_a_fresh_packing(truth: Truth) -> Wrong:
             and truth.is_within_caps(pool, fresh, saves=True)
         ):
             yield name, f"{', '.join(free)} cost ${paid / 1e9:.3f}/h, and their pods fit on {[k for k, _ in fresh]}"
+
+
+@promise(within=30 * MINUTE)
+def daemon_does_what_plan_says(truth: Truth) -> Wrong:
+    """`joinery plan` searches for savings itself. In a cluster at rest, the daemon has left it none."""
+    leader = next((one for one in truth.run.world.processes if one.line.alive and one.leadership.leading()), None)
+    last = leader.journal.last() if leader is not None else None
+    if last is None or truth.now < truth.run.rests_at or not last[1].consolidatable:
+        return
+    yield from ((node, f"a fresh plan removes {node}, and the daemon does not") for node in removed_by_plan(last[0]))
+
+
+def removed_by_plan(snapshot: Snapshot) -> list[str]:
+    """Return the claims that `joinery plan` would remove from a snapshot of the daemon."""
+    plan = decide(replace(snapshot, consolidate=True, consolidated=None))
+    return [action.claim.name for action in plan.actions if isinstance(action, DisruptNode)]
 
 
 def may_be_repacked(truth: Truth, node: str) -> bool:

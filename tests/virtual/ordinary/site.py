@@ -176,6 +176,22 @@ class Site:
     def scale(self, name: str, replicas: int) -> None:
         self.websites[name].scale(replicas)
 
+    def remove(self, *apps: App) -> None:
+        """Delete the applications' Services, and scale their Deployments and StatefulSets to zero."""
+        for app in apps:
+            del self.apps[app.name]
+            self.cluster.remove(f"{IN_DEFAULT}/services/{app.name}")
+            if app.kind == "StatefulSet":
+                self.controllers.stateful[app.name][0].replicas = 0
+                self.cluster.change(f"{APPS}/statefulsets/{app.name}", {"spec": {"replicas": 0}})
+            else:
+                self.scale(app.name, 0)
+        self.world.land.soon()
+
+    @property
+    def work(self) -> Work:
+        return self._work
+
     def annotate_pool(self, annotations: dict[str, str]) -> None:
         self.cluster.change(f"/{POOLS}/{POOL}", {"metadata": {"annotations": annotations}})
 
@@ -236,7 +252,7 @@ class Site:
     def _post(self) -> None:
         if (status := self.world.processes[-1].status()) is not None:
             self._webhook.update("team", needs_attention(status), self.cluster.now())
-        self.world.fibers.after(2 * MINUTE, self._post)
+        self.world.fibers.after(max(2 * MINUTE, self.world.chore_seconds), self._post)
 
     # What Kubernetes does.
 

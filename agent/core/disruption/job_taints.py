@@ -1,0 +1,77 @@
+"""Chooses the nodes that get the taint of ``provisioning.job_nodes``, which keeps servers off the nodes of Jobs."""
+
+from agent.core.cluster import ClusterState
+from agent.core.departures import policy_of
+from agent.core.disruption.candidates import Candidate
+from agent.core.disruption.emptiness import always_kept
+from agent.core.disruption.holds import HoldKind, held_by_annotation, held_by_volume
+from agent.core.disruption.planning import Planning
+from agent.core.lifecycle.delays import may_never_end
+from agent.core.lifecycle.only_replicas import is_only_replica
+from agent.core.provisioning.job_nodes import is_for_jobs
+from agent.core.scheduling.node_fit import suits
+from agent.model.kubernetes import Pod
+from agent.model.names import ClaimName, PoolName
+
+
+def nodes_for_jobs(planning: Planning) -> set[ClaimName]:
+    """Return the nodes that run only Jobs, and on which a single replica could land.
+
+    A node stays open for the pods that this plan places there, and for those that can get no other node.
+    """
+    cluster = planning.cluster
+    receiving = {placement.node for placement in planning.result.placements}
+    placeless = _pods_without_place(planning)
+    is_shared = dict[PoolName, bool]()
+    found = set[ClaimName]()
+    for candidate in planning.candidates:
+        if candidate.node.name in receiving or not _goes_after_its_jobs(cluster, candidate):
+            continue
+        pool = candidate.pool.name
+        if pool not in is_shared:
+            is_shared[pool] = _suits_an_only_replica(cluster, candidate)
+        if is_shared[pool] and not any(_could_run(cluster, pod, candidate) for pod in placeless):
+            found.add(candidate.claim.name)
+    return found
+
+
+def _goes_after_its_jobs(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether all pods of the node run to an end, or have ended, and nothing would keep it afterwards."""
+    if any(pod.restart_policy == "Always" for pod in candidate.pods):
+        return False
+    if not candidate.pods and not is_for_jobs(candidate.node):
+        return False  # it may have been bought for a server
+    if always_kept(candidate) or candidate.pool.consolidate_after_seconds is None:
+        return False
+    if may_never_end(candidate.pods, cluster.snapshot.now):
+        return False
+    return not (held_by_annotation(cluster, candidate) or held_by_volume(cluster, candidate))
+
+
+def _suits_an_only_replica(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the next deploy of a single replica could put it on the node. Other servers keep no node."""
+    one_for_each_owner = {pod.owner_uid: pod for pod in cluster.bound if pod.ready}
+    for pod in one_for_each_owner.values():
+        if is_only_replica(cluster, pod) and suits(cluster, pod, candidate.node, candidate.claim.taints):
+            return True
+    return False
+
+
+def _pods_without_place(planning: Planning) -> list[Pod]:
+    """Return a pod of each workload that gets no node, or whose node has to go and cannot for lack of another."""
+    refused = {refusal.pod for refusal in planning.result.refusals}
+    pods = [pod for pod in planning.pods if pod.key in refused]
+    stuck = set[str]()
+    for entry in planning.blocked:
+        if entry.kind == HoldKind.NO_PLACE and not policy_of(entry.reason).is_saving:
+            stuck.add(entry.node)
+    for candidate in planning.candidates:
+        if candidate.node.name in stuck:
+            pods += candidate.pods
+    return list({pod.owner_uid or pod.key: pod for pod in pods}.values())
+
+
+def _could_run(cluster: ClusterState, pod: Pod, candidate: Candidate) -> bool:
+    """Return whether the pod could run on the node, if need be once Jobs have ended or been preempted."""
+    node = candidate.node
+    return pod.requests.fits_in(node.allocatable) and suits(cluster, pod, node, candidate.claim.taints)

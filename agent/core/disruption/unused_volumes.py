@@ -1,0 +1,64 @@
+"""Keeps savings from filling the room beside a local volume whose pod is away. That pod can return to no other node.
+
+No saving plans with such room. But kube-scheduler may still choose it, so while the volume's workload is known to be
+scaled to zero, no saving moves a pod that would fit there. Other claims may be abandoned, and must not stop savings.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from agent.core.cluster import ClusterState
+from agent.core.scheduling.node_fit import fits
+from agent.core.scheduling.pods import is_active
+from agent.model.kubernetes import Node, Pod, Workload
+
+
+class UnusedClaim(NamedTuple):
+    """A claim of a local volume that no pod uses."""
+
+    key: str
+    node: Node
+
+
+def unused_claims(cluster: ClusterState) -> list[UnusedClaim]:
+    """Return the claims of local volumes that no pod uses, except disposable ones."""
+    unused = list[UnusedClaim]()
+    for node in cluster.snapshot.nodes:
+        volumes = cluster.local_volumes.get(node.name, ())
+        keys = {volume.claim_key for volume in volumes if volume.claim_key and not volume.is_disposable}
+        if not keys:
+            continue
+        for pod in filter(is_active, cluster.pods_on.get(node.name, ())):
+            keys -= {f"{pod.meta.namespace}/{name}" for name in pod.claims}
+        unused += [UnusedClaim(key, node) for key in sorted(keys)]
+    return unused
+
+
+def claims_of_stopped_workloads(cluster: ClusterState) -> list[UnusedClaim]:
+    """Return the unused claims whose Deployment or StatefulSet is scaled to zero."""
+    stopped = cluster.snapshot.stopped_workloads
+    return [claim for claim in cluster.once(unused_claims) if any(_uses(workload, claim.key) for workload in stopped)]
+
+
+def _uses(workload: Workload, claim_key: str) -> bool:
+    namespace, _, name = claim_key.partition("/")
+    if namespace != workload.meta.namespace:
+        return False
+    # A StatefulSet names the claims of its templates <template>-<StatefulSet>-<ordinal>.
+    if workload.kind == "StatefulSet" and re.fullmatch(rf".+-{re.escape(workload.meta.name)}-\d+", name):
+        return True
+    return name in workload.claims
+
+
+def why_room_is_kept(cluster: ClusterState, pods: Iterable[Pod], claims: Iterable[UnusedClaim]) -> str:
+    """Return a sentence if one of the pods would fit beside one of the claims, else ""."""
+    one_for_each_node = {claim.node.name: claim for claim in claims}
+    for pod in pods:
+        for key, node in one_for_each_node.values():
+            if node.name != pod.node_name and fits(cluster, pod, node):
+                return (
+                    f"pod {pod.key} would fit on node {node.name}, whose room is kept for PersistentVolumeClaim {key} "
+                    "until a pod uses that again or it is deleted"
+                )
+    return ""

@@ -1,0 +1,54 @@
+"""Keeps servers off the nodes that run only Jobs, so that these nodes can go when their Jobs end.
+
+kube-scheduler prefers the emptiest node, which is often one whose first Jobs have ended. A single replica that lands
+there may keep a large node for good. So such a node has a taint, which a plan lifts when it places a pod there.
+"""
+
+from datetime import timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from agent.core.cluster import ClusterState
+from agent.core.lifecycle.replicas import replicas_of, workload_of
+from agent.model import names
+from agent.model.kubernetes import Node, Pod, Toleration
+
+JOBS: Final = "Jobs"
+"""The value of the taint joinery.sh/finishing on such a node."""
+TOLERATION: Final = Toleration(names.FINISHING_TAINT, "Equal", JOBS, "NoSchedule")
+LONGEST_WAIT: Final = timedelta(minutes=3)
+"""A server waits this long for a new node, and then takes room beside Jobs."""
+
+
+def is_for_jobs(node: Node) -> bool:
+    """Return whether the node has the taint that keeps servers off it."""
+    return any(taint.key == names.FINISHING_TAINT and taint.value == JOBS for taint in node.taints)
+
+
+def with_tolerations(cluster: ClusterState, pods: tuple[Pod, ...]) -> tuple[Pod, ...]:
+    """Return the pods, with a toleration added to those for which the taint may be lifted."""
+    if not any(map(is_for_jobs, cluster.snapshot.nodes)):
+        return pods
+    return tuple(
+        replace(pod, tolerations=(*pod.tolerations, TOLERATION)) if _may_join_jobs(cluster, pod) else pod
+        for pod in pods
+    )
+
+
+def _may_join_jobs(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether a plan may place the pod on a node for Jobs. A server may only if it must not wait for a boot."""
+    if pod.restart_policy != "Always" or pod.placeholder_for is not None:
+        return True
+    if pod.node_name is not None:
+        # It serves on its old node meanwhile, unless EC2 is taking that.
+        claim = cluster.claim_of(pod.node_name)
+        return claim is not None and claim.interruption is not None
+    long_ago = cluster.snapshot.now - LONGEST_WAIT
+    if pod.meta.created_at is None or pod.meta.created_at <= long_ago:
+        return True
+    # A workload without a ready pod is down, unless it has just been created.
+    workload = cluster.snapshot.workloads.get(workload_of(cluster, pod.owner_uid))
+    created_at = workload.meta.created_at if workload is not None else None
+    is_new = created_at is not None and created_at > long_ago
+    return not is_new and not replicas_of(cluster, pod.owner_uid).ready

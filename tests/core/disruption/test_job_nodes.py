@@ -1,0 +1,72 @@
+"""Servers stay off the nodes of Jobs, unless they would wait for long or are down."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import SetFinishing
+from agent.model.kubernetes import Taint, Workload
+from agent.model.plan import Approvals
+from tests.build import NOW, meta, pod
+from tests.core.rules_disruption_helpers import ANY, OLD, going, own, running, small, world
+
+FOR_JOBS = (Taint(names.FINISHING_TAINT, "NoSchedule", "Jobs"),)
+RUNNER = running("runner", cpu="2500m", restart_policy="Never", started_at=NOW)
+DATABASE = running("db-0", cpu="1800m", owner_kind="StatefulSet", owner_uid="db")
+SERVERS = own(2, DATABASE, running("web-1", cpu="10m", memory="10Mi", owner_uid="web"))
+
+
+def new(name, seconds=0, **fields):
+    about = meta(name, namespace="default", created_at=NOW - timedelta(seconds=seconds))
+    return pod(name, cpu="500m", memory="100Mi", meta=about, **fields)
+
+
+def outcome(*on_node, taints=FOR_JOBS, servers=SERVERS, **fields):
+    """Return the values that the taint is set to, and the number of launches."""
+    plan = decide(world(own(1, *on_node, kind="t3.xlarge", taints=taints), servers, **fields))
+    return [action.value for action in plan.actions if isinstance(action, SetFinishing)], len(plan.launches)
+
+
+def test_a_node_with_only_jobs_is_tainted_if_a_single_replica_could_land_on_it():
+    assert outcome(RUNNER, taints=()) == (["Jobs"], 0)
+    assert outcome(RUNNER) == ([], 0)
+    elsewhere = own(2, replace(DATABASE, node_selector={names.INSTANCE_TYPE: "t3.large"}))
+    assert outcome(RUNNER, taints=(), servers=elsewhere) == ([], 0)
+
+
+def test_a_rollout_and_a_new_workload_get_another_node():
+    assert outcome(RUNNER, pods=(new("web-2", owner_uid="web"),)) == ([], 1)
+    preview = {"preview": Workload(meta("preview", created_at=NOW), "StatefulSet", ())}
+    assert outcome(RUNNER, pods=(new("preview-0", owner_uid="preview"),), workloads=preview) == ([], 1)
+
+
+OPENED_FOR = {
+    "a Job": {"pods": (new("job", restart_policy="Never"),)},
+    "a server that has waited": {"pods": (new("web-2", 180, owner_uid="web"),)},
+    "a server at a limit": {"pods": (new("web-2", owner_uid="web"),), "pools": (replace(ANY, limits={"nodes": 2}),)},
+    "a workload that is down": {
+        "pods": (new("cache-0", owner_uid="cache"),),
+        "workloads": {"cache": Workload(meta("cache", created_at=OLD), "StatefulSet", ())},
+    },
+    "a pause": {"approvals": Approvals(paused=True)},
+}
+
+
+@pytest.mark.parametrize("case", OPENED_FOR)
+def test_the_taint_gives_way(case):
+    assert outcome(RUNNER, **OPENED_FOR[case]) == ([""], 0)
+
+
+def test_a_node_that_stays_anyway_takes_servers():
+    assert outcome(RUNNER, small("server")) == ([""], 0)
+    assert outcome(replace(RUNNER, started_at=NOW - timedelta(days=3))) == ([""], 0)
+
+
+def test_an_empty_node_waits_for_the_next_jobs_as_long_as_any_other():
+    empty = own(1, taints=FOR_JOBS, last_pod_event_at=NOW - timedelta(seconds=60))
+    for seconds, expected in ((600, {}), (30, {"workers-1": "Empty"})):
+        pools = (replace(ANY, consolidate_after_seconds=seconds),)
+        assert going(decide(world(empty, SERVERS, pools=pools))) == expected

@@ -1,0 +1,76 @@
+"""A hand-over is safe however it ends."""
+
+import pytest
+
+from agent.model import names
+from tests.virtual.kubernetes import CLAIMS, path_of
+from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
+
+
+@pytest.fixture
+def halted():
+    """Yield a cluster whose single replica is released, and whose successor cannot pull its image on the new node."""
+    with site(handOver=True) as cluster:
+        cluster.install(App("api", 1, 250, 256))
+        cluster.run(10 * MINUTE)
+        [old] = cluster.nodes()
+        usual, cluster.world.land.has_image = cluster.world.land.has_image, lambda _, node: node == old
+        assert cluster.upgrade(15 * MINUTE) == {old}
+        assert revisions(cluster) == [None, "5d8f7c"]
+        cluster.mend_registry = lambda: setattr(cluster.world.land, "has_image", usual)
+        yield cluster
+        assert not cluster.failures()
+
+
+def revisions(cluster):
+    return [pod["metadata"]["labels"].get(names.POD_TEMPLATE_HASH) for pod in cluster.websites["api"].pods()]
+
+
+def undo(cluster):
+    [claim] = (one for one in cluster.world.claims() if "deletionTimestamp" in one["metadata"])
+    cluster.cluster.change(path_of(CLAIMS, claim), {"metadata": {"annotations": {names.UNDO: "true"}}})
+    cluster.run(5 * MINUTE)
+
+
+def test_after_an_undo_the_pod_is_its_replica_sets_again_and_its_next_move_is_a_hand_over(halted):
+    undo(halted)
+    assert revisions(halted) == ["5d8f7c"]
+    halted.mend_registry()
+    [old] = halted.nodes_of("api")
+    for claim in halted.world.claims():
+        halted.cluster.change(path_of(CLAIMS, claim), {"metadata": {"annotations": {names.DO_NOT_DISRUPT: None}}})
+    assert old not in halted.upgrade(HOUR)
+    assert not halted.outages(0)
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_the_released_pod_serves_through_two_failing_deploys_and_ends_with_a_sound_one(halted, is_undone):
+    for _ in range(2):
+        halted.deploy("api", is_broken=True)
+        halted.run(15 * MINUTE)
+    assert "5d8f7c" not in revisions(halted), "Kubernetes has scaled the pod's ReplicaSet to zero"
+    if is_undone:
+        undo(halted)
+    halted.mend_registry()
+    halted.deploy("api")
+    halted.run(15 * MINUTE)
+    assert revisions(halted) == ["rev3"]
+    assert not halted.outages(0)
+
+
+def test_without_its_right_the_daemon_begins_no_saving_and_says_why():
+    with site(handOver=True) as cluster:
+        cluster.cluster.may_patch_pods = False
+        cluster.install(App("peak", 1, 3000, 1024, service=None), App("api", 1, 250, 256))
+        cluster.run(10 * MINUTE)
+        cluster.scale("peak", 0)
+        cluster.run(HOUR)
+        assert list(cluster.nodes().values()) == ["m5.xlarge"]
+        [message] = cluster.chat.lines
+        assert "may not patch pods" in message
+        assert "`joinery install`" in message
+
+        cluster.cluster.may_patch_pods = True
+        cluster.run(30 * MINUTE)
+        assert list(cluster.nodes().values()) == ["m5.large"]
+        assert not cluster.outages(0)
