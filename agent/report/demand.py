@@ -16,11 +16,16 @@ from typing import Final
 
 import msgspec
 
+from agent.core.cluster import ClusterState
 from agent.core.forecast.replay import Stay
+from agent.core.lifecycle import hand_over
+from agent.core.lifecycle.only_replicas import services_with_users
+from agent.core.lifecycle.replicas import workload_of
 from agent.model import names
 from agent.model.constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from agent.model.kubernetes import DaemonSet, Meta, Node, Pod
 from agent.model.plan import Snapshot
+from agent.model.resources import Resources
 from agent.report.observed import fixed_nodes, instance_type_of
 from agent.report.record import Record, read_lines
 from agent.settings import Settings
@@ -97,13 +102,14 @@ class Demand:
             self._selected = frozenset().union(*map(_selected, snapshot.pods))
         shapes, came, ran = list[Pod](), list[tuple[int, int, datetime]](), list[tuple[int, datetime]]()
         present = dict[str, tuple[int, bool]]()
+        cluster = ClusterState.of(msgspec.structs.replace(snapshot, pods=()))  # only Services and workloads are asked
         for pod in snapshot.pods:
             if pod.goes_with_node or pod.is_finished:
                 continue
             known = self._pods.get(pod.meta.uid)
             if known is None:
                 number, self._next = self._next, self._next + 1
-                came.append((number, self._shape_number(pod, shapes), pod.meta.created_at or snapshot.now))
+                came.append((number, self._shape_number(cluster, pod, shapes), pod.meta.created_at or snapshot.now))
             else:
                 number = known[0]
             if pod.node_name is not None and (known is None or not known[1]):
@@ -132,9 +138,9 @@ class Demand:
         self._pods, self._fixed, self._daemonsets = present, fixed, daemonsets
         self._last_whole = snapshot.now if whole else self._last_whole
 
-    def _shape_number(self, pod: Pod, new: list[Pod]) -> int:
+    def _shape_number(self, cluster: ClusterState, pod: Pod, new: list[Pod]) -> int:
         """Return the number of the pod's shape. An unseen shape gets the next number and is added to ``new``."""
-        shape = shape_of(pod, self._selected)
+        shape = _with_workload(cluster, pod, shape_of(pod, self._selected))
         key = hashlib.sha256(msgspec.json.encode(shape)).digest()
         if key not in self._shapes:
             self._shapes[key] = len(self._shapes)
@@ -170,7 +176,25 @@ def shape_of(pod: Pod, selected: frozenset[str]) -> Pod:
         host_ports=pod.host_ports,
         tolerations=pod.tolerations,
         priority=pod.priority,
+        restart_policy=pod.restart_policy,
     )
+
+
+def _with_workload(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
+    """Return a server's shape with the digest of its workload, and with whether a saving may hand it over."""
+    if pod.restart_policy != "Always" or not pod.owner_uid:
+        return shape
+    if pod.owner_kind != "StatefulSet" and not services_with_users(cluster, pod):
+        return shape
+    annotations = {}
+    is_allowed = pod.meta.annotations.get(names.HAND_OVER) == "true"
+    if not hand_over.can_run_twice(cluster, pod) or (hand_over.sign_of_data(cluster, pod) and not is_allowed):
+        annotations[names.HAND_OVER] = "false"
+    elif is_allowed:
+        annotations[names.HAND_OVER] = "true"
+    labels = shape.meta.labels | {names.RECORDED_WORKLOAD: _digest(workload_of(cluster, pod.owner_uid))}
+    meta = msgspec.structs.replace(shape.meta, labels=labels, annotations=annotations)
+    return msgspec.structs.replace(shape, meta=meta)
 
 
 def _digest(text: str) -> str:
@@ -266,7 +290,7 @@ def _stays(entries: Iterable[Entry]) -> Iterator[Stay]:
     """Yield one ``Stay`` per recorded pod, with the times when the pod was created, got a node and ended.
 
     A line with the full state gives all pods new numbers. Pods are then matched to their earlier entries by creation
-    time, requests and constraints.
+    time, namespace and requests. The rest of a shape can change, as when the pod gets a Service.
     """
     known = dict[bytes, Pod]()
     shapes, there = list[Pod](), dict[int, Stay]()
@@ -279,9 +303,9 @@ def _stays(entries: Iterable[Entry]) -> Iterator[Stay]:
         there |= {number: Stay(shapes[shape], came) for number, shape, came in entry.came}
         for number, at in entry.ran:
             there[number] = msgspec.structs.replace(there[number], ran=at)
-        still = Counter((stay.came, id(stay.pod)) for stay in there.values()) if before else Counter()
+        still = Counter(map(_identity, there.values())) if before else Counter()
         for stay in before.values():
-            same = (stay.came, id(stay.pod))
+            same = _identity(stay)
             if still[same]:
                 still[same] -= 1
             else:
@@ -290,3 +314,7 @@ def _stays(entries: Iterable[Entry]) -> Iterator[Stay]:
             if number in there:
                 yield msgspec.structs.replace(there.pop(number), went=entry.at)
     yield from there.values()
+
+
+def _identity(stay: Stay) -> tuple[datetime, str, Resources]:
+    return stay.came, stay.pod.meta.namespace, stay.pod.requests

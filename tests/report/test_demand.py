@@ -3,8 +3,9 @@ from pathlib import Path
 
 import msgspec
 
+from agent.model import names
 from agent.model.constraints import PodAffinityTerm, Requirement
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import Pod, Service
 from agent.model.plan import Snapshot
 from agent.report.demand import Demand, read_demand
 from tests.build import NOW, meta, pod, snapshot
@@ -89,3 +90,14 @@ def test_a_record_whose_beginning_was_dropped_is_read_from_the_next_whole_line(t
     assert [stay.pod.requests for stay in found.stays] == [own("web-0").requests]
     path.write_bytes(msgspec.json.encode({"at": NOW}))
     assert read_demand(path) is None
+
+
+def test_a_pod_that_gets_a_service_is_still_one_pod(tmp_path: Path) -> None:
+    """The same happens to every server at the first line after an upgrade from 0.5.0."""
+    path, server = tmp_path / "demand.jsonl", own("web-0", "i-1", owner_uid="web")
+    service = Service(meta("web", namespace="shop"), "Service", (Requirement("app", "Exists"),))
+    Demand(path).update(seen(0, server))
+    Demand(path).update(msgspec.structs.replace(seen(5, server), services=(service,)))
+    [stay] = read_demand(path).stays
+    assert (stay.went, list(stay.pod.meta.labels)) == (None, [names.RECORDED_WORKLOAD])
+    assert "web" not in path.read_text()

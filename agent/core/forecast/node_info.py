@@ -18,7 +18,7 @@ from agent.model.resources import ZERO, Resources
 
 BEFORE: Final = datetime.min.replace(tzinfo=UTC)
 MOVED: Final = "moved"
-"""The owner UID of all pods that replace an evicted pod. Recorded pods have no owner UID."""
+"""The end of the owner UID of all pods that replace an evicted pod."""
 
 
 class KnownCandidate(Candidate, frozen=True, eq=False, kw_only=True):
@@ -62,6 +62,8 @@ class NodeInfo(msgspec.Struct, eq=False):
     """When consolidateAfter is over."""
     moved_at: datetime = BEFORE
     """When the last of its pods was moved."""
+    is_for_jobs: bool = False
+    """Whether Joinery has launched it, and its pods or its last pods run to an end."""
     name: NodeName = NodeName("")
     candidate: KnownCandidate | None = None
     """The cached candidate, or None if it has to be computed again."""
@@ -87,7 +89,8 @@ class NodeInfo(msgspec.Struct, eq=False):
                 claims=(self.claim,),
                 pools=(self.pool,),
             )
-            candidate = Candidate(self.claim, self.node, self.pool, pods, self.price, self.changed_at)
+            work = tuple(pod for pod in pods if pod.restart_policy != "Always")
+            candidate = Candidate(self.claim, self.node, self.pool, pods, self.price, self.changed_at, work=work)
             hold = first_hold(ClusterState.of(alone), candidate, "Underutilized" if pods else "Empty")
             self._is_kept = hold is not None
         return self._is_kept is not False
@@ -101,8 +104,10 @@ class NodeInfo(msgspec.Struct, eq=False):
         after = self.pool.consolidate_after_seconds if self.pool is not None else None
         self.changed_at, self.candidate, self._is_kept = max(self.changed_at, at), None, None
         self.quiet_at = self.changed_at + timedelta(seconds=after or 0)
-        moves = (pod.meta.created_at or at for pod in self.pods.values() if pod.owner_uid == MOVED)
+        moves = (pod.meta.created_at or at for pod in self.pods.values() if pod.owner_uid.endswith(MOVED))
         self.moved_at = max(moves, default=BEFORE)
+        if self.pods and self.claim is not None:
+            self.is_for_jobs = all(pod.restart_policy != "Always" for pod in self.pods.values())
 
     def take(self, key: PodKey, pod: Pod, at: datetime) -> None:
         """Add a pod that runs on the node from ``at`` on."""

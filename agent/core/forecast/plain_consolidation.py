@@ -9,7 +9,7 @@ from datetime import datetime
 import msgspec
 
 from agent.core.disruption.candidates import Candidate
-from agent.core.disruption.consolidation import POLICIES, Consolidation
+from agent.core.disruption.consolidation import POLICIES, Consolidation, has_few_servers
 from agent.core.disruption.elsewhere import NewNodePrices
 from agent.core.disruption.moves import CLOSED
 from agent.core.disruption.savings import Replacement, Savings
@@ -55,7 +55,9 @@ class PlainConsolidation(Consolidation):
             price, cost = pools.get(pool := known.pool.name, (0, 0.0))
             pools[pool] = price + known.price, cost + known.cost
         self.savings = Savings(pools, limits.spot_to_spot_consolidation)
-        self._quiet = {info.name: info for info in nodes if info.quiet_at <= now}
+        self._quiet = {
+            info.name: info for info in nodes if info.quiet_at <= now and not _is_about_to_shrink(info, limits, now)
+        }
         self.candidates = [
             c
             for info in self._quiet.values()
@@ -174,6 +176,12 @@ class PlainConsolidation(Consolidation):
                 may_go=may_go,
             )
         return info.candidate
+
+
+def _is_about_to_shrink(info: NodeInfo, limits: DecisionSettings, now: datetime) -> bool:
+    """Return whether the node has few servers, and only a recent move keeps it at its size."""
+    candidate = info.candidate
+    return candidate is not None and candidate.may_go and now < info.movable_at(limits) and has_few_servers(candidate)
 
 
 def is_plain(pod: Pod, limits: DecisionSettings) -> bool:

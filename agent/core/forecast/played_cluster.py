@@ -8,6 +8,7 @@ import msgspec
 
 from agent.core.disruption.budgets import allowed_disruptions
 from agent.core.forecast.node_info import NodeInfo, daemons_on
+from agent.core.forecast.recorded_workloads import recorded_workload, with_recorded_workloads
 from agent.core.scheduling.daemonsets import daemon_pods
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.taints import tolerates
@@ -18,6 +19,8 @@ from agent.model.plan import Memory, Snapshot
 from agent.model.resources import Resources
 
 MINUTE: Final = timedelta(minutes=1)
+SPREADING: Final = 0.5
+"""What each replica on a node takes off its score, roughly as kube-scheduler's built-in spreading does."""
 
 
 class PlayedCluster:
@@ -26,6 +29,7 @@ class PlayedCluster:
     def __init__(self, world: Snapshot, group_of: Mapping[PodKey, int], began: datetime) -> None:
         """Start with the fixed nodes of ``world``. ``group_of`` gives pods with the same needs the same number."""
         self._world, self._group_of, self._daemons = world, group_of, daemon_pods(world.daemonsets, ())
+        self._began = began
         self._accepted: dict[tuple[int, NodeName], bool] = {}
         self.nodes: dict[NodeName, NodeInfo] = {}
         self.leaving: dict[NodeName, NodeInfo] = {}
@@ -56,12 +60,22 @@ class PlayedCluster:
     def best(self, pod: Pod, now: datetime) -> NodeInfo | None:
         """Return the node that kube-scheduler would choose for the pod: the emptiest node on which it fits.
 
-        Nodes that have already joined are preferred. Returns None if the pod fits nowhere, or if other pods restrict
-        where it may run.
+        Nodes that have already joined are preferred, and replicas are spread. The daemon's taints keep pods off nodes
+        that have become empty, and servers off the nodes of Jobs. Returns None if the pod fits nowhere, or if other
+        pods restrict where it may run.
         """
         nodes = self.nodes.values() if not depends_on_others(pod) else ()
         fitting = [info for info in nodes if pod.requests.fits_in(info.free) and self.accepts(info, pod)]
-        return max(fitting, key=lambda i: (i.joined_at <= now, i.left(pod.requests), i.name), default=None)
+        workload = recorded_workload(pod)
+        if workload:
+            fitting = [info for info in fitting if not info.is_for_jobs]
+
+        def rank(info: NodeInfo) -> tuple[bool, bool, float, str]:
+            is_idle = info.claim is not None and not info.pods and info.changed_at > info.joined_at
+            replicas = sum(recorded_workload(other) == workload for other in info.pods.values()) if workload else 0
+            return info.joined_at <= now, not is_idle, info.left(pod.requests) - SPREADING * replicas, info.name
+
+        return max(fitting, key=rank, default=None)
 
     def accepts(self, info: NodeInfo, pod: Pod) -> bool:
         """Return whether the node is schedulable and its labels and taints suit the pod. Room is not checked."""
@@ -102,7 +116,7 @@ class PlayedCluster:
         """Return the snapshot that the daemon would see now."""
         pods = (pod for info in self.nodes.values() for pod in (*info.daemons, *info.pods.values()))
         self.launched = [time for time in self.launched if now - time < MINUTE]
-        return msgspec.structs.replace(
+        snapshot = msgspec.structs.replace(
             self._world,
             now=now,
             seed=now.isoformat(),
@@ -112,6 +126,7 @@ class PlayedCluster:
             memory=Memory(launches=tuple(self.launched)),
             consolidate=consolidate,
         )
+        return with_recorded_workloads(snapshot, self._began)
 
     def _claims(self, now: datetime) -> Iterator[NodeClaim]:
         """Yield the NodeClaims of all simulated nodes. Those of leaving nodes are marked as deleted."""

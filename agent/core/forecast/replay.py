@@ -20,22 +20,22 @@ from agent.core.disruption.budgets import next_change
 from agent.core.disruption.consolidation import POLICIES
 from agent.core.disruption.disrupt import plan_disruption
 from agent.core.disruption.emptiness import EMPTY_POLICIES
-from agent.core.disruption.recent_moves import ONGOING
 from agent.core.disruption.savings import Replacement
 from agent.core.forecast.carried_out import expected_node
 from agent.core.forecast.new_nodes import NewNodes
-from agent.core.forecast.node_info import MOVED, NodeInfo
+from agent.core.forecast.node_info import NodeInfo
 from agent.core.forecast.plain_consolidation import PlainConsolidation, is_plain
 from agent.core.forecast.played_cluster import PlayedCluster, depends_on_others
+from agent.core.forecast.recorded_workloads import recorded_owner, recorded_workload
 from agent.core.parts import FaultBarrier
 from agent.core.provisioning.node_claims import with_cheaper_fallbacks
 from agent.core.provisioning.provisioner import provision
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.offerings import price_of
 from agent.model.actions import Action, DisruptNode, Launch
-from agent.model.kubernetes import Meta, Pod
+from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, NodeName, PodKey
-from agent.model.plan import Approvals, Memory, Placement, Snapshot, StoredState
+from agent.model.plan import Approvals, Memory, Placement, Snapshot
 from agent.model.resources import ZERO
 
 JOINS_AFTER: Final = timedelta(minutes=2)
@@ -103,8 +103,7 @@ def replay(world: Snapshot, stays: Iterable[Stay], began: datetime, ended: datet
     bare = {"pods": (), "claims": (), "machines": (), "pdbs": (), "attachments": (), "memory": Memory(), "busy": ()}
     numbered = {PodKey(f"{stay.pod.meta.namespace}/{number}"): stay for number, stay in enumerate(stays)}
     # Today's pause, back-offs and ProvisioningRequests did not exist then. The pods of earlier requests are recorded.
-    approvals = Approvals(holds=StoredState(moved={MOVED: (began, ONGOING)}))
-    then = msgspec.structs.replace(world, requests=(), approvals=approvals, **bare)
+    then = msgspec.structs.replace(world, requests=(), approvals=Approvals(), **bare)
     return _Replaying(then, numbered, began).play(ended)
 
 
@@ -126,7 +125,7 @@ class _Replaying:
         self._served: set[PodKey] = set()
         """Pods that have had a node."""
         self._particular: set[PodKey] = set()
-        """The present pods that are not plain (see ``is_plain``), such as those with rules or preferences."""
+        """The present pods that are not plain (see ``is_plain``), and the servers, which savings move with care."""
         self._events: list[tuple[datetime, int, str, str]] = []
         self._order = count()
         self._next_search_at: datetime | None = None
@@ -220,10 +219,10 @@ class _Replaying:
     def _add_pod(self, key: PodKey) -> None:
         """Create a recorded pod, and put it on a node or leave it pending."""
         pod = self._stays[key].pod
-        about = Meta(key.rpartition("/")[2], pod.meta.namespace, key, labels=pod.meta.labels, created_at=self._now)
-        if not is_plain(pod, self._world.settings):
+        about = msgspec.structs.replace(pod.meta, name=key.rpartition("/")[2], uid=key, created_at=self._now)
+        if recorded_workload(pod) or not is_plain(pod, self._world.settings):
             self._particular.add(key)
-        self._bind(key, msgspec.structs.replace(pod, meta=about))
+        self._bind(key, msgspec.structs.replace(pod, meta=about, owner_uid=recorded_owner(pod, has_moved=False)))
 
     def _end_pod(self, key: PodKey) -> None:
         """Remove a pod, running or pending, and give its room to pending pods."""
@@ -258,7 +257,8 @@ class _Replaying:
                 self._waits.append((at - stay.came).total_seconds())
             if stay.ran is not None and stay.went is not None:
                 # A Job's pod runs as long as recorded, whenever it starts; other pods end at the recorded time.
-                ends = at + (stay.went - max(stay.ran, self._began)) if pod.owner_kind == "Job" else stay.went
+                is_job = pod.owner_kind == "Job" or pod.restart_policy != "Always"
+                ends = at + (stay.went - max(stay.ran, self._began)) if is_job else stay.went
                 self._schedule(max(ends - MISSED_AFTER, self._now), "went", key)
         info.take(key, pod, at)
         self._node_of[key] = info
@@ -450,7 +450,7 @@ class _Replaying:
             del self._node_of[key]
             if pod.owner_kind:
                 meta = msgspec.structs.replace(pod.meta, created_at=self._now)
-                self._bind(key, msgspec.structs.replace(pod, meta=meta, owner_uid=MOVED))
+                self._bind(key, msgspec.structs.replace(pod, meta=meta, owner_uid=recorded_owner(pod, has_moved=True)))
         self._record_price()
         if self._waiting:
             # Also for those that limits have kept waiting.

@@ -9,7 +9,7 @@ import pytest
 from agent.core.forecast.replay import Replay, Stay, replay
 from agent.model import names
 from agent.model.constraints import PreferredTerm, Requirement
-from agent.model.kubernetes import Budget, Pod
+from agent.model.kubernetes import Budget, Meta, Pod
 from agent.model.plan import Approvals, DecisionSettings, Snapshot
 from tests.build import NOW, amounts, pod, pool, snapshot
 
@@ -133,3 +133,16 @@ def test_a_cap_that_is_never_reached_changes_no_bill() -> None:
     free, stays = world(consolidation_policy="WhenEmptyOrUnderutilized"), day(1, 60, 4, MIXED)
     capped = msgspec.structs.replace(free, limits=DecisionSettings(max_price_nano_usd=100 * 10**9))
     assert dollars(replay(capped, stays, NOW, NOW + 4 * HOUR)) == dollars(replay(free, stays, NOW, NOW + 4 * HOUR))
+
+
+@pytest.mark.parametrize(
+    ("hand_over", "annotation", "peak_hours", "moved"),
+    [(False, "", 1, 0), (True, "", 1, 1), (True, "false", 1, 0), (True, "", 25, 0), (True, "true", 25, 1)],
+)
+def test_a_single_replica_moves_only_where_the_daemon_would_hand_it_over(hand_over, annotation, peak_hours, moved):
+    about = Meta("", "default", labels={names.RECORDED_WORKLOAD: "0a"}, annotations={names.HAND_OVER: annotation})
+    single, peak = pod("", cpu="200m", memory="1Gi", meta=about), pod("", cpu="3", memory="1Gi")
+    stays = [Stay(single, NOW, NOW), Stay(peak, NOW, NOW, NOW + peak_hours * HOUR)]
+    cluster = world(consolidation_policy="WhenEmptyOrUnderutilized")
+    cluster = msgspec.structs.replace(cluster, limits=DecisionSettings(hand_over=hand_over))
+    assert replay(cluster, stays, NOW, NOW + 30 * HOUR).moved == moved
