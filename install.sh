@@ -8,7 +8,7 @@ set -euo pipefail
 umask 022
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-wheel='' cluster='' region='' python='' start=yes dry=''
+wheel='' cluster='' region='' python='' start=yes dry='' hand_over=true
 
 usage() {
   cat <<'END'
@@ -18,6 +18,7 @@ Usage: install.sh [options]
   --cluster NAME     name of the cluster; by default the one that kubeadm gave it
   --region REGION    AWS region of the cluster; by default that of this instance
   --python PROGRAM   Python 3.11 or newer; by default it is found, or installed
+  --no-hand-over     write handOver: false into new settings
   --no-start         do not start or restart the services
   --dry-run          show what would be done, and change nothing
   -h, --help         show this help
@@ -59,6 +60,7 @@ while [ "$#" -gt 0 ]; do
       printf -v "${1#--}" %s "$2"
       shift
       ;;
+    --no-hand-over) hand_over=false ;;
     --no-start) start='' ;;
     --dry-run) dry=yes ;;
     -h | --help)
@@ -110,8 +112,14 @@ own_kubernetes() {
   } 2>/dev/null | sed -nE 's/.*("gitVersion": *"|kube-apiserver[a-z0-9-]*:)(v1\.[0-9]+\.[0-9]+).*/\2/p'
 }
 oldest_minor=28
-for kubernetes in $(own_kubernetes); do
+# A hand-over needs an admission policy, which limits what the daemon may change of a pod.
+hand_over_minor=30
+versions=$(own_kubernetes)
+no_hand_over_because=''
+[ -n "$versions" ] || no_hand_over_because="the version of Kubernetes is not known"
+for kubernetes in $versions; do
   minor=${kubernetes#v1.}
+  [ "${minor%.*}" -ge "$hand_over_minor" ] || no_hand_over_because="it needs Kubernetes 1.$hand_over_minor, and this is $kubernetes"
   [ "${minor%.*}" -ge "$oldest_minor" ] ||
     fail "this cluster is $kubernetes, and Joinery needs Kubernetes 1.$oldest_minor or newer. Nothing was changed"
 done
@@ -296,15 +304,23 @@ if [ ! -e "$settings" ]; then
   [ -z "$joinery" ] || cap=$(KUBECONFIG=$admin "$joinery" install --print-cap "$region")
   say "settings: $settings for cluster $cluster in $region, with maxPricePerHour: $cap"
   [ -n "$joinery" ] || say "that is the smallest cap in dollars, because the cluster could not be asked what it costs"
+  if [ "$hand_over" = true ] && [ -n "$no_hand_over_because" ]; then
+    hand_over=false
+    say "handOver is off, because $no_hand_over_because; a single replica may therefore keep the node of a peak"
+  elif [ "$hand_over" = true ]; then
+    say "handOver is on: when a single replica moves, two copies of its pod run for a moment, as in a rollout"
+    say "to decline, use --no-hand-over at the first installation; afterwards, set handOver: false and restart the daemon"
+  fi
   if [ -z "$dry" ]; then
     will_change
-    printf 'clusterName: %s\nregion: %s\nadmission: attested\nmaxPricePerHour: %s\n' \
-      "$cluster" "$region" "$cap" |
+    printf 'clusterName: %s\nregion: %s\nadmission: attested\nmaxPricePerHour: %s\nhandOver: %s\n' \
+      "$cluster" "$region" "$cap" "$hand_over" |
       install -D -m 0644 /dev/stdin "$settings.new"
     mv -T "$settings.new" "$settings"
   fi
 else
   say "settings: keeping $settings"
+  [ "$hand_over" = true ] || say "--no-hand-over changes no existing settings; to turn it off, set handOver: false there"
 fi
 
 # The daemon reads the cluster's address and CA only when it starts. Its own kubeconfig does not tell which ones it has,

@@ -8,6 +8,8 @@ spec:
   template:
     spec:
       nodeClassRef: {group: karpenter.k8s.aws, kind: EC2NodeClass, name: general}
+      # The image is pinned, so expiry would bring no newer one. It would only restart every pod, at any hour.
+      expireAfter: Never
       requirements:
       - {key: karpenter.sh/capacity-type, operator: In, values: [on-demand]}
       - {key: kubernetes.io/arch, operator: In, values: [amd64]}

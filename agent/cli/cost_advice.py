@@ -14,7 +14,7 @@ from agent.cli.cost_facts import known_from, read_known
 from agent.cli.fixed_access import cautions_for
 from agent.cli.fixed_instances import with_fixed_instances
 from agent.cli.own_daemon import ask_own_daemon
-from agent.cli.preview import Preview, with_imported_pools
+from agent.cli.preview import Preview, with_imported_pools, with_new_settings
 from agent.cli.printing import terminal_width
 from agent.cli.question import say
 from agent.cli.undaemoned import read_cluster, say_without_daemon
@@ -122,6 +122,8 @@ def _current_snapshot(sources: Sources) -> tuple[Snapshot, Preview | None]:
     if not snapshot.pools and not snapshot.claims:
         if why and (address or Path(settings).is_file()):
             say([f"{why}; reading the cluster instead"])
+        if why and not Path(settings).is_file():
+            snapshot = with_new_settings(snapshot, kubeconfig)
         preview = with_imported_pools(snapshot, settings, kubeconfig, region)
         return preview.snapshot, preview
     if why:

@@ -23,6 +23,7 @@ from agent.join.workers import fixed_instances, read_workers
 from agent.kube import errors as kube
 from agent.kube import paths
 from agent.kube.api import KubeApi
+from agent.kube.install import serves_admission_policies
 from agent.kube.kinds import items
 from agent.manifests import node_class, parse_node_class, parse_node_pool
 from agent.model import names
@@ -44,6 +45,16 @@ class Preview(msgspec.Struct, frozen=True):
     machines: Sequence[FixedMachine]
     classes: Sequence[dict[str, Any]]
     """The manifests of its EC2NodeClasses."""
+
+
+def with_new_settings(snapshot: Snapshot, kubeconfig: str | None) -> Snapshot:
+    """Return the snapshot with handOver as install.sh would set it for this cluster."""
+    try:
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+            settings = msgspec.structs.replace(snapshot.settings, hand_over=serves_admission_policies(api))
+    except kube.KubeError as error:
+        raise click.ClickException(str(error)) from error
+    return msgspec.structs.replace(snapshot, limits=settings)
 
 
 def with_imported_pools(snapshot: Snapshot, settings: str, kubeconfig: str | None, region: str) -> Preview:

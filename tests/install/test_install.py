@@ -19,7 +19,7 @@ from tests.join.machine import Boot, Machine
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = (ROOT / "install.sh").read_text()
-SETTINGS = "clusterName: team\nregion: {}\nadmission: attested\nmaxPricePerHour: 12\n"
+SETTINGS = "clusterName: team\nregion: {}\nadmission: attested\nmaxPricePerHour: 12\nhandOver: false\n"
 UNITS = ("joinery.service", "joinery-token-rotate.service", "joinery-token-rotate.timer")
 PYTHON = """\
 #!/bin/bash
@@ -335,7 +335,7 @@ def test_a_machine_that_is_no_control_plane_is_left_without_a_start(host: Host) 
     assert f"there is no {host.root}/etc/kubernetes/admin.conf" in done.console
     assert not done.called("systemctl start")
     assert not done.called("joinery install")
-    assert host.machine.text("etc/joinery/agent.yaml").endswith(f"maxPricePerHour: {LEAST_USD}\n")
+    assert host.machine.text("etc/joinery/agent.yaml").endswith(f"maxPricePerHour: {LEAST_USD}\nhandOver: false\n")
 
 
 def test_the_services_may_be_left_as_they_are(host: Host) -> None:
@@ -419,6 +419,28 @@ def test_a_cluster_that_is_too_old_is_refused_before_anything_is_written(
         assert f"this cluster is v1.{minor}.4, and Joinery needs Kubernetes 1.{OLDEST_MINOR} or newer" in done.console
     else:
         assert done.status == 0, done.console
+
+
+@pytest.mark.parametrize(
+    ("minor", "flags", "value", "said"),
+    [
+        (30, (), "true", "two copies of its pod run for a moment"),
+        (29, (), "false", "handOver is off, because it needs Kubernetes 1.30"),
+        (34, ("--no-hand-over",), "false", "is installed"),
+    ],
+)
+def test_only_new_settings_get_hand_overs_where_kubernetes_allows_them(host, minor, flags, value, said):
+    Machine.stand_in(host.bin / "kubectl")
+    host.machine.behave("kubectl", f"""echo '"gitVersion": "v1.{minor}.4"'""")
+    settings = host.root / "etc/joinery/agent.yaml"
+
+    done = host.install("--wheel", str(host.wheel), "--cluster", "team", "--region", "ap-northeast-2", *flags)
+    assert settings.read_text().endswith(f"\nhandOver: {value}\n")
+    assert said in done.console
+
+    settings.write_text("clusterName: team\n")
+    assert host.install().status == 0
+    assert settings.read_text() == "clusterName: team\n"
 
 
 def lose_python(host):
