@@ -20,6 +20,7 @@ from benchmarks import (
     replaying,
     scaling,
     syncing,
+    weeks,
 )
 from benchmarks.chart import chart
 from benchmarks.cluster import Bench
@@ -42,6 +43,7 @@ LARGE_MEASURES: dict[str, Measure] = {
 }
 ALONE: dict[str, Callable[[], Iterable[Row]]] = {
     "days": days.measure,
+    "weeks": weeks.measure,
     "decide": deciding.measure,
     "claims": claims.measure,
     "consolidate": consolidating.measure,

@@ -1,9 +1,12 @@
 """The README's way from fixed machines to Joinery's nodes, with real containers."""
 
 import sys
+from collections import Counter
+from contextlib import contextmanager
 
 import pytest
 
+from agent.model import names
 from agent.sim.embedded import REGION
 from tests.real.nodes import aws
 from tests.real.nodes.cluster import OWN_CREDENTIALS, Cluster, start
@@ -18,6 +21,18 @@ while sleep 0.1; do
   [ -z "$message" ] || redis-cli -h queue rpush handled "$message"
 done
 """
+VISITOR = """
+import http.client, sys, time
+for _ in range(18_000):
+    connection = http.client.HTTPConnection(sys.argv[1], timeout=10)
+    try:
+        connection.request("GET", "/")
+        print(connection.getresponse().status)
+    except (OSError, http.client.HTTPException) as error:
+        print(time.strftime("%T"), repr(error))
+    connection.close()
+    time.sleep(0.1)
+"""
 
 
 @pytest.mark.timeout(1800)
@@ -28,7 +43,13 @@ def test_a_team_goes_from_fixed_machines_to_nodes_that_come_and_go(tmp_path):
         deploy_services(cluster)
         ask_for_the_cost(cluster, tmp_path)
         install(cluster)
+        open_the_shop(cluster)
         work_off_a_queue(cluster)
+        with no_failed_connection(cluster, "shop"):
+            deploy_during_the_peak(cluster)
+            undo_a_hand_over(cluster)
+            give_the_last_node_back(cluster)
+        cluster.run("kubectl delete deployment shop --cascade=foreground")
         replace_a_worker(cluster)
         assert cluster.run("systemctl show joinery --property NRestarts --value") == "0\n"
         assert "PlanFault" not in cluster.run("journalctl -u joinery")
@@ -64,8 +85,20 @@ def install(cluster: Cluster):
     assert not cluster.bought()
 
 
+def queue_client(cluster: Cluster):
+    return f"redis-cli -h {cluster.get('services')['queue']['spec']['clusterIP']}"
+
+
+def open_the_shop(cluster: Cluster):
+    """Fill the rest of worker-2 with a prepared single replica. Its pods do not start while the key `closed` is set."""
+    server = nginx(probe=True, pause_seconds=10) | {"resources": {"requests": {"cpu": "600m", "memory": "32Mi"}}}
+    script = f"trap exit TERM; until {queue_client(cluster)} exists closed | grep -q 0; do sleep 1; done"
+    cluster.apply(workload("shop", 1, server, initContainers=[container(script, name="gate")]), service("shop"))
+    cluster.wait("the shop's place", lambda: cluster.nodes_of("shop") == {"worker-2"})
+
+
 def work_off_a_queue(cluster: Cluster):
-    queue = f"redis-cli -h {cluster.get('services')['queue']['spec']['clusterIP']}"
+    queue = queue_client(cluster)
     cluster.run(f"{queue} rpush waiting $(seq {MESSAGES})")
     cluster.patch("nodepool workers", {"spec": {"disruption": {"consolidateAfter": "0s"}}})  # saves minutes
     cluster.apply(workload("worker", 2, container(WORKER, cpu="1200m")))
@@ -76,10 +109,47 @@ def work_off_a_queue(cluster: Cluster):
     cluster.wait("all messages", lambda: int(cluster.run(f"{queue} llen handled")) >= MESSAGES)
     assert sorted(map(int, cluster.run(f"{queue} lrange handled 0 -1").split())) == list(range(1, MESSAGES + 1))
 
+
+@contextmanager
+def no_failed_connection(cluster: Cluster, name: str):
+    """Ask the Service from the control plane, always on a new connection. A node port would add minutes of waiting."""
+    address = cluster.get("services")[name]["spec"]["clusterIP"]
+    cluster.run("cat >/run/visitor.py", VISITOR)
+    cluster.run(f"systemd-run --unit visitor -p StandardOutput=file:/run/visits python3 -u /run/visitor.py {address}")
+    yield
+    answers = Counter(cluster.run("systemctl stop visitor; cat /run/visits").splitlines())
+    print(f"answers of {name}: {dict(answers)}")
+    assert list(answers) == ["204"]
+    assert answers["204"] > 100
+
+
+def deploy_during_the_peak(cluster: Cluster):
+    cluster.show("kubectl rollout restart deployment shop")
+    cluster.wait_for_pods()
+    assert cluster.nodes_of("shop") <= cluster.bought()
+
+
+def undo_a_hand_over(cluster: Cluster):
+    """End the peak while no new pod of the shop can start, and keep its node as the manual says."""
+    [old], [node] = cluster.get("pods -l app=shop"), cluster.nodes_of("shop")
+    cluster.run(f"{queue_client(cluster)} set closed yes")
     cluster.show("kubectl scale deployment worker --replicas 0")
+    cluster.wait("a successor", lambda: len(cluster.get("pods -l app=shop")) == 2)
+    assert list(cluster.get("pods -l 'app=shop,!pod-template-hash'")) == [old]
+
+    [claim] = (name for name, one in cluster.get("nodeclaims").items() if one["status"].get("nodeName") == node)
+    cluster.show(f"kubectl annotate nodeclaim {claim} {names.UNDO}=true")
+    cluster.wait("the pod's return", lambda: list(cluster.get("pods -l app=shop,pod-template-hash")) == [old])
+    cluster.run(f"{queue_client(cluster)} del closed")
+
+
+def give_the_last_node_back(cluster: Cluster):
+    nodes = cluster.bought()
+    cluster.show(f"kubectl annotate nodeclaims,nodes --all {names.DO_NOT_DISRUPT}-")
     for node in nodes:
         cluster.wait_until_gone(node)
     assert not cluster.bought()
+    assert cluster.nodes_of("shop") == {"worker-2"}
 
 
 def rotate_the_token_during_a_join(cluster: Cluster):

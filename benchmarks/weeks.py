@@ -1,0 +1,135 @@
+"""The bills of small clusters over weeks, beside those of fixed machines: `python -m benchmarks.weeks`.
+
+Plays the stories of tests/virtual/ordinary/weeks.py through the real daemon in virtual time. It also replays their
+record as `joinery report --with` does, and gives the error of that.
+"""
+
+import argparse
+import math
+import sys
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.core.forecast.replay import replay
+from agent.model.plan import Snapshot
+from agent.model.resources import Resources
+from agent.report.demand import Demand, read_demand
+from benchmarks.report import Row, machine, table
+from tests.virtual import cloud
+from tests.virtual.land import requests_of
+from tests.virtual.ordinary.site import Site
+from tests.virtual.ordinary.weeks import DAEMONS, DAY, STORIES, daily_bills, weeks
+
+MOST_DOLLARS = {"shop": 90, "ci": 55}
+"""The bounds of a week's bill with a new installation's settings."""
+MOST_GROWTH_PERCENT = 10
+LOOK_SECONDS = 20
+
+
+class Recording:
+    """Follows the daemon's snapshots, writes their demand record, and remembers the pods of the busiest moment."""
+
+    def __init__(self, cluster: Site, path: Path) -> None:
+        self.peak = list[Resources]()
+        self._cluster = cluster
+        self._path = path
+        self._demand = Demand(path)
+        self._snapshot: Snapshot | None = None
+        self._look()
+
+    def _look(self) -> None:
+        snapshot, _ = self._cluster.world.processes[-1].journal.last()
+        if snapshot is not self._snapshot:
+            self._snapshot = snapshot
+            self._demand.update(snapshot)
+            # Pods that a rollout or a move adds for a moment do not count.
+            pods = [pod.requests for pod in snapshot.pods if pod.restart_policy != "Always"]
+            for app in self._cluster.apps.values():
+                if app is not DAEMONS:
+                    replicas = self._cluster.websites.get(app.name, app).replicas
+                    pods += replicas * [Resources(cpu_milli=app.cpu_milli, memory_bytes=app.memory_mib << 20)]
+            self.peak = max(self.peak, pods, key=lambda requests: sum(one.cpu_milli for one in requests))
+        self._cluster.world.fibers.after(LOOK_SECONDS, self._look)
+
+    def replayed_dollars(self) -> float:
+        """Return what a replay with the same pool says that the whole time has cost."""
+        record = read_demand(self._path)
+        world = replace(self._snapshot, nodes=record.fixed, daemonsets=record.daemonsets)
+        return replay(world, record.stays, record.began, self._cluster.cluster.now()).nano_usd / 1e9
+
+
+def _machines_for(pods: Sequence[Resources], size: Resources) -> float:
+    """Return how many machines of this size hold the pods by first fit: at least two, and infinity if none does."""
+    rooms = [size, size]
+    for pod in sorted(pods, key=lambda pod: -pod.cpu_milli):
+        if not pod.fits_in(size):
+            return math.inf
+        if not any(map(pod.fits_in, rooms)):
+            rooms.append(size)
+        first = next(number for number, room in enumerate(rooms) if pod.fits_in(room))
+        rooms[first] -= pod
+    return len(rooms)
+
+
+def _fixed_week(cluster: Site, peak: Sequence[Resources]) -> float:
+    """Return the weekly dollars of the cheapest equal m5 machines that hold the peak."""
+    daemons = requests_of(DAEMONS.template().pod())
+    prices = []
+    for name, kind in cluster.world.types().items():
+        if name.startswith("m5."):
+            prices.append(_machines_for(peak, kind.allocatable - daemons) * cloud.nano_usd(name, "on-demand"))
+    return min(prices) / 1e9 * 7 * 24
+
+
+def play(story: str, count: int, seed: int, *, hand_over: bool) -> list[Row]:
+    """Play so many weeks of a story, and return its rows of the table."""
+    with weeks(story, 7 * count, seed, hand_over=hand_over) as cluster, tempfile.TemporaryDirectory() as folder:
+        recording = Recording(cluster, Path(folder) / "demand.jsonl")
+        cluster.run(7 * count * DAY - cluster.now)
+        days = daily_bills(cluster)
+        bills = tuple(sum(days[first : first + 7]) for first in range(0, len(days), 7))
+        most_dollars = MOST_DOLLARS.get(story) if hand_over else None
+        most_growth = MOST_GROWTH_PERCENT if most_dollars else None
+        error = recording.replayed_dollars() / sum(bills) - 1
+        evictions = [one for one in cluster.evictions(0) if DAEMONS.name not in one.pod]
+        harm = cluster.outages(0).total() + cluster.work.ends["lost"] + len(cluster.failures())
+        return [
+            Row(f"{story}: a week's bill", bills, "$", most_dollars),
+            Row(f"{story}: on fixed machines", (_fixed_week(cluster, recording.peak),), "$"),
+            Row(f"{story}: the last week above the first", (100 * (bills[-1] / bills[0] - 1),), "%", most_growth),
+            Row(f"{story}: outages, lost Jobs and errors", (harm,), "in all", 0, digits=0),
+            Row(f"{story}: evictions", (len(evictions) / count,), "a week", digits=0),
+            Row(f"{story}: messages", (len(cluster.chat.lines),), "in all", digits=0),
+            Row(f"{story}: error of the replay", (100 * error,), "%", digits=1),
+        ]
+
+
+def measure(
+    stories: Sequence[str] = tuple(STORIES), count: int = 3, seed: int = 1, *, hand_over: bool = True
+) -> list[Row]:
+    """Play each story in a process of its own."""
+    with ProcessPoolExecutor() as processes:
+        played = processes.map(partial(play, count=count, seed=seed, hand_over=hand_over), stories)
+        return [row for rows in played for row in rows]
+
+
+def main() -> int:
+    """Print the table. Returns 1 if a bound is missed."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.weeks", description=__doc__)
+    parser.add_argument("--story", action="append", choices=STORIES, help="by default, all")
+    parser.add_argument("--weeks", type=int, choices=range(1, 9), default=3)
+    parser.add_argument("--seed", type=int, default=1, help="another seed draws another calendar")
+    parser.add_argument("--no-hand-over", action="store_true", help="as before Kubernetes 1.30")
+    options = parser.parse_args()
+    rows = measure(options.story or tuple(STORIES), options.weeks, options.seed, hand_over=not options.no_hand_over)
+    print(f"{machine()}\n\n{table(rows)}")
+    return 0 if all(row.within for row in rows) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,18 @@
+"""The nodes of a peak go again, although deploys have put single replicas on them. benchmarks.weeks plays weeks."""
+
+import pytest
+
+from tests.virtual.histories.promises import removed_by_plan
+from tests.virtual.ordinary.weeks import DAY, daily_bills, weeks
+
+
+@pytest.mark.parametrize(("story", "hand_over", "most_dollars"), [("shop", True, 14.5), ("ci", False, 10)])
+def test_the_bill_does_not_ratchet(story, hand_over, most_dollars):
+    """A day on fixed machines costs the shop $18.43, and CI $27.65."""
+    with weeks(story, days=2, hand_over=hand_over) as cluster:
+        cluster.run(2 * DAY - cluster.now)
+        assert max(daily_bills(cluster)) <= most_dollars
+        assert not cluster.outages(0)
+        assert not cluster.failures()
+        snapshot, _ = cluster.world.processes[-1].journal.last()
+        assert removed_by_plan(snapshot) == []

@@ -1,0 +1,131 @@
+"""Weeks of two small clusters, a shop and a CI system, on invented calendars.
+
+A story begins on a Monday at six, and its days end at six. All chance is drawn beforehand, so that other settings get
+the same days.
+"""
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+
+from tests.virtual.kubernetes import CLASSES
+from tests.virtual.ordinary.clusters import NODE_PORT
+from tests.virtual.ordinary.site import HOUR, MINUTE, App, Site, site
+from tests.virtual.world import CLASS
+
+DAY = 24 * HOUR
+FIRST_HOUR = 6
+DAEMONS = App("daemons", 1, 330, 184, "DaemonSet", service=None, start_seconds=1)
+"""The pod network, a CSI driver and a log shipper together."""
+PLATFORM = (
+    App("coredns", 2, 100, 70, prefers_apart=True),
+    App("ingress", 2, 100, 128, service=NODE_PORT),
+    App("prometheus", 1, 200, 1024, "StatefulSet", start_seconds=40, storage="ebs"),
+    *(App(name, 1, 100, 240) for name in ("metrics-server", "grafana", "argo-repo")),
+    *(App(name, 1, 50, 80) for name in ("cert-manager", "cert-webhook", "kube-state", "argo-server")),
+)
+SHOPPERS = (0.15, 0.35, 0.6, 0.8, 0.8, 1, 1, 0.8, 0.8, 0.8, 0.6, 0.6, 0.35, 0.35, 0.15, 0.15, 0)
+"""The shop's load in each hour from seven on, as a share of its peak."""
+
+
+def server(name, cpu_milli, memory_mib, replicas=1):
+    return App(name, replicas, cpu_milli, memory_mib, start_seconds=30)
+
+
+def database(name, cpu_milli, memory_mib):
+    return App(name, 1, cpu_milli, memory_mib, "StatefulSet", start_seconds=40, storage="ebs")
+
+
+class Calendar:
+    """What happens to a cluster, and when."""
+
+    def __init__(self, cluster: Site, days: int, seed: int) -> None:
+        self.cluster = cluster
+        self.chance = random.Random(seed)
+        self.days = range(days)
+        self.working_days = [day for day in self.days if day % 7 < 5]
+
+    def add(self, day, hour, event, *arguments):
+        self.cluster.world.fibers.at(day * DAY + (hour - FIRST_HOUR) * HOUR, partial(event, *arguments))
+
+    def install(self, *apps):
+        self.add(0, FIRST_HOUR + 0.02, self.cluster.install, DAEMONS, *PLATFORM)
+        self.add(0, FIRST_HOUR + 0.12, self.cluster.install, *apps)
+        self.deploy([app for app in PLATFORM if app.kind == "Deployment"], times_a_week=0.1)
+
+    def deploy(self, apps, times_a_week):
+        """Roll each application out during office hours, so often on average."""
+        for app in apps:
+            for day in self.working_days:
+                if self.chance.random() < times_a_week / 5:
+                    self.add(day, self.chance.uniform(9.5, 17.5), self.cluster.deploy, app.name)
+
+
+def shop(calendar: Calendar) -> None:
+    """Plan 25 single replicas, about 29 deploys a week, and two services that grow from 4 pods to 18 by noon."""
+    sizes = 3 * [(100, 256), (200, 512), (100, 256), (250, 512), (50, 128)]
+    singles = [server(f"service{number}", *size) for number, size in enumerate(sizes)]
+    web, api = server("web", 500, 768, replicas=2), server("api", 500, 1024, replicas=2)
+    calendar.install(database("postgres", 500, 2048), database("redis", 100, 256), web, api, *singles)
+    calendar.deploy(singles[:3], times_a_week=5)
+    calendar.deploy([web, api], times_a_week=3)
+    calendar.deploy(singles[3:8], times_a_week=1)
+    calendar.deploy(singles[8:], times_a_week=0.25)
+    for day in calendar.days:
+        peak = calendar.chance.uniform(0.8, 1) * (1 if day in calendar.working_days else 0.6)
+        for hour, load in enumerate(SHOPPERS, start=7):
+            moment = hour + calendar.chance.uniform(0, 0.3)
+            for app, most_added in ((web, 10), (api, 4)):
+                calendar.add(day, moment, calendar.cluster.scale, app.name, 2 + round(most_added * load * peak))
+
+
+def ci(calendar: Calendar, *, previews_have_data: bool = False) -> None:
+    """Plan 13 single replicas, six pipelines a working day, a preview after every third, and four Jobs a night."""
+    cluster, chance = calendar.cluster, calendar.chance
+    tools = [server(f"tool{number}", 200, 512) for number in range(4)]
+    calendar.install(database("postgres", 250, 1024), *tools)
+    for tool, times_a_week in zip(tools, (5, 2, 1, 0.25), strict=True):
+        calendar.deploy([tool], times_a_week)
+    preview = [server("web", 100, 256), server("api", 100, 256)]
+    if previews_have_data:
+        preview.append(database("db", 100, 256))
+    for day in calendar.working_days:
+        for pipeline in range(6):
+            pushed = 9 + 1.5 * (pipeline + chance.random())
+            for minutes in chance.choices((6, 12, 25), k=chance.randint(3, 8)):
+                calendar.add(day, pushed, cluster.work.submit, "EphemeralRunner", minutes * MINUTE, "2", "4Gi")
+            if pipeline % 3 == day % 3:
+                # It is deployed once its image is built, while the tests still run.
+                apps = [replace(app, name=f"preview{day}x{pipeline}-{app.name}") for app in preview]
+                calendar.add(day, pushed + 1 / 6, cluster.install, *apps)
+                calendar.add(day, pushed + chance.uniform(4, 72), cluster.remove, *apps)
+    for day in calendar.days:
+        for minutes in chance.choices((40, 80), k=4):
+            calendar.add(day + 1, 1, cluster.work.submit, "Job", minutes * MINUTE, "2", "6Gi", 6)
+
+
+STORIES = {"shop": shop, "ci": ci, "ci-with-databases": partial(ci, previews_have_data=True)}
+
+
+@contextmanager
+def weeks(story: str, days: int, seed: int = 1, *, hand_over: bool = True) -> Iterator[Site]:
+    """Yield a cluster with a new installation's settings and an imported pool, before the first of its days."""
+    with site("m5", seed=seed, handOver=hand_over) as cluster:
+        world = cluster.world
+        world.pool(limits={"cpu": 72})
+        reserve = {"systemReserved": {"memory": "512Mi"}}
+        cluster.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"kubelet": reserve}})
+        # A slower daemon saves processor time. It costs a little more, because nodes go later.
+        world.cycle_seconds, world.stretch_seconds, world.idle_seconds = 20.0, 30.0, 30 * MINUTE
+        world.chore_seconds = 30 * MINUTE
+        STORIES[story](Calendar(cluster, days, seed))
+        yield cluster
+
+
+def daily_bills(cluster: Site) -> list[float]:
+    """Return the dollars of each day so far."""
+    since_each_day = [cluster.bill(day * DAY) for day in range(round(cluster.now / DAY) + 1)]
+    return [earlier - later for earlier, later in pairwise(since_each_day)]
