@@ -49,6 +49,11 @@ class Ssm:
             modified_at=parameter.get("LastModifiedDate"),
         )
 
+    def modified_at(self, name: str) -> datetime | None:
+        """Return when an existing parameter was last written. This needs no access to its KMS key."""
+        with mapped("ssm:GetParameter"):
+            return self._session.client("ssm").get_parameter(Name=name)["Parameter"].get("LastModifiedDate")
+
     def put(self, name: str, value: str, *, secure: bool, description: str = "", kms_key_id: str | None = None) -> int:
         """Create or overwrite a parameter, and return its new version number.
 

@@ -3,15 +3,20 @@
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from random import Random
+from typing import Final
 
 import msgspec
 
+from agent.aws.errors import AwsError, Denied, Invalid
 from agent.aws.ssm import Ssm
 from agent.join.errors import TokenMalformed
 from agent.join.token_api import TokenApi
 from agent.join.tokens import BootstrapToken, TokenSecret
 from agent.kube.api import KubeApi
 from agent.settings import Settings
+
+_CLOCK_SKEW: Final = timedelta(minutes=1)
+"""How far this machine's clock may be ahead of Parameter Store's."""
 
 
 class TokenPolicy(msgspec.Struct, frozen=True):
@@ -80,7 +85,14 @@ class PublishedToken:
     def state(self) -> TokenState:
         """Read the published token and Joinery's token Secrets, and compare them. Does not try out the token."""
         ours = self._tokens.ours()
-        parameter = self._ssm.get(self._policy.parameter)
+        try:
+            parameter = self._ssm.get(self._policy.parameter)
+        except (Denied, Invalid) as error:
+            # An earlier cluster's value is replaced. Our own is not: its successor would be just as unreadable.
+            if not _is_from_kms(error) or self._may_hold_one_of(ours):
+                raise
+            fault = f"the parameter {self._policy.parameter} holds an old value that cannot be decrypted ({error.code})"
+            return TokenState(None, 0, None, ours, (fault,))
         if parameter is None:
             return TokenState(None, 0, None, ours, (f"the parameter {self._policy.parameter} does not exist",))
         try:
@@ -115,6 +127,15 @@ class PublishedToken:
         age_left = self._policy.ttl_seconds - self._policy.rotate_seconds
         return state.current.expires_at - self._clock() <= timedelta(seconds=age_left)
 
+    def _may_hold_one_of(self, tokens: tuple[TokenSecret, ...]) -> bool:
+        """Return whether the parameter may hold one of these tokens. It cannot if it is older than all of them."""
+        life = timedelta(seconds=self._policy.ttl_seconds)
+        created = [token.expires_at - life for token in tokens if token.expires_at is not None]
+        if not created:
+            return False
+        written_at = self._ssm.modified_at(self._policy.parameter)
+        return written_at is None or written_at >= min(created) - _CLOCK_SKEW
+
     def _faults(self, published: BootstrapToken, secret: TokenSecret | None) -> tuple[str, ...]:
         """Return why nodes cannot join with the published token, given its Secret; empty if they can."""
         called = f"token {published.id}"
@@ -127,3 +148,8 @@ class PublishedToken:
         if not secret.live(self._clock()):
             return (f"{called} is published, but it has expired",)
         return tuple(f"{called}: {fault}" for fault in secret.faults)
+
+
+def _is_from_kms(error: AwsError) -> bool:
+    """Return whether Parameter Store passes on a refusal of KMS: the key is disabled, deleted or not allowed."""
+    return error.code == "InvalidKeyId" or any(sign in str(error) for sign in ("kms:Decrypt", "AWSKMS", "ciphertext"))
