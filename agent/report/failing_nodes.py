@@ -1,4 +1,4 @@
-"""Finds nodes that fail their pods as a whole: they hang, keep evicting pods, or have no room for a DaemonSet."""
+"""Finds nodes that fail as a whole: they hang, keep evicting pods, or have no room for a DaemonSet."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -32,10 +32,32 @@ ROOM_WITHIN: Final = timedelta(minutes=5)
 
 
 def node_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
-    """Yield the troubles of hanging nodes, of evictions and of DaemonSets without room."""
+    """Yield the troubles of the control plane, of hanging nodes, of evictions and of DaemonSets without room."""
+    yield from _unready_control_plane_nodes(cluster)
     yield from _hanging_nodes(cluster, plan)
     yield from _repeated_evictions(cluster, plan)
     yield from _daemonsets_without_room(cluster)
+
+
+def _unready_control_plane_nodes(cluster: ClusterState) -> Iterator[Trouble]:
+    """Yield a trouble for each control-plane node that has not been ready for longer than a reboot takes.
+
+    No pod need be stuck there, but the loss of another one may cost etcd its majority.
+    """
+    nodes = [node for node in cluster.snapshot.nodes if names.CONTROL_PLANE in node.meta.labels]
+    ready = sum(node.ready == "True" for node in nodes)
+    for node in nodes:
+        if node.ready == "True" or node.ready_since is None:
+            continue
+        lasted = cluster.snapshot.now - node.ready_since
+        if lasted >= LONGER_THAN_A_REBOOT:
+            title = f"control-plane node {node.name} is not ready"
+            message = (
+                f"{title}; this has lasted {duration(lasted.total_seconds())}, and leaves {ready} of "
+                f"{count(len(nodes), 'control-plane node')} ready; Joinery does not repair it, so restart or replace "
+                f"its machine; to see its last report: kubectl describe node {node.name}"
+            )
+            yield Trouble("Node", node.name, "ControlPlaneNotReady", message, title)
 
 
 def _hanging_nodes(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:

@@ -38,6 +38,7 @@ WORST_FIRST: Final = (
     "Unreadable",
     "DataLost",
     "DataLeftBehind",
+    "ControlPlaneNotReady",
     "CostJump",
     "LaunchFailed",
     "ActionFailed",

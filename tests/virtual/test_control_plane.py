@@ -1,0 +1,37 @@
+"""The loss of a control-plane node is told, although no pod is stuck on it."""
+
+from agent.model import names
+from agent.report.fleet import verdict
+from tests.chat import Chat
+from tests.virtual.kubernetes import NODES
+from tests.virtual.told_helpers import Watched, world_with
+
+
+def report(world, status):
+    ready = {"type": "Ready", "status": status, "lastTransitionTime": f"{world.cluster.now():%FT%TZ}"}
+    world.cluster.change(f"/{NODES}/second", {"status": {"conditions": [ready]}})
+
+
+def test_a_dead_control_plane_node_gets_one_message_and_an_all_clear_but_a_reboot_none(tmp_path):
+    with Chat() as chat, world_with(chat, tmp_path) as world:
+        story = Watched(world)
+        node = {
+            "metadata": {"name": "second", "labels": {names.CONTROL_PLANE: ""}},
+            "spec": {"taints": [{"key": names.CONTROL_PLANE, "effect": "NoSchedule"}]},
+            "status": {"allocatable": {"cpu": "2", "memory": "4Gi", "pods": "110"}},
+        }
+        world.cluster.put(f"/{NODES}/second", node)
+        for status, minutes in (("Unknown", 4), ("True", 3)):
+            report(world, status)
+            story.wait(minutes)
+        assert chat.lines == []
+
+        report(world, "Unknown")
+        story.wait(15)
+        is_well, headline = verdict(story.reporting.published()[2])
+        assert not is_well
+        assert "node second is not ready" in headline
+
+        report(world, "True")
+        story.wait(7)
+        assert [line.startswith("Over after") for line in chat.lines] == [False, True]
