@@ -28,6 +28,7 @@ from agent.preflight import (
     simulated,
     spending,
     tunnels,
+    zone_labels,
 )
 from agent.preflight.finding import Finding, Level
 from agent.preflight.site import Site
@@ -86,6 +87,7 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     (moves.GROUPS, moves.check_target_groups),
     ("requests", scheduling.check_requests),
     ("limits", memory_limits.check_memory_limits),
+    (zone_labels.CHECK, zone_labels.check_zone_labels),
     ("marks", scheduling.check_marks),
     ("taints", scheduling.check_taints),
     ("scheduler", scheduling.check_default_spread),

@@ -17,6 +17,7 @@ from agent.preflight.memory_limits import check_memory_limits
 from agent.preflight.scheduling import check_requests
 from agent.preflight.simulated import check_node_roles
 from agent.preflight.site import Site
+from agent.preflight.zone_labels import check_zone_labels
 from tests.preflight.needs.making import Cluster, Running, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, World
@@ -172,3 +173,22 @@ def test_a_backup_that_could_be_written_to_a_new_node_is_named_until_it_is_tied(
         cluster.api.merge_patch(paths.status(paths.pods("default", name)), {"status": {"phase": "Succeeded"}})
     [finding] = found(cluster, "node-data")
     assert finding.message.startswith("pods of default/free write to a hostPath")
+
+
+def test_fixed_nodes_without_a_zone_are_named_once_a_pod_spreads_by_zone(cluster: Cluster) -> None:
+    cluster.api.merge_patch(paths.nodes("worker-1"), {"metadata": {"labels": {names.ZONE: None}}})
+    assert not list(check_zone_labels(cluster.site()))
+    rule = {"topologyKey": names.ZONE, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}}
+    spec = {"containers": [{"name": "web", "image": "web"}], "topologySpreadConstraints": [rule]}
+    cluster.api.create(paths.pods("default"), {"metadata": {"name": "web"}, "spec": spec})
+
+    [finding] = check_zone_labels(cluster.site())
+
+    assert "worker-1" in finding.message
+    for command in finding.fix.removeprefix("run: ").split(" && "):
+        *nodes, zone, region = command.removeprefix("kubectl label node ").split()
+        labels = dict(label.split("=") for label in (zone, region))
+        assert labels[names.ZONE][:-1] == labels[names.REGION] == REGION
+        for node in nodes:
+            cluster.api.merge_patch(paths.nodes(node), {"metadata": {"labels": labels}})
+    assert [one.level for one in check_zone_labels(cluster.site())] == ["ok"]
