@@ -310,9 +310,10 @@ class Judge:
         if any(seen.gone.get(node, math.inf) > seen.began + 3 * MINUTE for node in silent):
             # Such a node has held its pods for over half an hour, which is due one message until it goes.
             most += any("pods are stuck on" in message for _, message in seen.messages)
-        ended = [node for node in stage.nodes if not stage.cloud.instances[node].alive and stage.pods.has_data(node)]
-        for node in sorted(seen.told_as_lost.difference(ended)):
-            yield f"a message calls data on {node} lost, and none is"
+        alive = {instance.id for instance in stage.cloud.alive()}
+        for node in sorted(seen.told_as_lost):
+            if node in alive or not stage.pods.has_data(node):
+                yield f"a message calls data on {node} lost, and none is"
         most += len(seen.told_as_lost)
         if len(seen.messages) > most:
             yield f"{len(seen.messages)} messages, and a person has to mend: {', '.join(causes) or 'nothing'}"
