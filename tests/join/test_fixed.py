@@ -113,7 +113,7 @@ class Site:
         for name in ("kubectl", "mount"):
             Machine.stand_in(self.machine.bin / name)
         self.machine.behave("kubeadm", f"ENDPOINT={ENDPOINT}\n{KUBEADM}")
-        self.machine.behave("kubectl", 'cp "$3" "$RECORD/network"')
+        self.machine.behave("kubectl", '[ "$1" != apply ] || cat "$3" >"$RECORD/${3##*/}"')
         (self.record / "ca.crt").write_text(ca)
         (self.machine.root / "etc/hosts").write_text("127.0.0.1 localhost\n")
         self.manifest = folder / "kube-flannel.yml"
@@ -197,7 +197,7 @@ def bare(new: Callable[[], First]) -> First:
     """One with Cilium and without Joinery."""
     machine = new()
     program, archive = (machine.site.machine.root.parent / name for name in ("cilium", "cilium.tar.gz"))
-    program.write_text('#!/bin/bash\necho "cilium $*" >>"$RECORD/calls"\n')
+    program.write_text('#!/bin/bash\n: "${HOME:?}"\necho "cilium $*" >>"$RECORD/calls"\n')
     program.chmod(0o755)
     with tarfile.open(archive, "w:gz") as packed:
         packed.add(program, "cilium")
@@ -495,3 +495,28 @@ def test_a_machine_joins_only_with_a_ticket_of_its_own_minor_version(site, param
 
     assert boot.called("kubeadm join") == joins
     assert (f"Kubernetes {cluster}; set kubernetes_version to that" in boot.console) != joins
+
+
+def test_fixed_machines_have_their_zone_and_region_as_labels(first, worker):
+    labels = "topology.kubernetes.io/zone=ap-northeast-2a,topology.kubernetes.io/region=ap-northeast-2"
+
+    for machine in (first.site.machine, worker()[0]):
+        assert f"--node-labels={labels} " in machine.text("etc/systemd/system/kubelet.service.d/90-joinery.conf")
+
+
+@pytest.mark.parametrize("creates", [True, False])
+def test_only_the_machine_that_creates_the_cluster_applies_the_pool_and_runs_after_init(site, parameters, creates):
+    parameters.values[TICKET] = ticket(7200)
+    text = "a: $(false) `false` \\n 'ü'\nJOINERY_MACHINE\n"
+
+    boot = site.boot(first=creates, manifests=text, beforeSetup="echo 'one $x'", afterInit="echo 'two $x'")
+
+    assert (boot.status, boot.phases[0]) == (0, "before-setup"), boot.console
+    assert ("one $x" in boot.console, "two $x" in boot.console) == (True, creates)
+    assert [file.read_text() for file in site.record.glob("-")] == [text] * creates
+
+
+def test_a_failing_script_of_the_user_stops_the_setup(site):
+    boot = site.boot(beforeSetup="(exit 7); echo goes on")
+
+    assert "at=before-setup status=1 reason=the user's script ended with status 7" in boot.console

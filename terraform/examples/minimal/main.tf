@@ -1,7 +1,7 @@
 # A cluster to try: one control-plane machine, one fixed worker, and whatever Joinery adds. A VPC of its own.
 #
 #   terraform init
-#   terraform apply -var wheel=https://example.com/joinery_agent-0.5.0-py3-none-any.whl
+#   terraform apply -var local_wheel=../../../dist/joinery_agent-0.5.0-py3-none-any.whl
 
 terraform {
   required_version = ">= 1.9.0, < 2.0.0"
@@ -31,8 +31,26 @@ variable "zone" {
 }
 
 variable "wheel" {
-  description = "Where the control plane gets Joinery: an https:// URL, or a path in its image."
+  description = "Instead of local_wheel: an https:// URL of the wheel, or a path in the control plane's image."
   type        = string
+  default     = null
+
+  validation {
+    condition     = var.wheel != null || var.local_wheel != ""
+    error_message = "Set local_wheel to the file that `make wheel` builds, or wheel to its URL."
+  }
+}
+
+variable "local_wheel" {
+  description = "Path of Joinery's wheel on this machine. Terraform uploads it to a private bucket."
+  type        = string
+  default     = ""
+}
+
+variable "apply_pool" {
+  description = "Whether the new cluster applies the first NodePool by itself."
+  type        = bool
+  default     = true
 }
 
 variable "control_plane_type" {
@@ -50,7 +68,14 @@ module "cluster" {
   network       = { zones = [coalesce(var.zone, "${var.region}a")] }
   control_plane = { instance_type = var.control_plane_type, termination_protection = false }
   base_workers  = { worker = { instance_type = "t3.small" } }
-  joinery       = { wheel = var.wheel, settings = { maxNodes = 5 } }
+
+  joinery = {
+    local_wheel = var.local_wheel
+    wheel       = var.wheel
+    settings    = { maxNodes = 5 }
+    # An empty wheel makes a cluster without Joinery.
+    apply_pool = var.apply_pool && var.wheel != ""
+  }
 
   # Session Manager instead of SSH: aws ssm start-session --target INSTANCE
   access = { session_manager = true }

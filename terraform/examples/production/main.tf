@@ -12,8 +12,9 @@ module "cluster" {
   }
 
   control_plane = {
-    machines      = var.control_plane_machines
-    instance_type = "t3.xlarge"
+    machines               = var.control_plane_machines
+    instance_type          = "t3.xlarge"
+    termination_protection = var.termination_protection
   }
 
   base_workers = var.base_workers

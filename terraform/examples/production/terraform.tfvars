@@ -5,7 +5,8 @@ cluster            = "team"
 kubernetes_version = "1.35.3"
 zones              = ["ap-northeast-2a", "ap-northeast-2c"]
 
-# One, as the team has it. Three, behind a load balancer, survive the loss of one.
+# One, as the team has it. Three, behind a load balancer, survive the loss of one. To survive the loss of a zone, they
+# need a third zone above.
 control_plane_machines = 1
 
 wheel        = "https://example.com/joinery_agent-0.5.0-py3-none-any.whl"

@@ -45,3 +45,9 @@ variable "wheel_sha256" {
   description = "Checksum of the wheel."
   type        = string
 }
+
+variable "termination_protection" {
+  description = "Whether AWS refuses to delete the control plane. Apply false before you replace a machine or destroy the cluster."
+  type        = bool
+  default     = true
+}

@@ -40,6 +40,7 @@ resource "aws_instance" "this" {
     factsParameter = var.facts_parameter
     labels         = each.value.group.labels
     taints         = each.value.group.taints
+    beforeSetup    = var.before_setup
   })))
 
   metadata_options {

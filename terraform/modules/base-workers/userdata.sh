@@ -49,6 +49,23 @@ put() {
 put /etc/joinery/machine.json <<'JOINERY_MACHINE'
 @JOINERY_MACHINE@
 JOINERY_MACHINE
+export HOME=${HOME:-/root}
+
+# machine_value KEY: prints a value of Terraform's document, or nothing if it is unset.
+machine_value() {
+  python3 -c 'import json, sys; print(json.load(sys.stdin).get(sys.argv[1]) or "")' "$1" </etc/joinery/machine.json
+}
+
+# run_user_script KEY PHASE: runs a script of Terraform's document, if it is set. Its output goes to the console.
+run_user_script() {
+  local script
+  script=$(machine_value "$1")
+  [ -n "$script" ] || return 0
+  phase "$2"
+  (umask 022 && bash -ec "$script") </dev/null >&3 2>&3 3>&- || fail "the user's script ended with status $?"
+}
+
+run_user_script beforeSetup before-setup
 
 cat >"$run/instance.py" <<'JOINERY_INSTANCE_PY'
 
@@ -80,14 +97,14 @@ def metadata(path):
     session = asked("api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "300"}, "PUT")
     return asked("meta-data/" + path, {"X-aws-ec2-metadata-token": session})
 
-def signed(service, region, url, headers, body, keys, now):
+def signed(service, region, url, headers, body, keys, now, method="POST"):
     stamp = now.strftime("%Y%m%dT%H%M%SZ")
     session = {"host": urlsplit(url).netloc, "x-amz-date": stamp, "x-amz-security-token": keys["Token"]}
     headers = dict(sorted({**headers, **session}.items()))
     names = ";".join(headers)
     lines = [f"{name}:{value}" for name, value in headers.items()]
     digest = hashlib.sha256(body).hexdigest()
-    canonical = "\n".join(["POST", urlsplit(url).path, "", *lines, "", names, digest])
+    canonical = "\n".join([method, urlsplit(url).path, "", *lines, "", names, digest])
     scope = f"{stamp[:8]}/{region}/{service}/aws4_request"
     text = "\n".join(["AWS4-HMAC-SHA256", stamp, scope, hashlib.sha256(canonical.encode()).hexdigest()])
     key = ("AWS4" + keys["SecretAccessKey"]).encode()
@@ -251,6 +268,7 @@ systemctl restart systemd-sysctl || true
 (umask 022 && mkdir -p /etc/containerd)
 
 kubelet_args="--provider-id=aws:///$zone/$instance_id $kubelet_flags"
+kubelet_args="--node-labels=topology.kubernetes.io/zone=$zone,topology.kubernetes.io/region=$(machine_value region) $kubelet_args"
 kubelet=$(command -v kubelet || echo /usr/bin/kubelet)
 put /etc/systemd/system/kubelet.service.d/90-joinery.conf <<END
 [Service]

@@ -133,3 +133,9 @@ variable "tags" {
     error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
   }
 }
+
+variable "before_setup" {
+  description = "A bash script that each machine runs first, once, as root. It prints to the EC2 console, and is part of the userData, so keep secrets out."
+  type        = string
+  default     = ""
+}

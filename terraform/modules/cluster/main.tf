@@ -5,8 +5,9 @@
 data "aws_region" "current" {}
 
 locals {
-  own_address = var.control_plane.private_ip != null ? var.control_plane.private_ip : module.network.first_address
-  private_ip  = var.control_plane.machines == 1 ? local.own_address : null
+  own_address   = var.control_plane.private_ip != null ? var.control_plane.private_ip : module.network.first_address
+  private_ip    = var.control_plane.machines == 1 ? local.own_address : null
+  uploads_wheel = var.joinery.local_wheel != ""
 }
 
 module "network" {
@@ -61,6 +62,16 @@ module "iam" {
   tags                   = var.tags
 }
 
+module "wheel" {
+  source = "../wheel"
+  count  = local.uploads_wheel ? 1 : 0
+
+  cluster = var.cluster
+  file    = var.joinery.local_wheel
+  role    = module.iam.roles["control-plane"]
+  tags    = var.tags
+}
+
 module "manifests" {
   source = "../manifests"
 
@@ -73,6 +84,7 @@ module "manifests" {
   instance_profile   = module.iam.instance_profiles["node"]
   settings           = var.joinery.settings
   pool               = var.joinery.pool
+  defaults_version   = module.ssm.defaults_version
 }
 
 module "control_plane" {
@@ -99,12 +111,15 @@ module "control_plane" {
   architecture           = var.image.architecture
   image_id               = var.image.id
   key_name               = var.image.key_name
+  scripts                = var.scripts
   tags                   = var.tags
 
   joinery = {
-    wheel    = var.joinery.wheel
-    sha256   = var.joinery.sha256
-    settings = module.manifests.agent_yaml
+    wheel       = local.uploads_wheel ? module.wheel[0].url : var.joinery.wheel
+    sha256      = local.uploads_wheel ? coalesce(var.joinery.sha256, module.wheel[0].sha256) : var.joinery.sha256
+    wheel_in_s3 = local.uploads_wheel
+    settings    = module.manifests.agent_yaml
+    manifests   = var.joinery.apply_pool ? module.manifests.manifests_yaml : ""
   }
 }
 
@@ -118,6 +133,7 @@ module "base_workers" {
   security_group_ids = [module.network.nodes_security_group_id]
   instance_profile   = module.iam.instance_profiles["base"]
   facts_parameter    = module.ssm.facts_parameter
+  before_setup       = var.scripts.before_setup
   architecture       = var.image.architecture
   image_id           = var.image.id
   key_name           = var.image.key_name

@@ -67,14 +67,26 @@ variable "base_workers" {
 }
 
 variable "joinery" {
-  description = "Where the machines get Joinery (wheel: URL or path, sha256), further settings of agent.yaml, and the first NodePool. Wheel and settings reach only new machines. See the modules control-plane and manifests."
+  description = "Where the machines get Joinery (local_wheel: a file that Terraform uploads; or wheel: a URL or a path in their image, with its sha256), further settings of agent.yaml, and the first NodePool, which a new cluster applies by itself with apply_pool. Wheel and settings reach only new machines. See the modules control-plane and manifests."
   type = object({
-    wheel    = optional(string, "")
-    sha256   = optional(string, "")
-    settings = optional(any, {})
-    pool     = optional(any, {})
+    wheel       = optional(string, "")
+    sha256      = optional(string, "")
+    settings    = optional(any, {})
+    pool        = optional(any, {})
+    local_wheel = optional(string, "")
+    apply_pool  = optional(bool, false)
   })
   default = {}
+
+  validation {
+    condition     = var.joinery.wheel == "" || var.joinery.local_wheel == ""
+    error_message = "Set either wheel or local_wheel, not both."
+  }
+
+  validation {
+    condition     = !var.joinery.apply_pool || var.joinery.wheel != "" || var.joinery.local_wheel != ""
+    error_message = "joinery.apply_pool needs wheel or local_wheel, because a cluster without Joinery knows no NodePools."
+  }
 }
 
 variable "image" {
@@ -122,4 +134,13 @@ variable "tags" {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
     error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
   }
+}
+
+variable "scripts" {
+  description = "Bash scripts that run once, as root, and print to the EC2 console. before_setup: first, on each fixed machine. after_init: last, on the machine that creates the cluster. They are part of the userData, so keep secrets out."
+  type = object({
+    before_setup = optional(string, "")
+    after_init   = optional(string, "")
+  })
+  default = {}
 }

@@ -55,7 +55,11 @@ locals {
     networkSha256    = var.pod_network.sha256
     wheel            = var.joinery.wheel
     wheelSha256      = var.joinery.sha256
+    wheelInS3        = var.joinery.wheel_in_s3
     settings         = var.joinery.settings
+    manifests        = var.joinery.manifests
+    beforeSetup      = var.scripts.before_setup
+    afterInit        = var.scripts.after_init
   }
   userdata = [for index in range(var.machines) : base64gzip(replace(
     file("${path.module}/userdata.sh"), "@JOINERY_MACHINE@", jsonencode(merge(local.machine, { first = index == 0 })),
@@ -108,8 +112,16 @@ resource "aws_instance" "this" {
 
     precondition {
       condition     = length(local.userdata[count.index]) <= 21848
-      error_message = "The userData of the control plane is longer than the 16384 bytes that EC2 takes; shorten joinery.settings or certificate_names."
+      error_message = "The userData of the control plane is longer than the 16384 bytes that EC2 takes; shorten scripts, joinery.settings, the first pool or certificate_names."
     }
+  }
+}
+
+# Only a warning: such a cluster still survives the loss of a machine, and some regions have two zones.
+check "etcd_survives_a_zone" {
+  assert {
+    condition     = length(distinct(aws_instance.this[*].availability_zone)) == var.machines
+    error_message = "One zone holds the majority of etcd's members, so its loss stops the control plane. List three zones. Existing machines stay where they are until you replace them; see docs/terraform.md."
   }
 }
 

@@ -49,6 +49,23 @@ put() {
 put /etc/joinery/machine.json <<'JOINERY_MACHINE'
 @JOINERY_MACHINE@
 JOINERY_MACHINE
+export HOME=${HOME:-/root}
+
+# machine_value KEY: prints a value of Terraform's document, or nothing if it is unset.
+machine_value() {
+  python3 -c 'import json, sys; print(json.load(sys.stdin).get(sys.argv[1]) or "")' "$1" </etc/joinery/machine.json
+}
+
+# run_user_script KEY PHASE: runs a script of Terraform's document, if it is set. Its output goes to the console.
+run_user_script() {
+  local script
+  script=$(machine_value "$1")
+  [ -n "$script" ] || return 0
+  phase "$2"
+  (umask 022 && bash -ec "$script") </dev/null >&3 2>&3 3>&- || fail "the user's script ended with status $?"
+}
+
+run_user_script beforeSetup before-setup
 
 cat >"$run/instance.py" <<'JOINERY_INSTANCE_PY'
 
@@ -78,14 +95,14 @@ def metadata(path):
     session = asked("api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "300"}, "PUT")
     return asked("meta-data/" + path, {"X-aws-ec2-metadata-token": session})
 
-def signed(service, region, url, headers, body, keys, now):
+def signed(service, region, url, headers, body, keys, now, method="POST"):
     stamp = now.strftime("%Y%m%dT%H%M%SZ")
     session = {"host": urlsplit(url).netloc, "x-amz-date": stamp, "x-amz-security-token": keys["Token"]}
     headers = dict(sorted({**headers, **session}.items()))
     names = ";".join(headers)
     lines = [f"{name}:{value}" for name, value in headers.items()]
     digest = hashlib.sha256(body).hexdigest()
-    canonical = "\n".join(["POST", urlsplit(url).path, "", *lines, "", names, digest])
+    canonical = "\n".join([method, urlsplit(url).path, "", *lines, "", names, digest])
     scope = f"{stamp[:8]}/{region}/{service}/aws4_request"
     text = "\n".join(["AWS4-HMAC-SHA256", stamp, scope, hashlib.sha256(canonical.encode()).hexdigest()])
     key = ("AWS4" + keys["SecretAccessKey"]).encode()
@@ -159,6 +176,7 @@ instance() {
 lib=/usr/local/lib/joinery
 install -D -m 0644 "$run/instance.py" "$lib/instance.py"
 put "$lib/control_plane.py" <<'JOINERY_CONTROL_PLANE_PY'
+import hashlib
 import json
 import os
 import secrets
@@ -167,8 +185,10 @@ import string
 import subprocess
 import sys
 import time
+import urllib.request
+from datetime import datetime, timezone
 
-from instance import call, metadata, parameter, patiently
+from instance import call, credentials, metadata, parameter, patiently, signed
 
 LIFE = 7200
 SOCKET = "unix:///run/containerd/containerd.sock"
@@ -279,6 +299,12 @@ def role(seconds, pause):
     state = MACHINE["first"] and patiently(lambda: parameter(REGION, name), name, float(seconds), float(pause))
     print("init" if state == "new" else "join")
 
+def download(url, path):
+    headers = {"x-amz-content-sha256": hashlib.sha256(b"").hexdigest()}
+    headers = signed("s3", REGION, url, headers, b"", credentials(), datetime.now(timezone.utc), "GET")
+    with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=30) as answer, open(path, "wb") as file:
+        file.write(answer.read())
+
 def main(command, *rest):
     if command == "value":
         print(MACHINE[rest[0]])
@@ -290,6 +316,9 @@ def main(command, *rest):
         configure(rest[0], int(rest[1]) if rest[1:] else LIFE)
     elif command == "initialised":
         put("/control-plane/state", "initialised", Type="String")
+    elif command == "download":
+        url, path, seconds, pause = rest
+        patiently(lambda: download(url, path), "wheel from S3", float(seconds), float(pause))
     elif command == "publish":
         publish(*rest)
     else:
@@ -335,6 +364,7 @@ systemctl restart systemd-sysctl || true
 (umask 022 && mkdir -p /etc/containerd)
 
 kubelet_args="--provider-id=aws:///$zone/$instance_id $kubelet_flags"
+kubelet_args="--node-labels=topology.kubernetes.io/zone=$zone,topology.kubernetes.io/region=$(machine_value region) $kubelet_args"
 kubelet=$(command -v kubelet || echo /usr/bin/kubelet)
 put /etc/systemd/system/kubelet.service.d/90-joinery.conf <<END
 [Service]
@@ -577,11 +607,49 @@ if [ -n "$wheel" ]; then
   # A signed URL goes on after the name.
   file=${wheel%%\?*}
   file="$download/${file##*/}"
+  if [ -n "$(machine_value wheelInS3)" ]; then
+    known download "$wheel" "$download/from-s3" 1800 2 || fail "the wheel of Joinery cannot be had"
+    wheel=$download/from-s3
+  fi
   fetched "$file" "$wheel" "$(known value wheelSha256)" || fail "the wheel of Joinery cannot be had"
   rm -rf /opt/joinery/unpacked
   python3 -m zipfile -e "$file" /opt/joinery/unpacked
   known value settings | put /etc/joinery/agent.yaml
   bash /opt/joinery/unpacked/agent/host/install.sh --wheel "$file" || fail "Joinery cannot be installed"
+fi
+if [ "$role" = init ]; then
+  manifests=$(machine_value manifests)
+  if [ -n "$manifests" ]; then
+    phase pool
+    for try in 1 2 3 4 5 6; do
+      ! kubectl apply -f - <<<"$manifests" || break
+      [ "$try" -lt 6 ] || fail "the first NodePool cannot be applied"
+      sleep $((try * 5))
+    done
+  fi
+  run_user_script afterInit after-init
+else
+  dns_pods() {
+    kubectl -n kube-system get pods -l k8s-app=kube-dns --request-timeout 30s -o "jsonpath={range .items[*]}{$1}{'\n'}{end}"
+  }
+  # Succeeds if there is nothing to spread. Otherwise it deletes one pod, and fails so that the caller looks again.
+  spread_dns() {
+    local pods nodes
+    pods=$(dns_pods .metadata.name) || return 1
+    [ "$(wc -w <<<"$pods")" -gt 1 ] || return 0
+    nodes=$(dns_pods .spec.nodeName) || return 1
+    [ "$(sort -u <<<"$nodes" | wc -w)" -lt 2 ] || return 0
+    kubectl wait "node/$node_name" --for condition=Ready --timeout 1m || return 1
+    # The other pod must serve meanwhile.
+    kubectl -n kube-system rollout status deployment coredns --timeout 1m || return 1
+    kubectl -n kube-system delete pod "$(head -n 1 <<<"$pods")" --ignore-not-found --timeout 1m
+    return 1
+  }
+  for try in 1 2 3 4 5 6; do
+    ! spread_dns || break
+    [ "$try" -lt 6 ] || echo "joinery: CoreDNS may have only one node; to see: kubectl -n kube-system get pods -o wide" >&3
+    sleep 2
+  done
 fi
 [ ! -e "$run/hosts" ] || cat "$run/hosts" >/etc/hosts
 phase joined

@@ -184,11 +184,13 @@ variable "pod_network" {
 }
 
 variable "joinery" {
-  description = "wheel: where the machines get Joinery, an https:// URL or a path in their image; empty leaves it out. sha256 of it. settings: text of agent.yaml."
+  description = "wheel: where the machines get Joinery, an https:// URL or a path in their image; empty leaves it out. sha256 of it. wheel_in_s3: the URL is of a private object in this region, which the machines' role may read. settings: text of agent.yaml. manifests: YAML that is applied once, when the cluster is created."
   type = object({
-    wheel    = optional(string, "")
-    sha256   = optional(string, "")
-    settings = optional(string, "")
+    wheel       = optional(string, "")
+    sha256      = optional(string, "")
+    wheel_in_s3 = optional(bool, false)
+    settings    = optional(string, "")
+    manifests   = optional(string, "")
   })
   default = {}
 
@@ -229,4 +231,13 @@ variable "tags" {
     condition     = alltrue([for key in keys(var.tags) : !startswith(key, "joinery.sh/")])
     error_message = "tags must not begin with joinery.sh/: admission believes those, so they are set here and nowhere else."
   }
+}
+
+variable "scripts" {
+  description = "Bash scripts that run once, as root, and print to the EC2 console. before_setup: first, on each machine. after_init: last, on the machine that creates the cluster. They are part of the userData, so keep secrets out."
+  type = object({
+    before_setup = optional(string, "")
+    after_init   = optional(string, "")
+  })
+  default = {}
 }

@@ -7,3 +7,8 @@ output "policies" {
   description = "The documents, by role and name, to look at."
   value       = local.policies
 }
+
+output "roles" {
+  description = "Names of the roles control-plane, base and node."
+  value       = { for key, role in aws_iam_role.this : key => role.name }
+}

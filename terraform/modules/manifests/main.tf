@@ -7,16 +7,18 @@ locals {
     var.prefix == "/joinery/${var.cluster}" ? {} : { ssmPrefix = var.prefix },
     var.kms_key_arn == null ? {} : { kmsKeyId = var.kms_key_arn },
     var.interruption_queue == null ? {} : { interruptionQueue = var.interruption_queue },
+    var.defaults_version >= 2 ? { handOver = true } : {},
     var.settings,
   )
   discovery = [{ tags = { "karpenter.sh/discovery" = var.discovery_tag } }]
 
-  reserve = var.pool.system_memory == "" ? {} : { kubelet = { systemReserved = { memory = var.pool.system_memory } } }
+  reserve   = var.pool.system_memory == "" ? {} : { kubelet = { systemReserved = { memory = var.pool.system_memory } } }
+  user_data = var.pool.user_data == "" ? {} : { userData = var.pool.user_data }
   node_class = {
     apiVersion = "karpenter.k8s.aws/v1"
     kind       = "EC2NodeClass"
     metadata   = { name = "default" }
-    spec = merge(local.reserve, {
+    spec = merge(local.reserve, local.user_data, {
       amiFamily                  = "Ubuntu"
       instanceProfile            = var.instance_profile
       subnetSelectorTerms        = local.discovery
@@ -40,12 +42,16 @@ locals {
     { key = split("=", split(":", taint)[0])[0], effect = split(":", taint)[1] },
     length(split("=", taint)) == 1 ? {} : { value = split("=", split(":", taint)[0])[1] },
   )]
+  # Another expireAfter would replace all nodes of an existing pool, so only new clusters get this default.
+  default_expire_after = var.defaults_version >= 2 ? "Never" : null
+  expire_after         = var.pool.expire_after == null ? local.default_expire_after : var.pool.expire_after
   pool_spec = merge(
     {
       nodeClassRef = { group = "karpenter.k8s.aws", kind = "EC2NodeClass", name = "default" }
       requirements = local.requirements
     },
     length(local.taints) == 0 ? {} : { taints = local.taints },
+    local.expire_after == null ? {} : { expireAfter = local.expire_after },
   )
   node_pool = {
     apiVersion = "karpenter.sh/v1"

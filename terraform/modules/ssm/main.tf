@@ -30,10 +30,12 @@ resource "aws_ssm_parameter" "control_plane_state" {
   description = "Whether the cluster ${var.cluster} was made; written by its first control-plane machine"
   type        = "String"
   value       = "new"
-  tags        = local.tags
+
+  # This tag is written only at the creation, so a cluster keeps its defaults when the modules are upgraded.
+  tags = merge(local.tags, { "joinery.sh/defaults" = "2" })
 
   lifecycle {
-    ignore_changes = [value, description]
+    ignore_changes = [value, description, tags["joinery.sh/defaults"]]
   }
 }
 

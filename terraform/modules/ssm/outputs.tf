@@ -15,3 +15,8 @@ output "kms_key_arn" {
   description = "Key of the token; null for the account's own."
   value       = var.create_kms_key ? aws_kms_key.this[0].arn : var.kms_key_arn
 }
+
+output "defaults_version" {
+  description = "Version of the defaults with which the cluster was created, for the module manifests."
+  value       = try(tonumber(aws_ssm_parameter.control_plane_state.tags["joinery.sh/defaults"]), 1)
+}

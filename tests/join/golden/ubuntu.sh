@@ -94,14 +94,14 @@ def metadata(path):
     session = asked("api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "300"}, "PUT")
     return asked("meta-data/" + path, {"X-aws-ec2-metadata-token": session})
 
-def signed(service, region, url, headers, body, keys, now):
+def signed(service, region, url, headers, body, keys, now, method="POST"):
     stamp = now.strftime("%Y%m%dT%H%M%SZ")
     session = {"host": urlsplit(url).netloc, "x-amz-date": stamp, "x-amz-security-token": keys["Token"]}
     headers = dict(sorted({**headers, **session}.items()))
     names = ";".join(headers)
     lines = [f"{name}:{value}" for name, value in headers.items()]
     digest = hashlib.sha256(body).hexdigest()
-    canonical = "\n".join(["POST", urlsplit(url).path, "", *lines, "", names, digest])
+    canonical = "\n".join([method, urlsplit(url).path, "", *lines, "", names, digest])
     scope = f"{stamp[:8]}/{region}/{service}/aws4_request"
     text = "\n".join(["AWS4-HMAC-SHA256", stamp, scope, hashlib.sha256(canonical.encode()).hexdigest()])
     key = ("AWS4" + keys["SecretAccessKey"]).encode()
