@@ -20,7 +20,7 @@ QUICK  := core manifests released report test_settings.py
 .PHONY: help setup demo picture bundle check test-quick test test-slow test-cluster test-system test-virtual test-systemd test-roots test-migration test-machine test-terraform story bench hours lock generate clean
 
 help:  ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-19s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(STAMP)  ## Create the virtual environment, with uv if you have it
 
@@ -43,6 +43,23 @@ picture: $(STAMP)  ## Draw docs/images/demo.svg from the demo's output
 
 bundle:  ## Make one archive that installs Joinery on a control-plane node (ARGS=--offline: with all packages)
 	@.ci/bundle $(ARGS)
+
+# required NAME,EXAMPLE: the value of a variable as one word for the shell. Stops if it is unset.
+required = '$(subst ','\'',$(or $(value $1),$(error $1 is missing, as in: make $@ $2)))'
+FIRST_DAY := exec $(BIN)/python -m agent.first_day
+
+.PHONY: wheel aws-trial aws-trial-remove aws-terminate
+wheel: $(SMALL)  ## Build the wheel that Terraform uploads, in dist/
+	@.ci/wheel
+
+aws-trial: wheel  ## Create a cluster in your AWS account in REGION=…, test Joinery, and remove it all (asks first; about 20 cents)
+	@$(FIRST_DAY) trial $(call required,REGION,REGION=us-east-1) $(ARGS)
+
+aws-trial-remove: $(SMALL)  ## Remove what is left of TRIAL=aws-trials/…
+	@$(FIRST_DAY) remove $(call required,TRIAL,TRIAL=aws-trials/NAME)
+
+aws-terminate: $(SMALL)  ## Terminate Joinery's instances of CLUSTER=… in REGION=…, if its control plane is gone (asks first)
+	@$(FIRST_DAY) terminate $(foreach name,REGION CLUSTER,$(call required,$(name),REGION=us-east-1 CLUSTER=minimal))
 
 check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 	$(BIN)/ruff format --check .
@@ -106,7 +123,13 @@ test-roots: $(STAMP)  ## Run install.sh and node scripts in clean roots of Debia
 
 test-machine: $(STAMP)  ## Boot Ubuntu (or SYSTEMS="ubuntu-22.04 debian-13 debian-12") in QEMU as EC2 would, and let it join (needs root)
 	$(BIN)/python tests/real/machine/image.py
-	tests/real/machine/alone.sh $(PYTEST) -s tests/real/machine
+	tests/real/machine/alone.sh $(PYTEST) -s tests/real/machine/test_machine.py
+
+.PHONY: test-control-plane
+test-control-plane: export JOINERY_TEST_KUBERNETES := 1.34.3
+test-control-plane: $(STAMP) wheel  ## Boot Ubuntu in QEMU with the userData that Terraform gives a control plane (needs root and Go)
+	$(BIN)/python -m tests.real.first_day.prepare --machine
+	tests/real/machine/alone.sh $(PYTEST) -s tests/real/machine/test_control_plane.py
 
 .PHONY: test-karpenter
 test-karpenter: $(STAMP)  ## Run Karpenter's end-to-end suite, whose regression.test is in KARPENTER=FOLDER (needs root)
@@ -124,6 +147,15 @@ TERRAFORM = folder=$$(tests/real/terraform/fetch.sh) && PATH=$$folder/bin:$$PATH
 
 test-terraform: $(STAMP)  ## Test the Terraform modules, and apply them to the simulated AWS (needs micromamba)
 	$(TERRAFORM) $(PYTEST) tests/real/terraform
+
+.PHONY: test-first-day test-first-day-long
+test-first-day: $(STAMP) wheel  ## Run aws-trial on real nodes in the simulated AWS, whole and interrupted (needs root, cgroup v1 and Go)
+	$(BIN)/python -m tests.real.first_day.prepare
+	$(NODES) --flannel $(PYTEST) -s -v tests/real/first_day/test_trial.py $(ARGS)
+
+test-first-day-long: $(STAMP) wheel  ## There, let Terraform make three control-plane machines, and kill the leader's during a launch
+	$(BIN)/python -m tests.real.first_day.prepare
+	$(NODES) --flannel $(PYTEST) -s -v tests/real/first_day/test_three_machines.py
 
 .PHONY: test-providers
 test-providers: $(STAMP)  ## The quick part of that: the modules work with versions 5 and 6 of the AWS provider

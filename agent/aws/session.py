@@ -34,6 +34,7 @@ Service = Literal[
     "freetier",
     "iam",
     "pricing",
+    "s3",
     "savingsplans",
     "service-quotas",
     "sqs",
@@ -92,7 +93,7 @@ class AwsSession:
     def client(self, service: Literal["sqs"]) -> "SQSClient": ...
     @overload
     def client(
-        self, service: Literal["autoscaling", "elb", "elbv2", "freetier", "savingsplans", "service-quotas"]
+        self, service: Literal["autoscaling", "elb", "elbv2", "freetier", "s3", "savingsplans", "service-quotas"]
     ) -> Any: ...  # noqa: ANN401 - there are no stubs
     @overload
     def client(self, service: Literal["sts"]) -> "STSClient": ...
@@ -184,4 +185,6 @@ def _drop_documentation(model: dict[str, Any]) -> dict[str, Any]:
     # An API member may also be named "documentation"; its value is a shape, not text.
     if isinstance(model.get("documentation"), str):
         del model["documentation"]
+    for parameter in model.get("clientContextParams", {}).values():
+        parameter["documentation"] = ""  # botocore insists on this one, which S3 has
     return model

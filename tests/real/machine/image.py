@@ -60,7 +60,9 @@ PACKAGES = (
     "netplan.io,initramfs-tools,sudo,e2fsprogs,apparmor,busybox-static,locales"
 )
 """What an image for EC2 has beside its kernel, as far as a node uses it."""
-OFFERED = "containerd containernetworking-plugins iptables ethtool conntrack mount util-linux ansible-core git"
+OFFERED = (
+    "containerd containernetworking-plugins iptables ethtool conntrack mount util-linux ansible-core git python3-venv"
+)
 """With what they depend on, these are the packages that a machine can install."""
 
 FILES = {
@@ -122,7 +124,7 @@ def folder(system: str) -> Path:
     return build.bin_dir().parents[1] / "machine" / hashlib.sha256(recipe.encode()).hexdigest()[:16]
 
 
-def ensure(system: str) -> Path:
+def ensure(system: str, *, with_ecr: bool = True) -> Path:
     """Builds what is missing, and says how long each part took."""
     path = f"{os.defpath}:/usr/sbin:/sbin"
     lacking = [package for program, package in NEEDED.items() if shutil.which(program, path=path) is None]
@@ -131,7 +133,8 @@ def ensure(system: str) -> Path:
     if os.geteuid() != 0:
         raise SystemExit("virtual machines need root, for a network namespace of their own")
     for name, make in {"system": _system, "kubernetes": _kubernetes, "binaries": _binaries, "disk.img": _disk}.items():
-        _made(system, name, make)
+        if with_ecr or make is not _binaries:
+            _made(system, name, make)
     return folder(system)
 
 

@@ -1,0 +1,35 @@
+"""The result of a step, and its way from the control plane to the user as a line of the EC2 console."""
+
+from typing import Final, Literal
+
+import msgspec
+
+STEPS: Final = ("nodes", "check", "try", "token", "scale up", "attested", "same token", "scale down", "poweroff")
+"""The steps that the control plane runs, in their order."""
+RESULT_MARK: Final = "result="
+
+
+class Result(msgspec.Struct, frozen=True):
+    """How a step has ended."""
+
+    step: str
+    outcome: Literal["ok", "fail", "not run"]
+    seconds: int | None = None
+    message: str = ""
+
+    def __str__(self) -> str:
+        took = "" if self.seconds is None else f"{self.seconds} s"
+        return f"{self.outcome:<8}{self.step:<11}{took:>6}  {self.message}".rstrip()
+
+
+def encode_result(result: Result) -> str:
+    """Return the result as one line."""
+    return RESULT_MARK + msgspec.json.encode(result).decode()
+
+
+def decode_result(line: str) -> Result | None:
+    """Return the result in a line, or None if the line is damaged, as by a kernel message in its middle."""
+    try:
+        return msgspec.json.decode(line.removeprefix(RESULT_MARK), type=Result)
+    except msgspec.DecodeError:
+        return None

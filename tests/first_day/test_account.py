@@ -1,0 +1,64 @@
+"""What the trial finds out and says before it creates anything."""
+
+import pytest
+from click.testing import CliRunner
+
+from agent.first_day.__main__ import KUBERNETES, main
+from agent.first_day.account import make_offer
+from agent.first_day.errors import TrialError
+from agent.first_day.record import CLONE
+from tests.sim.server import REGION
+
+
+def test_running_instances_count_against_the_quota(world):
+    world.server.ask("/_account", {"vcpus": 6})
+    assert make_offer(world.session).instance_type == "t3.medium"
+    world.launch()
+
+    with pytest.raises(TrialError, match=r"6 on-demand vCPUs, of which 2 are in use.*--desired-value 32$"):
+        make_offer(world.session)
+
+
+def test_the_free_plan_needs_another_type_which_this_region_lacks(world):
+    world.server.ask("/_account", {"plan": "FREE"})
+
+    with pytest.raises(TrialError, match=r"no zone of \S+ offers m7i-flex\.large"):
+        make_offer(world.session)
+
+
+def test_a_plan_and_a_quota_that_cannot_be_read_are_called_unknown(world):
+    for action in ("GetAccountPlanState", "GetServiceQuota"):
+        world.server.fault(action, code="AccessDeniedException")
+
+    offer = make_offer(world.session)
+
+    assert (offer.instance_type, offer.text.count("not known")) == ("t3.medium", 2)
+
+
+@pytest.mark.parametrize(
+    ("region", "answer", "refusal", "sentence"),
+    [
+        (REGION, "n\n", "", "Nothing was created"),
+        (REGION, "", "", "Aborted"),
+        ("us-east-1a", "y\n", "", "not an AWS region"),
+        (REGION, "y\n", "ExpiredToken", "no valid AWS credentials (ExpiredToken); log in"),
+    ],
+)
+def test_no_trial_begins_without_consent_a_region_and_a_login(world, tmp_path, region, answer, refusal, sentence):
+    (tmp_path / "terraform").touch(0o755)
+    if refusal:
+        world.server.fault("GetCallerIdentity", code=refusal)
+    words = ["trial", region, "--wheel", __file__, "--into", str(tmp_path / "trials")]
+
+    done = CliRunner().invoke(main, words, input=answer, env={"PATH": str(tmp_path)})
+
+    assert (done.exit_code, (tmp_path / "trials").exists()) == (1, False)
+    assert sentence in done.output
+
+
+def test_the_trial_has_the_versions_and_the_worker_of_the_minimal_example():
+    example, trial = ((CLONE / f"terraform/{name}/main.tf").read_text() for name in ("examples/minimal", "trial"))
+    shared = [line for line in trial.splitlines() if 'version = "' in line or "base_workers" in line]
+
+    assert [line in example for line in shared] == [True] * 3
+    assert f'kubernetes_version = "{KUBERNETES}"' in example
