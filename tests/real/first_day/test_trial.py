@@ -125,6 +125,21 @@ def test_ctrl_c_again_and_again_while_terraform_launches_leaves_nothing(account,
     assert account.inventory() == before
 
 
+def test_the_trial_goes_on_after_a_failed_step_and_a_hangup_also_removes_joinerys_node(account, tmp_path):
+    before = account.inventory()
+    trial = Trial(tmp_path)
+    trial.wait_until(lambda: "step=check" in trial.output)
+    aws.EC2.fault("PutParameter", code="AccessDeniedException", times=-1)
+    trial.wait_until(lambda: "step=scale up" in trial.output and len(account.machines) == 4)
+    trial.send(signal.SIGHUP)
+
+    assert trial.finish() != 0
+    assert trial.steps("fail") == ["token", "scale up"]
+    assert "not allowed: ssm:PutParameter" in trial.report
+    assert "Console of the control plane" in trial.report
+    assert account.inventory() == before
+
+
 def test_after_a_failed_boot_and_an_expired_login_machines_stop_and_the_printed_command_removes_all(account, tmp_path):
     account.files["usr/local/bin/hostnamectl"] = f"#!/bin/sh\necho broken in {ACCOUNT}; exit 1\n"
     before, began = account.inventory(), datetime.now(UTC)
