@@ -312,7 +312,7 @@ class Judge:
             most += any("pods are stuck on" in message for _, message in seen.messages)
         alive = {instance.id for instance in stage.cloud.alive()}
         for node in sorted(seen.told_as_lost):
-            if node in alive or not stage.pods.has_data(node):
+            if node in alive or node not in seen.had_data:
                 yield f"a message calls data on {node} lost, and none is"
         most += len(seen.told_as_lost)
         if len(seen.messages) > most:

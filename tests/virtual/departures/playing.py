@@ -65,6 +65,7 @@ class Player:
         world.record.listeners.append(self._recorded)
         stage.cluster.watchers.append(self._changed)
         stage.begin()
+        self.seen.had_data = set(filter(stage.pods.has_data, stage.nodes))
         world.fibers.after(5 * MINUTE, self._interfere)
         self._look()
         limits = Limits(stage, self.seen)

@@ -54,6 +54,8 @@ class Seen:
     messages: list[tuple[float, str]] = field(default_factory=list)
     unanswered: list[str] = field(default_factory=list)
     """Messages without an all-clear."""
+    had_data: set[str] = field(default_factory=set)
+    """The nodes that had data at the start."""
     told_as_lost: set[str] = field(default_factory=set)
     """The nodes of which the chat has heard that their data is lost. That gets no all-clear."""
     minutes_stuck: Counter[str] = field(default_factory=Counter)
