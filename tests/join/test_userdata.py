@@ -255,7 +255,7 @@ def test_requests_are_signed_as_botocore_signs_them(url: str, name: str) -> None
 
 
 def test_the_example_of_the_documentation_is_wrapped() -> None:
-    rendered = render(node_class(userData=USER_SCRIPT), FACTS)
+    rendered = script_in(render(node_class(userData=USER_SCRIPT), FACTS))
 
     assert USER_SCRIPT in rendered
     assert "export CLUSTER_ENDPOINT=10.0.0.10 CA_CERT_HASH=" + "a" * 64 in rendered

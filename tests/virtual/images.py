@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
+from agent.join.formats import script_in
 from agent.model import names
 from tests.virtual.cloud import Cloud, Instance, Refusal
 from tests.virtual.kubernetes import EPOCH
@@ -186,7 +187,7 @@ class Images:
 
 
 def _is_for_builders(template: Json) -> bool:
-    return b"joinery:join-facts" not in base64.b64decode(template["data"]["UserData"])
+    return "joinery:join-facts" not in script_in(base64.b64decode(template["data"]["UserData"]).decode())
 
 
 def _listed(tags: dict[str, str]) -> list[Json]:

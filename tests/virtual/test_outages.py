@@ -54,7 +54,7 @@ def drift(world, seconds=1200):
     return most_down, pending
 
 
-def test_single_databases_drift_in_turn(world):
+def run_databases(world):
     world.pool(disruption={"consolidateAfter": "10m"})
     for name in ("orders", "sessions", "queue"):
         uid = world.cluster.put(f"{APPS}/statefulsets/{name}", {"metadata": {}, "spec": {}})["metadata"]["uid"]
@@ -64,7 +64,25 @@ def test_single_databases_drift_in_turn(world):
         )
         world.run(200)
 
+
+def test_single_databases_drift_in_turn(world):
+    run_databases(world)
+
     assert drift(world) == (1, set())
+
+
+def test_a_database_does_not_leave_for_room_that_another_is_about_to_take(world):
+    run_databases(world)
+    roll(world, 1)
+    world.until(lambda: any("deletionTimestamp" in pod["metadata"] for pod in world.cluster.items(PODS)), step=0.5)
+    world.land.paused = True  # the first database's successor is created late
+    world.run(10)
+    world.pool(disruption={"consolidateAfter": "10m", "budgets": [{"nodes": "2"}]})
+    world.run(60)
+
+    assert len(world.cluster.items(PODS)) == 2
+    world.land.paused = False
+    world.until(lambda: all("generation" in claim["metadata"]["labels"] for claim in world.claims()), 1200, 10)
 
 
 @pytest.mark.parametrize("standbys", [1, 2])
