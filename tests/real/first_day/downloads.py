@@ -9,14 +9,13 @@ from contextlib import contextmanager, suppress
 from http.server import ThreadingHTTPServer
 from pathlib import Path
 from socketserver import BaseRequestHandler, BaseServer, UDPServer
-from urllib.parse import unquote
 
-from tests.real.first_day import prepare, s3
+from tests.real.first_day import s3
 from tests.real.nodes import flannel, mirror
 from tests.real.nodes.commands import run
 from tests.real.nodes.isolation import GATEWAY
 
-HOSTS = ("github.com", "ghcr.io", "pkgs.k8s.io", "registry.k8s.io", "wheels.test")
+HOSTS = ("github.com", "ghcr.io", "pkgs.k8s.io", "registry.k8s.io")
 _FLANNEL = f"/flannel-io/flannel/releases/download/v{flannel.VERSION}/kube-flannel.yml"
 
 
@@ -39,8 +38,6 @@ class _Files(mirror._Handler):
     def translate_path(self, path: str) -> str:
         if path == _FLANNEL:
             return str(flannel.flannel_release() / "kube-flannel.yml")
-        if self.headers["Host"] == "wheels.test":
-            return str(prepare.ubuntu_wheels() / Path(unquote(path)).name)
         found = super().translate_path(path)
         if found and "/deb/" in path and self.server.packages:
             return str(self.server.packages / Path(found).name)
