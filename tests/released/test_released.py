@@ -2,7 +2,9 @@
 
 The folders are named after the commits of those releases, which wrote what is in them: a cluster whose queue has just
 filled, as `kubectl get -o json` and as `joinery plan --save` have it, and the records of a daemon. Some nodes and
-instance types are left out. `interface.json` has what programs may rely on, in all releases up to 9bfef77.
+instance types are left out. `interface.json` has what programs may rely on, in all releases up to 42f7827.
+
+42f7827 wrote its files in virtual time, during a hand-over that has halted, beside a node with data.
 """
 
 import json
@@ -11,13 +13,20 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
+from agent.core.decide import decide
+from agent.core.forecast.replay import replay
+from agent.daemon.act.executor import ON_PODS
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.manifests.schema import CRDS, crd
 from agent.model import names
+from agent.model.actions import DisruptNode
+from agent.report import saved
+from agent.report.demand import read_demand
 from agent.settings import defaults, parse
 
 HERE = Path(__file__).parent
@@ -132,3 +141,22 @@ def test_the_history_of_a_fleet_is_listed() -> None:
     said = run("history", "--record", str(HERE / "8b48c2d/history.jsonl"), "--since", "2026-12-21T00:00:00Z")
     assert said.count(" bought ") == 3
     assert "for 4 pending pods" in said
+
+
+def test_a_snapshot_with_a_move_and_a_record_of_data_opens_whole() -> None:
+    written = (HERE / "42f7827/snapshot.json").read_bytes()
+    snapshot = saved.decode(written)
+    assert msgspec.json.decode(msgspec.json.encode(snapshot)) == json.loads(written)["snapshot"]
+
+    plan = decide(snapshot)
+    assert plan.holds.served == snapshot.stored.served != {}
+    assert "MoveHalted" in {notice.reason.code for notice in plan.notices}
+    assert "Data" in {entry.kind for entry in plan.blocked}
+    assert not [action for action in plan.actions if isinstance(action, (*ON_PODS, DisruptNode))]
+
+
+def test_a_record_of_demand_is_replayed() -> None:
+    record = read_demand(HERE / "42f7827/demand.jsonl")
+    world = msgspec.structs.replace(saved.decode((HERE / "42f7827/snapshot.json").read_bytes()), nodes=record.fixed)
+    played = replay(world, record.stays, record.began, record.ended)
+    assert (record.torn, len(record.stays), played.unserved) == (0, 3, 0)

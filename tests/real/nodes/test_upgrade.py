@@ -1,6 +1,5 @@
 """An upgrade from the previous release of Joinery under traffic, and a rollback, as the manual describes them."""
 
-import shutil
 import time
 
 import pytest
@@ -17,9 +16,6 @@ OBSERVED_SECONDS = 30
 @pytest.mark.timeout(3600)
 def test_a_change_of_release_replaces_no_node_and_finishes_a_drain_that_has_begun():
     with start() as cluster:
-        # 0.4.0 needs the system's time zones even for UTC, and these machines have none.
-        shutil.copy("/usr/share/zoneinfo/UTC", cluster.folder / "shared")
-        cluster.run("install -D -m 0644 /shared/UTC /usr/share/zoneinfo/UTC")
         cluster.install(images.previous_release() / "bundle.tar.gz")
         previous = installed_release(cluster)
         cluster.apply(node_class(cluster.balancer.groups.values()), node_pool(["t3.large"], consolidateAfter="Never"))
