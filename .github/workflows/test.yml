@@ -1,0 +1,19 @@
+# The part of .ci/run that needs only Python.
+name: test
+on:
+  push:
+    branches: [main]
+  pull_request:
+permissions:
+  contents: read
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+    - uses: actions/checkout@v5
+      with: {persist-credentials: false}
+    - uses: actions/setup-python@v6
+      with: {python-version: "3.11"}
+    - run: make check
+    - run: make test
