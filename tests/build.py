@@ -167,7 +167,12 @@ def snapshot(**fields: Any) -> Snapshot:
         "machines": (),
         "machines_at": NOW,
     }
-    return Snapshot(**(about | fields))
+    built = Snapshot(**(about | fields))
+    # The daemon drops the other annotations when it reads an object, so a rule that needs one would never apply.
+    for objects, decoded in ((built.pods, names.POD_ANNOTATIONS), (built.nodes, names.NODE_ANNOTATIONS)):
+        dropped = {key for one in objects for key in one.meta.annotations} - decoded
+        assert not dropped, f"{sorted(dropped)} is not among the annotations that agent/model/names.py lets through"
+    return built
 
 
 def after_failed_replacement(old: NodeClaim) -> Approvals:

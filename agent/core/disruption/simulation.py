@@ -161,7 +161,7 @@ def _stuck_by_losses(going: Sequence[Candidate], robbed: Sequence[Refusal]) -> I
     for candidate in going:
         if robbed:
             sentence = f"its pods would take the place that is kept for pod {robbed[0].pod}"
-            yield candidate, Stuck(Hold(f"Pod {robbed[0].pod}", sentence), passes=True)
+            yield candidate, Stuck(Hold(f"Pod {robbed[0].pod}", sentence, kind=HoldKind.NO_PLACE), passes=True)
         elif pod := first_lost_pod(candidate.pods):
             sentence = f"its pod {pod.key} is lost: it has no controller that would create it anew"
             hold = Hold(f"Pod {pod.key}", sentence, kind=HoldKind.NO_CONTROLLER)
@@ -266,10 +266,12 @@ def _stuck_by_pod(home: Candidate, pod: PodKey, refusal: Refusal | None) -> Stuc
     """
     if refusal is None:
         sentence = f"its pod {pod} needs a new node first, and none is bought at the moment"
-        return Stuck(Hold(f"Pod {pod}", sentence), passes=True)
+        return Stuck(Hold(f"Pod {pod}", sentence, kind=HoldKind.NO_PLACE), passes=True)
     reasons = dict(refusal.reasons)
     of_pool = reasons.get(home.pool.name)
     is_full = any(reason.code in SCARCE for reason in reasons.values())
     message = (of_pool or refusal.reasons[0][1]).message
     passes = is_full or (of_pool is not None and of_pool.code in _UNREADY)
-    return Stuck(Hold(f"Pod {pod}", f"its pod {pod} has no place afterwards: {message}"), passes)
+    return Stuck(
+        Hold(f"Pod {pod}", f"its pod {pod} has no place afterwards: {message}", kind=HoldKind.NO_PLACE), passes
+    )

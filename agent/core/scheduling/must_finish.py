@@ -38,7 +38,7 @@ def has_run_long(snapshot: Snapshot, pod: Pod) -> bool:
 
 
 def never_started(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether the pod would have to finish, had it not failed to start for ``STARTS_WITHIN``."""
+    """Return whether a run-once pod has been stuck before its start for ``STARTS_WITHIN``."""
     return pod.restart_policy != "Always" and _is_stuck(snapshot, pod) and _runs_once(snapshot, pod)
 
 
