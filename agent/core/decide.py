@@ -1,7 +1,8 @@
 """The decision: a pure function from everything that is known to everything that one cycle will do.
 
-It has five phases, each a function below: prepare, existing nodes, buy and disrupt, drain, report. Every part runs
-behind the fault barrier, with the result that counts if it fails. CONTRIBUTING.md shows a pod's way through it.
+It has five phases, each a function below: prepare, existing nodes, buy and disrupt, drain, report. Each part runs
+in a block of ``parts.guard``. If it fails, its variables keep their earlier values, and the other parts still run.
+CONTRIBUTING.md shows a pod's way through the decision.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,7 +11,6 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.backoffs import Backoffs
 from agent.core.cluster import ClusterState
 from agent.core.disruption import recommendations
 from agent.core.disruption.deleted_claims import (
@@ -78,7 +78,7 @@ class _Existing(msgspec.Struct, frozen=True):
     """Writes that can wait until launches and disruptions have begun."""
     pod_events: tuple[RecordPodEvent, ...]
     notices: tuple[Notice, ...]
-    holds: StoredState
+    stored: StoredState
     memory: Memory
     prices: dict[ClaimName, int]
     """The hourly price of each NodeClaim that was not being deleted, in nano-dollars."""
@@ -95,8 +95,11 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
     parts = FaultBarrier(tolerant=tolerant)
     cluster = _prepare(seen, parts)
     existing = _manage_existing(cluster, parts)
-    after = parts.run("NodeClaims that are given up", cluster, stored_state.with_deletions, cluster, existing.actions)
-    may_buy = not stored_state.is_unwritten(seen, existing.holds)
+    after = cluster
+    with parts.guard("NodeClaims that are given up"):
+        after = stored_state.with_deletions(cluster, existing.actions)
+    # Orphans that await a person's decision are stored before anything is bought, so that a crash cannot forget them.
+    may_buy = not stored_state.is_unwritten(seen, existing.stored)
     provisioned, disrupted = _buy_and_disrupt(after, existing.pod_events, parts, buy=may_buy)
     existing = _drain(replace(cluster, undeleted=after.undeleted), existing, provisioned.result, parts)
     return _report(seen, after, existing, provisioned, disrupted, parts)
@@ -105,62 +108,113 @@ def decide(seen: Snapshot, *, tolerant: bool = False) -> Plan:
 def _prepare(seen: Snapshot, parts: FaultBarrier) -> ClusterState:
     """Index the snapshot, and bring up to date what earlier decisions have stored, such as back-offs."""
     snapshot = stored_state.with_unwritten_state(seen)
-    snapshot = parts.run("offerings at risk", snapshot, recommendations.with_risky_offerings, snapshot)
+    with parts.guard("offerings at risk"):
+        snapshot = recommendations.with_risky_offerings(snapshot)
     cluster = ClusterState.of(snapshot)
-    cluster = parts.run("nodes that their data keeps", cluster, with_kept_nodes, cluster)
-    return parts.run("pauses between purchases", cluster, stored_state.with_backoffs, cluster)
+    with parts.guard("nodes that their data keeps"):
+        cluster = with_kept_nodes(cluster)
+    with parts.guard("pauses between purchases"):
+        cluster = stored_state.with_backoffs(cluster)
+    return cluster
 
 
 def _manage_existing(cluster: ClusterState, parts: FaultBarrier) -> _Existing:
     """Decide the next step of every NodeClaim, what becomes of instances without one, and who may join."""
     snapshot = cluster.snapshot
-    stored = cluster.snapshot.stored
-    steps = {
-        claim.name: parts.run(f"the next step of NodeClaim {claim.name}", claims.Step(), _next_step, cluster, claim)
-        for claim in snapshot.claims
-        if claim.name not in snapshot.busy and claim.meta.deleted_at is None
-    }
-    asleep = orphans.Sweep((), (), snapshot.memory.orphans, stored.instances)
-    swept = parts.run("instances without a NodeClaim", asleep, orphans.sweep, cluster)
-    certificates = parts.run("certificate requests", (), reviews, cluster)
+    steps = dict[ClaimName, claims.Step]()
+    for claim in snapshot.claims:
+        if claim.name not in snapshot.busy and claim.meta.deleted_at is None:
+            steps[claim.name] = claims.Step()
+            with parts.guard(f"the next step of NodeClaim {claim.name}"):
+                steps[claim.name] = _next_step(cluster, claim)
+    actions = [action for step in steps.values() for action in step.actions]
+    notices = [notice for step in steps.values() for notice in step.notices]
 
-    events, pods_seen = parts.run("pods that came and went", ((), snapshot.memory.pods), pod_events, cluster)
-    memory = parts.run("the memory", snapshot.memory, next_memory, cluster, steps, swept, pods_seen)
-    joined = frozenset(pool for n, s in steps.items() if s.joined and (pool := cluster.claim[n].pool) is not None)
-    moved = parts.run("pods that have moved", stored.moved, recent_moves, cluster)
+    sweep = orphans.Sweep((), (), snapshot.memory.orphans, snapshot.stored.instances)
+    with parts.guard("instances without a NodeClaim"):
+        sweep = orphans.sweep(cluster)
+    actions += sweep.actions
+    with parts.guard("certificate requests"):
+        actions += reviews(cluster)
+
+    events: tuple[RecordPodEvent, ...] = ()
+    pods_seen = snapshot.memory.pods
+    with parts.guard("pods that came and went"):
+        events, pods_seen = pod_events(cluster)
+    memory = snapshot.memory
+    with parts.guard("the memory"):
+        memory = next_memory(cluster, steps, sweep, pods_seen)
+    prices = dict[ClaimName, int]()
+    with parts.guard("the price"):
+        prices = _prices(cluster)
+
+    joined = [cluster.claim[name] for name, step in steps.items() if step.joined]
     return _Existing(
-        actions=(*(action for step in steps.values() for action in step.actions), *swept.actions, *certificates),
-        statuses=(
-            *parts.run("target groups", (), target_registration.target_group_changes, cluster),
-            *parts.run("protected mode", (), node_pools.protect, cluster, memory.join_failures, joined),
-            *parts.run("deleted pools", (), unblock_pool_deletions, cluster),
-            *parts.run("cancelled hand-overs", (), hand_over.cancellations, cluster),
-            *events,
-            *parts.run("statuses of NodePools", (), node_pools.status_writes, cluster, memory.recent_joins),
-        ),
+        actions=tuple(actions),
+        statuses=_later_writes(cluster, memory, joined, events, parts),
         pod_events=events,
-        notices=(
-            *(notice for step in steps.values() for notice in step.notices),
-            *swept.notices,
-            *parts.run("nodes without a NodeClaim", (), orphans.stray_nodes, cluster),
-            *parts.run("earlier clusters", (), earlier_clusters.notices, snapshot),
-            *parts.run("unused data", (), data_records.notices, cluster),
-            *parts.run("data on spot", (), data_records.spot_notices, cluster),
-            *parts.run("faults of manifests", (), node_pools.notices, cluster),
-            *parts.run("target groups", (), target_registration.notices, cluster),
-            *parts.run("serving certificates", (), serving_notices, cluster),
-        ),
-        holds=replace(
-            stored,
-            instances=swept.held,
-            at_risk=parts.run("offerings at risk", stored.at_risk, recommendations.at_risk, snapshot),
-            moved=moved,
-            served=parts.run("what moves must restore", stored.served, served_before_moves, cluster, moved),
-        ),
+        notices=(*notices, *sweep.notices, *_warnings(cluster, parts)),
+        stored=_next_stored_state(cluster, sweep, parts),
         memory=memory,
-        prices=parts.run("the price", dict[ClaimName, int](), _prices, cluster),
+        prices=prices,
         times=tuple(step.next_at for step in steps.values()),
     )
+
+
+def _later_writes(
+    cluster: ClusterState,
+    memory: Memory,
+    joined: Iterable[NodeClaim],
+    events: Iterable[RecordPodEvent],
+    parts: FaultBarrier,
+) -> tuple[Action, ...]:
+    """Return the writes to existing objects that no launch waits for. The ``joined`` claims have just got a node."""
+    actions = list[Action]()
+    with parts.guard("target groups"):
+        actions += target_registration.target_group_changes(cluster)
+    with parts.guard("protected mode"):
+        working_pools = frozenset(claim.pool for claim in joined if claim.pool is not None)
+        actions += node_pools.protect(cluster, memory.join_failures, working_pools)
+    with parts.guard("deleted pools"):
+        actions += unblock_pool_deletions(cluster)
+    with parts.guard("cancelled hand-overs"):
+        actions += hand_over.cancellations(cluster)
+    actions += events
+    with parts.guard("statuses of NodePools"):
+        actions += node_pools.status_writes(cluster, memory.recent_joins)
+    return tuple(actions)
+
+
+def _warnings(cluster: ClusterState, parts: FaultBarrier) -> list[Notice]:
+    """Return the warnings that follow from the cluster alone, whatever this plan does."""
+    notices = list[Notice]()
+    with parts.guard("nodes without a NodeClaim"):
+        notices += orphans.stray_nodes(cluster)
+    with parts.guard("earlier clusters"):
+        notices += earlier_clusters.notices(cluster.snapshot)
+    with parts.guard("unused data"):
+        notices += data_records.notices(cluster)
+    with parts.guard("data on spot"):
+        notices += data_records.spot_notices(cluster)
+    with parts.guard("faults of manifests"):
+        notices += node_pools.notices(cluster)
+    with parts.guard("target groups"):
+        notices += target_registration.notices(cluster)
+    with parts.guard("serving certificates"):
+        notices += serving_notices(cluster)
+    return notices
+
+
+def _next_stored_state(cluster: ClusterState, sweep: orphans.Sweep, parts: FaultBarrier) -> StoredState:
+    """Return the state that has to survive a restart, still without the back-offs that this plan will start."""
+    stored = replace(cluster.snapshot.stored, instances=sweep.held)
+    with parts.guard("offerings at risk"):
+        stored = replace(stored, at_risk=recommendations.at_risk(cluster.snapshot))
+    with parts.guard("pods that have moved"):
+        stored = replace(stored, moved=recent_moves(cluster))
+    with parts.guard("what moves must restore"):
+        stored = replace(stored, served=served_before_moves(cluster, stored.moved))
+    return stored
 
 
 def _buy_and_disrupt(
@@ -173,28 +227,33 @@ def _buy_and_disrupt(
     if not buy:
         cluster = _with_flags(cluster, provision=False)
     # Without provisioning, nodes to which pods are on their way would look empty.
-    failed = _with_flags(cluster, disrupt=False), Provisioned((), SchedulingResult(), ())
-    cluster, provisioned = parts.run("nodes for pods", failed, _provision_with_retries, cluster, parts)
-    asked = (provisioned.pods, provisioned.result, events, parts)
-    return provisioned, parts.run("disruption", Disruption(provisioned.result), plan_disruption, cluster, *asked)
+    for_disruption = _with_flags(cluster, disrupt=False)
+    provisioned = Provisioned((), SchedulingResult(), ())
+    with parts.guard("nodes for pods"):
+        for_disruption, provisioned = _provision_with_retries(cluster, parts)
+    disruption = Disruption(provisioned.result)
+    with parts.guard("disruption"):
+        disruption = plan_disruption(for_disruption, provisioned.pods, provisioned.result, events, parts)
+    return provisioned, disruption
 
 
 def _drain(cluster: ClusterState, existing: _Existing, scheduled: SchedulingResult, parts: FaultBarrier) -> _Existing:
     """Add the next step of every node that is being drained, now that the places of its pods are known."""
     drains = Drains(cluster, scheduled)
-    steps = list[claims.Step | None]()
+    steps = list[claims.Step]()
     for claim in cluster.snapshot.claims:
         if claim.meta.deleted_at is not None and claim.name not in cluster.snapshot.busy:
-            steps.append(parts.run(f"the next step of NodeClaim {claim.name}", None, _end_step, cluster, drains, claim))
+            with parts.guard(f"the next step of NodeClaim {claim.name}"):
+                steps.append(_end_step(cluster, drains, claim))
     for node in cluster.replaced():
         if node.name not in cluster.snapshot.busy:
-            steps.append(parts.run(f"the drain of node {node.name}", None, _fixed_step, cluster, drains, node))
-    found = [step for step in steps if step is not None]
+            with parts.guard(f"the drain of node {node.name}"):
+                steps.append(_fixed_step(cluster, drains, node))
+    actions = tuple(action for step in steps for action in step.actions)
+    notices = tuple(notice for step in steps for notice in step.notices)
+    times = tuple(step.next_at for step in steps)
     return replace(
-        existing,
-        actions=(*(action for step in found for action in step.actions), *existing.actions),
-        notices=(*(notice for step in found for notice in step.notices), *existing.notices),
-        times=(*(step.next_at for step in found), *existing.times),
+        existing, actions=actions + existing.actions, notices=notices + existing.notices, times=times + existing.times
     )
 
 
@@ -209,38 +268,36 @@ def _report(
     """Derive what follows from the placements, such as statuses and bakes, and put all results into the plan."""
     # Pods of nodes that go may share a new node with pending ones, so launches for both are in one result.
     scheduled = disrupted.scheduled
-    unbound = parts.run("pods that are not bound", Unbound(), track_unbound_pods, cluster, scheduled.placements)
-    answers = parts.run("ProvisioningRequests", Answers(), answer_requests, cluster, scheduled)
-    baking = parts.run("baking", BakingPlan(), plan_baking, cluster, scheduled)
-    launches = parts.run("turns of launches", scheduled.launches, with_turns, scheduled.launches, provisioned.pods)
-    actions: tuple[Action, ...] = (
-        *existing.actions,
-        *parts.run("offerings of launches", (), with_overrides, cluster, launches),
-        *parts.run("load balancers", disrupted.actions, load_balancers.with_traffic_kept, cluster, disrupted.actions),
-        *existing.statuses,
-        *parts.run("statuses of NodeOverlays", (), node_overlays.statuses, cluster),
-        *parts.run("statuses of CapacityBuffers", (), capacity_buffers.statuses, cluster, scheduled),
-        *answers.actions,
-    )
-    actions = parts.run("nominations", actions, with_nominations, cluster, actions, scheduled.placements)
-    actions = parts.run("baked images", actions, with_baked_images, cluster, baking, actions)
+    unbound, answers, baking = Unbound(), Answers(), BakingPlan()
+    with parts.guard("pods that are not bound"):
+        unbound = track_unbound_pods(cluster, scheduled.placements)
+    with parts.guard("ProvisioningRequests"):
+        answers = answer_requests(cluster, scheduled)
+    with parts.guard("baking"):
+        baking = plan_baking(cluster, scheduled)
 
-    evicted = parts.run("pods that were evicted", seen.memory.evicted, evicted_requests, cluster)
-    started = provisioned.backoffs | disrupted.backoffs | unbound.refused
-    started |= parts.run("moves that failed", Backoffs(), failed_moves, cluster, evicted)
-    started |= parts.run("replacements that stayed empty", Backoffs(), moves_past_replacements, cluster)
-    held = replace(existing.holds, backoffs=existing.holds.backoffs | started)
+    actions = (*_actions_in_order(cluster, existing, provisioned, disrupted, parts), *answers.actions)
+    with parts.guard("nominations"):
+        actions = with_nominations(cluster, actions, scheduled.placements)
+    with parts.guard("baked images"):
+        actions = with_baked_images(cluster, baking, actions)
+
+    memory = _with_observations(existing.memory, seen, cluster, parts)
+    backoffs = existing.stored.backoffs | provisioned.backoffs | disrupted.backoffs | unbound.refused
+    with parts.guard("moves that failed"):
+        backoffs |= failed_moves(cluster, memory.evicted)
+    with parts.guard("replacements that stayed empty"):
+        backoffs |= moves_past_replacements(cluster)
+    stored = replace(existing.stored, backoffs=backoffs)
     memory = replace(
-        existing.memory,
+        memory,
         unconsolidatable=disrupted.unconsolidatable,
         unused_images=baking.unused_images,
         placed=unbound.waiting,
-        waste=parts.run("waste", seen.memory.waste, cluster.once, waste_by_pool),
-        kubelet_evictions=parts.run("evictions by kubelets", {}, recent_evictions, seen),
-        evicted=evicted,
-        holds=stored_state.unwritten(seen.approvals.holds, held),
+        holds=stored_state.unwritten(seen.stored, stored),
     )
-    times = (*existing.times, scheduled.next_at, disrupted.next_at, unbound.next_at, answers.next_at, baking.next_at)
+    times = [*existing.times, scheduled.next_at, disrupted.next_at, unbound.next_at, answers.next_at, baking.next_at]
+    times.append(launch_backoff.next_at(cluster, stored))
     faults = (*seen.faults, *parts.faults)
     return Plan(
         now=seen.now,
@@ -253,14 +310,49 @@ def _report(
         no_destinations=disrupted.no_destinations,
         notices=(*_pause_notices(seen), *existing.notices, *provisioned.notices, *disrupted.notices),
         faults=faults,
-        holds=held,
+        holds=stored,
         price=_plan_price(existing.prices, actions, scheduled),
         memory=memory,
-        next_at=min(filter(None, (*times, launch_backoff.next_at(cluster, held))), default=None),
+        next_at=min(filter(None, times), default=None),
     )
 
 
+def _actions_in_order(
+    cluster: ClusterState, existing: _Existing, provisioned: Provisioned, disrupted: Disruption, parts: FaultBarrier
+) -> list[Action]:
+    """Return the steps of existing nodes, then the launches, the disruptions and the statuses."""
+    actions = list(existing.actions)
+    launches = disrupted.scheduled.launches
+    with parts.guard("turns of launches"):
+        launches = with_turns(launches, provisioned.pods)
+    with parts.guard("offerings of launches"):
+        actions += with_overrides(cluster, launches)
+    disruptions: Sequence[Action] = disrupted.actions
+    with parts.guard("load balancers"):
+        disruptions = load_balancers.with_traffic_kept(cluster, disrupted.actions)
+    actions += disruptions
+    actions += existing.statuses
+    with parts.guard("statuses of NodeOverlays"):
+        actions += node_overlays.statuses(cluster)
+    with parts.guard("statuses of CapacityBuffers"):
+        actions += capacity_buffers.statuses(cluster, disrupted.scheduled)
+    return actions
+
+
+def _with_observations(memory: Memory, seen: Snapshot, cluster: ClusterState, parts: FaultBarrier) -> Memory:
+    """Return the memory with the evictions and the waste that this snapshot shows. Later ones may not show them."""
+    memory = replace(memory, evicted=seen.memory.evicted, waste=seen.memory.waste, kubelet_evictions={})
+    with parts.guard("pods that were evicted"):
+        memory = replace(memory, evicted=evicted_requests(cluster))
+    with parts.guard("waste"):
+        memory = replace(memory, waste=cluster.once(waste_by_pool))
+    with parts.guard("evictions by kubelets"):
+        memory = replace(memory, kubelet_evictions=recent_evictions(seen))
+    return memory
+
+
 def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
+    """Return the next step of a claim that is not deleted. A stopped or faulty machine stays if it has data."""
     machine = cluster.machine_of(claim)
     node = cluster.node_of(claim)
     if node is not None and node.meta.deleted_at is not None:
@@ -279,6 +371,7 @@ def _next_step(cluster: ClusterState, claim: NodeClaim) -> claims.Step:
 
 
 def _end_step(cluster: ClusterState, drains: Drains, claim: NodeClaim) -> claims.Step:
+    """Return the next step of a deleted claim: its node returns to the pool, stays for its data, or is drained."""
     if (step := return_to_pool(cluster, claim)) is not None:
         return step
     node = cluster.node_of(claim)
@@ -290,12 +383,14 @@ def _end_step(cluster: ClusterState, drains: Drains, claim: NodeClaim) -> claims
 
 
 def _fixed_step(cluster: ClusterState, drains: Drains, node: Node) -> claims.Step:
+    """Return the next step in the drain of a fixed node, unless its data keeps it."""
     if (hold := lasting_hold(cluster, node)) is not None:
         return _kept(node, f"node {node.name} is not emptied", hold)
     return fixed_drains.next_step(cluster, drains, node)
 
 
 def _kept(node: Node, what: str, hold: Hold) -> claims.Step:
+    """Return a step that only warns that the node stays."""
     reason = Reason("NodeKept", f"{what}, because {hold.message}")
     return claims.Step(notices=(Notice("Node", node.name, reason, uid=node.meta.uid),))
 

@@ -73,8 +73,13 @@ def failure(pod: Pod, now: datetime, without_an_error: timedelta) -> str:
     """
     if not (pod.waiting or pod.crash) or pod.started_at is None or pod.is_finished or pod.meta.deleted_at is not None:
         return ""
-    error = pod.crash if is_crash_looping(pod, now) else pod.waiting if has_start_error(pod) else ""
-    return error or pod.waiting if now - pod.started_at >= (AFTER_AN_ERROR if error else without_an_error) else ""
+    if is_crash_looping(pod, now):
+        words, limit = pod.crash, AFTER_AN_ERROR
+    elif has_start_error(pod):
+        words, limit = pod.waiting, AFTER_AN_ERROR
+    else:
+        words, limit = pod.waiting, without_an_error
+    return words if now - pod.started_at >= limit else ""
 
 
 def recent_evictions(snapshot: Snapshot) -> dict[str, KubeletEviction]:

@@ -1,7 +1,8 @@
 """Isolates the parts of a decision: a part that fails is skipped and reported, and the others still run."""
 
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import ParamSpec, TypeVar
 
 from agent.model.names import PodKey
@@ -27,13 +28,20 @@ class FaultBarrier:
 
         The fault is then recorded under the name ``part``.
         """
-        if not self.tolerant:
-            return function(*args, **kwargs)
+        result: T | D = default
+        with self.guard(part):
+            result = function(*args, **kwargs)
+        return result
+
+    @contextmanager
+    def guard(self, part: str) -> Iterator[None]:
+        """Run a block. If it raises and ``tolerant`` is set, record a fault of ``part`` and go on after the block."""
         try:
-            return function(*args, **kwargs)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it costs only this part
+            yield
+        except Exception as error:
+            if not self.tolerant:
+                raise
             self.failed(part, error)
-            return default
 
     def failed(self, part: str, error: Exception, pods: Iterable[PodKey] = ()) -> None:
         """Record the exception as a fault of this part, with where it was raised and the pods that it affects."""

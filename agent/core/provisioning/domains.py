@@ -1,6 +1,6 @@
 """Finds the topology domains (such as zones) in which nodes could be bought for a pod, and their offerings."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import product
 from typing import Final, NamedTuple
 
@@ -69,11 +69,11 @@ class Domains(msgspec.Struct):
 
         Each domain maps to its suitable offerings. They meet the first node affinity term that leaves room for the pod.
         """
-        holding = [offerings.with_room_for(offerings.vector(group.requests)) for offerings in self.offerings]
-        return [
-            self._domains_with_room(weight, group.rules, level, keys, holding[weight] & mask)
-            for weight, mask in enumerate(self.open)
-        ]
+        by_weight = []
+        for weight, offerings in enumerate(self.offerings):
+            large_enough = offerings.with_room_for(offerings.vector(group.requests)) & self.open[weight]
+            by_weight.append(self._domains_with_room(weight, group.rules, level, keys, large_enough))
+        return by_weight
 
     def _domains_with_room(
         self, weight: int, rules: PodRules, level: int, keys: tuple[str, ...], holding: int
@@ -83,17 +83,22 @@ class Domains(msgspec.Struct):
         ``holding`` is the mask of the offerings that are large enough. A domain is left out if too few of them remain
         to meet minValues.
         """
+        if not holding:
+            return {}
         key = (weight, rules, level, keys, holding)
-        if key not in self._with_room:
-            packing = Packing(self.offerings[weight], (), best_effort=self.best_effort)
-            domains: dict[Values, DomainOfferings] = {}
-            for alternative in self._domains_by_alternative(weight, rules, level, keys) if holding else ():
-                for values, where in alternative.items():
-                    mask = where.offerings & holding
-                    if values not in domains and mask and packing.meeting_min_values(mask, mask):
-                        domains[values] = where
-            self._with_room[key] = domains
-        return self._with_room[key]
+        if key in self._with_room:
+            return self._with_room[key]
+        packing = Packing(self.offerings[weight], (), best_effort=self.best_effort)
+        domains = dict[Values, DomainOfferings]()
+        for alternative in self._domains_by_alternative(weight, rules, level, keys):
+            for values, domain in alternative.items():
+                if values in domains:
+                    continue  # an earlier term of the node affinity is met there
+                mask = domain.offerings & holding
+                if mask and packing.meeting_min_values(mask, mask):
+                    domains[values] = domain
+        self._with_room[key] = domains
+        return domains
 
     def _domains_by_alternative(
         self, weight: int, rules: PodRules, level: int, keys: tuple[str, ...]
@@ -103,43 +108,55 @@ class Domains(msgspec.Struct):
         The result has one mapping for each of the pods' node affinity terms.
         """
         key = (weight, rules, level, keys)
-        if key not in self._by_alternative:
-            offerings, terms = self.offerings[weight], rules.levels[level]
-            usable = self.open[weight] & self.tolerated(weight, rules, terms)
-            usable &= self._compatible_with_daemons(offerings, rules.hosts[level])
-            self._by_alternative[key] = [
-                {
-                    part.values: DomainOfferings(weight, part.offerings, both, part.price, turn)
-                    for part in self._split_by_domain(weight, offerings.select(alternative) & usable, keys)
-                    # An offering may leave a label open, and so match both although they conflict with each other.
-                    if (both := alternative & part.domain).conflict is None
-                }
-                for turn, alternative in enumerate(terms.alternatives)
-            ]
-        return self._by_alternative[key]
+        if key in self._by_alternative:
+            return self._by_alternative[key]
+        offerings = self.offerings[weight]
+        terms = rules.levels[level]
+        usable = self.open[weight] & self.tolerated(weight, rules, terms)
+        usable &= self._compatible_with_daemons(offerings, rules.hosts[level])
+        by_alternative = []
+        for position, alternative in enumerate(terms.alternatives):
+            domains = dict[Values, DomainOfferings]()
+            for part in self._split_by_domain(weight, offerings.select(alternative) & usable, keys):
+                # An offering may leave a label open, and so match both although they conflict with each other.
+                required = alternative & part.domain
+                if required.conflict is None:
+                    domains[part.values] = DomainOfferings(weight, part.offerings, required, part.price, position)
+            by_alternative.append(domains)
+        self._by_alternative[key] = by_alternative
+        return by_alternative
 
     def _split_by_domain(self, weight: int, mask: int, keys: tuple[str, ...]) -> list[_DomainPart]:
         """Split the offerings in ``mask`` by the values of the topology keys; return the non-empty parts."""
+        if not mask:
+            return []
         key = (weight, mask, keys)
-        if key not in self._parts:
-            offerings, parts = self.offerings[weight], []
-            for values in product(*([*sorted(offerings.values(mask, k)), None] for k in keys)) if mask else ():
-                pairs = zip(keys, values, strict=True)
-                domain = Requirements({k: ABSENT if value is None else exactly(value) for k, value in pairs})
-                if there := offerings.select(domain) & mask:
-                    parts.append(_DomainPart(values, domain, there, _usual_price(offerings, there) if keys else 1.0))
-            least = min((part.price for part in parts), default=1.0) or 1.0
-            self._parts[key] = [part._replace(price=round(part.price / least, 2)) for part in parts]
+        if key in self._parts:
+            return self._parts[key]
+        offerings = self.offerings[weight]
+        # None stands for the nodes that lack the label.
+        values_by_key = [[*sorted(offerings.values(mask, label)), None] for label in keys]
+        parts = list[_DomainPart]()
+        for values in product(*values_by_key):
+            domain = _as_requirements(keys, values)
+            in_domain = offerings.select(domain) & mask
+            if in_domain:
+                price = _usual_price(offerings, in_domain) if keys else 1.0
+                parts.append(_DomainPart(values, domain, in_domain, price))
+        # Prices are rounded, so that a difference of less than a percent does not decide between domains.
+        cheapest = min((part.price for part in parts), default=1.0) or 1.0
+        self._parts[key] = [part._replace(price=round(part.price / cheapest, 2)) for part in parts]
         return self._parts[key]
 
     def pods_per_node(self, where: DomainOfferings, group: PodGroup, limit: int) -> int:
         """Return how many pods of the group fit on one new node in the domain ``where``, at most ``limit``."""
         offerings = self.offerings[where.weight]
         amounts = offerings.vector(group.requests)
-        count = 0
-        while count < limit and where.offerings & offerings.with_room_for(tuple([a * (count + 1) for a in amounts])):
-            count += 1
-        return count
+        for count in range(limit):
+            with_one_more = tuple([amount * (count + 1) for amount in amounts])
+            if not where.offerings & offerings.with_room_for(with_one_more):
+                return count
+        return limit
 
     def universe(self, key: str, node_filter: NodeFilter) -> frozenset[str]:
         """Return all values that the label ``key`` could have on new nodes that pass the filter.
@@ -148,11 +165,7 @@ class Domains(msgspec.Struct):
         """
         domains: set[str] = set()
         for offerings in self.offerings:
-            templates = enumerate(offerings.templates)
-            masks = (
-                offerings.mask_of_template(number) for number, t in templates if node_filter.tolerates(t.pool.taints)
-            )
-            tolerated = union(masks)
+            tolerated = _of_tolerated_pools(offerings, node_filter.tolerates)
             for alternative in node_filter.alternatives or (Requirements(),):
                 values = offerings.values(offerings.select(alternative) & tolerated & offerings.every, key)
                 domains |= {value for value in values if alternative.get(key).allows(value)}
@@ -164,11 +177,13 @@ class Domains(msgspec.Struct):
         Returns an empty set if every new node would pass the filter anyway.
         """
         keys = frozenset(key for alternative in node_filter.alternatives for key, _ in alternative) - {names.HOSTNAME}
-        passing = (
-            (offerings, union(offerings.select(alternative) for alternative in node_filter.alternatives))
-            for offerings in self.offerings
-        )
-        return keys if keys and any(offerings.every & ~mask for offerings, mask in passing) else frozenset()
+        if not keys:
+            return keys
+        for offerings in self.offerings:
+            passing = union(map(offerings.select, node_filter.alternatives))
+            if offerings.every & ~passing:
+                return keys
+        return frozenset()
 
     def counts(self, node_filter: NodeFilter, where: DomainOfferings) -> bool:
         """Return whether a topology spread constraint would count new nodes in the domain ``where``.
@@ -176,29 +191,26 @@ class Domains(msgspec.Struct):
         ``node_filter`` holds the constraint's conditions on node taints and node affinity.
         """
         offerings = self.offerings[where.weight]
-        pools = (
-            {offerings.listed[n].template for n in range(len(offerings.listed)) if where.offerings >> n & 1}
-            if node_filter.tolerations
-            else ()
-        )
-        if not all(node_filter.tolerates(offerings.templates[number].pool.taints) for number in pools):
-            return False
-        return not node_filter.alternatives or any(
-            alternative.overlaps(where.required) and offerings.select(alternative & where.required) & where.offerings
-            for alternative in node_filter.alternatives
-        )
+        if node_filter.tolerations and where.offerings & ~_of_tolerated_pools(offerings, node_filter.tolerates):
+            return False  # the node might come from a pool that the constraint ignores
+        if not node_filter.alternatives:
+            return True
+        for alternative in node_filter.alternatives:
+            if not alternative.overlaps(where.required):
+                continue
+            if offerings.select(alternative & where.required) & where.offerings:
+                return True
+        return False
 
     def tolerated(self, weight: int, rules: PodRules, level: Level) -> int:
         """Return the mask of the offerings of pools whose taints the pods tolerate."""
 
-        def repelled(taints: tuple[Taint, ...]) -> bool:
-            return rules.repelled_by(taints, soft=level.minds_soft_taints) is not None
+        def tolerates(taints: tuple[Taint, ...]) -> bool:
+            return rules.repelled_by(taints, soft=level.minds_soft_taints) is None
 
-        offerings, key = self.offerings[weight], (weight, (rules.example.tolerations, level.minds_soft_taints))
+        key = (weight, (rules.example.tolerations, level.minds_soft_taints))
         if key not in self._tolerated:
-            templates = enumerate(offerings.templates)
-            masks = (offerings.mask_of_template(number) for number, t in templates if not repelled(t.pool.taints))
-            self._tolerated[key] = union(masks)
+            self._tolerated[key] = _of_tolerated_pools(self.offerings[weight], tolerates)
         return self._tolerated[key]
 
     def _compatible_with_daemons(self, offerings: OfferingIndex, rule: HostRule) -> int:
@@ -206,11 +218,29 @@ class Domains(msgspec.Struct):
 
         Conflicts come from host ports or anti-affinity.
         """
+        compatible = -1  # all bits are set
         if rule is FREE:
-            return -1
-        alone = HostRule(rule.matches, rule.caps)
-        clashes = (not EMPTY.plus(daemon, 1).room(alone, 1) for daemon in self.daemons)
-        return ~union(running for running, clash in zip(offerings.running, clashes, strict=True) if clash)
+            return compatible
+        conflicts_only = HostRule(rule.matches, rule.caps)
+        for daemon, runs_on in zip(self.daemons, offerings.running, strict=True):
+            if not EMPTY.plus(daemon, 1).room(conflicts_only, 1):
+                compatible &= ~runs_on
+        return compatible
+
+
+def _as_requirements(keys: tuple[str, ...], values: Values) -> Requirements:
+    """Return the requirements that select the nodes of one domain."""
+    labels = zip(keys, values, strict=True)
+    return Requirements({key: ABSENT if value is None else exactly(value) for key, value in labels})
+
+
+def _of_tolerated_pools(offerings: OfferingIndex, tolerates: Callable[[tuple[Taint, ...]], bool]) -> int:
+    """Return the mask of the offerings of the pools whose taints are tolerated."""
+    mask = 0
+    for number, template in enumerate(offerings.templates):
+        if tolerates(template.pool.taints):
+            mask |= offerings.mask_of_template(number)
+    return mask
 
 
 def _usual_price(offerings: OfferingIndex, mask: int) -> float:
@@ -219,5 +249,9 @@ def _usual_price(offerings: OfferingIndex, mask: int) -> float:
     The price is that pod's share of a node that is filled with such pods.
     """
     amounts = offerings.vector(USUAL)
-    rooms = ((offerings.listed[n].price, offerings.free[n]) for n in offerings.efficient(mask, amounts))
-    return min(price * max(a / max(free[d], 1) for d, a in enumerate(amounts) if a) for price, free in rooms)
+    prices = []
+    for number in offerings.efficient(mask, amounts):
+        free = offerings.free[number]
+        share = max(amount / max(free[resource], 1) for resource, amount in enumerate(amounts) if amount)
+        prices.append(offerings.listed[number].price * share)
+    return min(prices)

@@ -43,8 +43,13 @@ class _Domain(msgspec.Struct):
     """The nodes that may have room, in reverse order of use. A node that takes no more pods of the group is dropped."""
     new: DomainOfferings | None = None
     pods: NewPods | None = None
-    votes: int = 0
+    affine_pods: int = 0
     """For pods that must be together: how many of them could go here."""
+
+    def overlaps(self, other: "_Domain") -> bool:
+        """Return whether the domains agree in all topology keys that both have."""
+        labels = dict(zip(self.keys, self.values, strict=True))
+        return all(labels.get(key, value) == value for key, value in zip(other.keys, other.values, strict=True))
 
 
 class _Choice(NamedTuple):
@@ -60,7 +65,8 @@ class PodPlacement(msgspec.Struct):
     """Assigns pods to existing nodes and to topology domains, and keeps the topology counts up to date.
 
     A group is a set of identical pods, and ``number`` is its index in ``groups``. ``level`` says which preferences
-    apply: level 0 has all of them, and the last level has none.
+    apply: level 0 has all of them, and the last level has none. An affinity is ``waived`` while no pod matches it but
+    the pod itself, because the first of the pods that must be together has nobody to join.
     """
 
     groups: Sequence[PodGroup]
@@ -94,6 +100,7 @@ class PodPlacement(msgspec.Struct):
         Returns the pods that need new nodes. Pods for which there is no place stay in ``waiting``.
         """
         new: list[NewPods] = []
+        # Pods that were just placed may meet the affinity of an earlier group, so all are tried again.
         progress = True
         while progress:
             progress = False
@@ -151,8 +158,10 @@ class PodPlacement(msgspec.Struct):
         nominated = nominated or {}
         for node in self.nodes:
             is_kept = not node.initialized or node.is_booked
-            promised = (key for key in node.promised if is_kept or nominated.get(key) == node.name)
-            for key in (key for key in promised if key in number_of and key not in self.placed):
+            for key in node.promised:
+                is_waiting = key in number_of and key not in self.placed
+                if not is_waiting or not (is_kept or nominated.get(key) == node.name):
+                    continue
                 number = number_of[key]
                 level = len(self.groups[number].levels) - 1
                 if self._accepts(node, number, level) and node.times(self.groups[number], FREE, 1):
@@ -162,7 +171,9 @@ class PodPlacement(msgspec.Struct):
         """Put each ``moving`` pod on the initialized node that was bought for it, if all its hard rules allow that."""
         number_of = {key: number for number, keys in self.waiting.items() for key in keys if key in moving}
         for node in self.nodes:
-            for key in (key for key in node.promised if key in number_of and key not in self.placed):
+            for key in node.promised:
+                if key not in number_of or key in self.placed:
+                    continue
                 number = number_of[key]
                 group = self.groups[number]
                 level = len(group.levels) - 1
@@ -214,19 +225,20 @@ class PodPlacement(msgspec.Struct):
         candidates = self._candidate_domains(number, level, domains, new)
         waived = rules.waived() if candidates else frozenset[int]()
         if waived:
-            self._start_affinity_group(number, level, (candidates, domains), new)
+            self._start_affinity_group(number, level, candidates, domains, new)
             waived = rules.waived()
         while candidates and left:
             domain = self._best_domain(number, level, candidates, waived)
             if domain is None:
                 return
-            several = len(left) if rules.indifferent and not waived else 1
+            # If a pod changes what the rules allow the next one, they are placed one by one.
+            count = len(left) if rules.indifferent and not waived else 1
             if domain.nodes:
                 node = domain.nodes[-1]
-                several = node.times(group, _without_needs(group.hosts[level], waived), several)
-                self._put(number, level, node, self._take_waiting(number, several))
+                count = node.times(group, _without_needs(group.hosts[level], waived), count)
+                self._put(number, level, node, self._take_waiting(number, count))
             else:
-                self._assign_to_new_nodes(self._new_pods_in(number, level, (domain, domains), new), several)
+                self._assign_to_new_nodes(self._new_pods_in(number, level, domain, domains, new), count)
             waived = waived and rules.waived()
 
     def _candidate_domains(self, number: int, level: int, domains: Domains, new: Sequence[NewPods]) -> list[_Domain]:
@@ -239,8 +251,10 @@ class PodPlacement(msgspec.Struct):
         for values, nodes in self._nodes_for(group.rules, level, keys).items():
             if holding := self._first_with_room(number, level, nodes):
                 by_values[values] = _Domain(keys, values, holding[::-1])
-        tried = (keys or self._filler_keys(number, level), keys) if self._allows_new_node(number, level, new) else ()
-        for topology_keys in tried:
+        if not self._allows_new_node(number, level, new):
+            return list(by_values.values())
+        # The extra keys only save money, so the group's own are tried if those leave it no new node.
+        for topology_keys in (keys or self._filler_keys(number, level), keys):
             if any(domain.new is not None for domain in by_values.values()):
                 break
             for offered in domains.of(group, level, topology_keys):
@@ -334,16 +348,18 @@ class PodPlacement(msgspec.Struct):
         def rank(domain: _Domain) -> tuple[object, ...]:
             broken, pods = rules.crowding(domain.values)
             named = tuple([value or "" for value in domain.values])
-            new = None if domain.nodes else domain.new
-            where = (1 + new.weight, broken, new.turn, new.price) if new is not None else (0, broken, 0, 0)
-            return (-domain.votes, *where, pods, self._pods_by_domain[domain.values], named)
+            if domain.nodes or domain.new is None:
+                cost = (0, broken, 0, 0.0)  # an existing node comes before any pool
+            else:
+                cost = (1 + domain.new.weight, broken, domain.new.turn, domain.new.price)
+            return (-domain.affine_pods, *cost, pods, self._pods_by_domain[domain.values], named)
 
         return min(allowed, key=rank)
 
-    def _take_waiting(self, number: int, several: int) -> list[PodKey]:
-        """Remove the group's first ``several`` pods from ``waiting``, record them in ``order`` and return them."""
-        keys = self.waiting[number][:several]
-        del self.waiting[number][:several]
+    def _take_waiting(self, number: int, count: int) -> list[PodKey]:
+        """Remove the group's first ``count`` pods from ``waiting``, record them in ``order`` and return them."""
+        keys = self.waiting[number][:count]
+        del self.waiting[number][:count]
         self.order.update(dict.fromkeys(keys))
         return keys
 
@@ -354,9 +370,8 @@ class PodPlacement(msgspec.Struct):
         add_to_counts(rules.entries(tuple(map(node.value, rules.keys)), lambda spread: spread.counts(node)), len(keys))
         self.placed.update(dict.fromkeys(keys, node))
 
-    def _new_pods_in(self, number: int, level: int, chosen: tuple[_Domain, Domains], new: list[NewPods]) -> NewPods:
+    def _new_pods_in(self, number: int, level: int, domain: _Domain, domains: Domains, new: list[NewPods]) -> NewPods:
         """Return the group's ``NewPods`` for the chosen domain; on first use, create it and append it to ``new``."""
-        domain, domains = chosen
         if domain.pods is None:
             where = domain.new
             assert where is not None
@@ -365,37 +380,35 @@ class PodPlacement(msgspec.Struct):
             new.append(domain.pods)
         return domain.pods
 
-    def _assign_to_new_nodes(self, pods: NewPods, several: int) -> None:
-        """Move the group's first ``several`` waiting pods into ``pods`` and count them in its domain."""
-        pods.keys += self._take_waiting(pods.group, several)
-        add_to_counts(pods.entries, several)
-        self._pods_by_domain[pods.values] += several
+    def _assign_to_new_nodes(self, pods: NewPods, count: int) -> None:
+        """Move the group's first ``count`` waiting pods into ``pods`` and count them in its domain."""
+        pods.keys += self._take_waiting(pods.group, count)
+        add_to_counts(pods.entries, count)
+        self._pods_by_domain[pods.values] += count
         if keys := self.rules(pods.group, pods.level).keys:
-            self._pods_by_keys[keys] += several
+            self._pods_by_keys[keys] += count
 
     def _start_affinity_group(
-        self, number: int, level: int, chosen: tuple[list[_Domain], Domains], new: list[NewPods]
+        self, number: int, level: int, candidates: list[_Domain], domains: Domains, new: list[NewPods]
     ) -> None:
         """Prepare to place the first of several pods that must run in the same domain.
 
-        Counts for each candidate domain how many of these pods could go there, and stores the count in its ``votes``.
+        Counts for each candidate domain how many of these pods could go there, as its ``affine_pods``.
         If the pods must even share one node, this also places them.
         """
-        candidates, domains = chosen
         waived = self.rules(number, level).waived()
         for member, pods in self.waiting.items():
             last = len(self.groups[member].levels) - 1
-            if pods and any(a.selector in waived for a in self.groups[member].levels[last].affinity):
-                reach = [
-                    (dict(zip(d.keys, d.values, strict=True)), self._room_in(d, member))
-                    for d in self._candidate_domains(member, last, domains, ())
-                ]
-                for domain in candidates:
-                    labels = dict(zip(domain.keys, domain.values, strict=True))
-                    there = (room for at, room in reach if all(labels.get(k, v) == v for k, v in at.items()))
-                    domain.votes += min(len(pods), sum(there))
+            affinities = self.groups[member].levels[last].affinity
+            if not pods or not any(affinity.selector in waived for affinity in affinities):
+                continue
+            reachable = self._candidate_domains(member, last, domains, ())
+            rooms = [(other, self._room_in(other, member)) for other in reachable]
+            for domain in candidates:
+                room_there = sum(room for other, room in rooms if domain.overlaps(other))
+                domain.affine_pods += min(len(pods), room_there)
         if not waived.isdisjoint(self.groups[number].hosts[level].needs):
-            self._place_on_one_node(number, level, chosen, new)
+            self._place_on_one_node(number, level, candidates, domains, new)
 
     def _room_in(self, domain: _Domain, number: int) -> int:
         """Return how many of the group's waiting pods the domain has resources for: all, if nodes can be bought."""
@@ -403,14 +416,13 @@ class PodPlacement(msgspec.Struct):
         return waiting if domain.new is not None else sum(node.times(group, FREE, waiting) for node in domain.nodes)
 
     def _place_on_one_node(
-        self, number: int, level: int, chosen: tuple[list[_Domain], Domains], new: list[NewPods]
+        self, number: int, level: int, candidates: list[_Domain], domains: Domains, new: list[NewPods]
     ) -> None:
         """Place as many of the group's pods as possible on a single node.
 
         An existing node is preferred if it holds as many pods as a new one. Afterwards, the candidate domains allow no
         further new node for this group.
         """
-        candidates, domains = chosen
         group, rules = self.groups[number], self.rules(number, level)
         waived, leasts, waiting = rules.waived(), rules.leasts(), len(self.waiting[number])
         rule = _without_needs(group.hosts[level], waived)
@@ -423,21 +435,18 @@ class PodPlacement(msgspec.Struct):
         choices = [choice for choice in (*existing, *bought) if choice.pods]
         if not choices:
             return
-        most, domain, node = max(choices, key=lambda choice: (choice.domain.votes, choice.pods))
+        most, domain, node = max(choices, key=lambda choice: (choice.domain.affine_pods, choice.pods))
         if node is not None:
             entries = rules.entries(domain.values, lambda spread: spread.counts(node))
-            self._put(
-                number,
-                level,
-                node,
-                self._take_waiting(number, _count_placeable_pods(rules, domain.values, entries, most)),
-            )
+            count = _count_placeable_pods(rules, domain.values, entries, most)
+            self._put(number, level, node, self._take_waiting(number, count))
         else:
-            pods = self._new_pods_in(number, level, (domain, domains), new)
-            pods.host, pods.size = rule, _count_placeable_pods(rules, domain.values, pods.entries, most)
+            pods = self._new_pods_in(number, level, domain, domains, new)
+            pods.host = rule
+            pods.size = _count_placeable_pods(rules, domain.values, pods.entries, most)
             self._assign_to_new_nodes(pods, pods.size)
         for domain in candidates:
-            domain.new = None
+            domain.new = None  # a second new node would part the pods
 
 
 def _count_placeable_pods(rules: TopologyRules, values: Values, entries: Sequence[Entry], most: int) -> int:
@@ -445,13 +454,13 @@ def _count_placeable_pods(rules: TopologyRules, values: Values, entries: Sequenc
 
     The caller must have checked that the first pod is allowed, so the result is at least 1.
     """
-    several = 1
+    count = 1
     add_to_counts(entries, 1)
-    while several < most and rules.allows(values, rules.leasts(), rules.waived()):
+    while count < most and rules.allows(values, rules.leasts(), rules.waived()):
         add_to_counts(entries, 1)
-        several += 1
-    add_to_counts(entries, -several)
-    return several
+        count += 1
+    add_to_counts(entries, -count)
+    return count
 
 
 def _without_needs(rule: HostRule, waived: Collection[int]) -> HostRule:
