@@ -189,7 +189,7 @@ _ADVICE: Final[dict[str, str]] = {
     "MaxSpotInstanceCountExceeded": "request a higher quota for spot vCPUs in Service Quotas, or allow on-demand",
     "VcpuLimitExceeded": "request a higher quota for on-demand vCPUs in Service Quotas",
     SUBNET_FULL: "free some addresses in the subnet, or add a subnet to subnetSelectorTerms",
-    SPOT_ROLE_MISSING: "create it once: aws iam create-service-linked-role --aws-service-name spot.amazonaws.com",
+    SPOT_ROLE_MISSING: "create it once: `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`",
     "AuthFailure": "check this machine's clock and credentials, and that the image is shared with the account",
     "PendingVerification": "AWS is still verifying the account, which usually takes a few hours",
     "OptInRequired": "enable the region in the account, or accept the terms of the image",
@@ -250,7 +250,7 @@ def from_code(code: str, message: str, operation: str, http_status: int = 0) -> 
         text = _describe_denial(denial, text)
         advice = denial.cure or _POLICY_ADVICE
     elif kind is NoCredentials and not advice:
-        advice = "check the credentials that Joinery finds (aws sts get-caller-identity)"
+        advice = "check the credentials that Joinery finds (`aws sts get-caller-identity`)"
     text = text[:_MAX_MESSAGE_LENGTH]
     detail = f"{text} ({code})" if text else code
     error = kind(f"{operation}: {detail}" + (f"; {advice}" if advice else ""), code=code, operation=operation)

@@ -48,7 +48,7 @@ SECTIONS: Final = {
         ),
         "types": ("types", "List instance types with what they offer to pods, prices and zones."),
         "prices": ("prices", "List Reserved Instances and Savings Plans, and print NodePools that use them up first."),
-        "catalog": ("types", "Save instance types for `joinery plan --catalog`."),
+        "catalog": ("types", "Save instance types for `joinery plan --catalog FILE`."),
     },
     "Intervene": {
         "resume": (

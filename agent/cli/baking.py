@@ -18,6 +18,7 @@ from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model import names
 from agent.model.baking import BAKED, bake_records
 from agent.model.kubernetes import Condition
+from agent.model.messages import shell
 from agent.report.leading import START, no_leader_since
 
 POLL_SECONDS: Final = 1.0
@@ -59,7 +60,7 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
                     waiting[name] = request
             if no_wait:
                 for name in waiting:
-                    click.echo(f"{name}: to be baked; follow it with: joinery bake {name}")
+                    click.echo(f"{name}: to be baked; follow it with: `joinery bake {shell(name)}`")
             else:
                 is_failed |= not _follow(api, waiting, namespace_of(settings))
     except KubeError as error:

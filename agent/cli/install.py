@@ -98,7 +98,7 @@ def install(
             click.echo(warning, err=True)
         _print_price_cap(api, settings)
     if not dry_run:
-        click.echo("Next, on each control-plane node: systemctl enable --now joinery", err=True)
+        click.echo("Next, on each control-plane node: `systemctl enable --now joinery`", err=True)
 
 
 def _grants_hand_over(api: KubeApi, settings: str) -> bool:

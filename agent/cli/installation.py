@@ -15,7 +15,7 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.kubeconfig import default_path
 from agent.kube.times import utc_now
-from agent.model.messages import Message, in_order
+from agent.model.messages import Message, in_order, unmarked
 from agent.preflight.messages import send_test
 from agent.report.json_text import API_VERSION, pretty
 from agent.settings import Settings, SettingsError, left_empty, load
@@ -38,7 +38,8 @@ def check_installation(
         raise click.ClickException(str(error)) from error
     failed = sum(f.level == "fail" for f in findings)
     if output == "json":
-        body = {"apiVersion": API_VERSION, "kind": "Check", "findings": findings}
+        listed = [msgspec.structs.replace(finding, fix=unmarked(finding.fix)) for finding in findings]
+        body = {"apiVersion": API_VERSION, "kind": "Check", "findings": listed}
         click.echo(pretty(body).decode())
     else:
         show(_messages(findings if verbose or only_test else _without_details(findings)))

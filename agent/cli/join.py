@@ -20,6 +20,7 @@ from agent.kube.errors import KubeError
 from agent.manifests.examine import read
 from agent.manifests.fixed import FixedNode
 from agent.manifests.parsing import fault_lines
+from agent.model.messages import shell
 from agent.settings import Settings, SettingsError, load
 from agent.ssh.connection import Address, Machine
 from agent.ssh.errors import SshError
@@ -109,7 +110,7 @@ def _join_machine(machine: Machine, api: KubeApi, wish: WantedNode, about: tuple
         run_join_script(machine, script, token, _print_progress)
     if not wait_ready(api, host.name):
         raise JoinError(
-            f"node {host.name} has joined but is not Ready yet; kubectl describe node {host.name} shows why"
+            f"node {host.name} has joined but is not Ready yet; `kubectl describe node {shell(host.name)}` shows why"
         )
     click.echo(f"{machine.address} has joined as node {host.name}, which is Ready")
 
@@ -124,9 +125,9 @@ def _report_earlier_join(machine: Machine, name: str, ready: bool | None) -> Non
         return
     state = "this cluster has no such node" if ready is None else "its node is not Ready"
     raise HalfJoined(
-        f"{machine.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {state} ({name}); journalctl "
-        "-u kubelet on the machine shows why. To undo that join and join again, use --reset; kubeadm reset stops its "
-        "pods"
+        f"{machine.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {state} ({name}); "
+        "`journalctl -u kubelet on the machine` shows why. To undo that join and join again, use --reset; kubeadm "
+        "reset stops its pods"
     )
 
 

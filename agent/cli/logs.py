@@ -16,6 +16,7 @@ from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.kinds import items
+from agent.model.messages import shell
 from agent.report.joining import JoinProgress, read, redacted
 from agent.settings import SettingsError, load
 from agent.ssh.connection import Address, Machine
@@ -94,11 +95,12 @@ def _instance_id_of(api: KubeApi, name: str) -> str:
             if item["metadata"]["name"] == name:
                 if not provider:
                     raise click.ClickException(
-                        f"{name} has no instance yet; kubectl describe nodeclaim {name} shows why"
+                        f"{name} has no instance yet; `kubectl describe nodeclaim {shell(name)}` shows why"
                     )
                 return str(provider.rpartition("/")[2])
     raise click.ClickException(
-        f"there is no NodeClaim or Node {name}; if the instance has neither, name the instance itself: joinery logs i-…"
+        f"there is no NodeClaim or Node {name}; if the instance has neither, name the instance itself: "
+        "`joinery logs i-…`"
     )
 
 

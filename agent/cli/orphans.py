@@ -66,7 +66,7 @@ def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:
             click.echo("the daemon may terminate them for the next ten minutes")
             note_if_no_leader(api, loaded.namespace)
         elif homeless:
-            click.echo("to terminate them: joinery sweep --yes; to keep them: joinery adopt")
+            click.echo("to terminate them: `joinery sweep --yes`; to keep them: `joinery adopt`")
 
 
 @contextmanager

@@ -27,7 +27,7 @@ def pause(settings: str, kubeconfig: str | None) -> None:
     """
     with _as_click_errors(), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
         allow(api, {"paused": "true"}, namespace_of(settings))
-    click.echo("paused: no more nodes are launched or disrupted; to continue: joinery resume")
+    click.echo("paused: no more nodes are launched or disrupted; to continue: `joinery resume`")
 
 
 @click.command(name="resume")

@@ -11,6 +11,7 @@ from agent.cli import whatif
 from agent.cli.options import objects
 from agent.cli.whatif import Question
 from agent.core.forecast.forecast import difference, forecast
+from agent.model.messages import shell
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import system_reason
 from agent.report import forecast_text, plan_json, plan_text, saved
@@ -104,7 +105,7 @@ def _print_effect_of_edits(question: Question, edits: whatif.Edits, output: str)
     answer = whatif.Answer(edited.after, after.first, edited.brakes, edited.provided)
     whatif.print_notes(question, answer)
     if fixed := [node.name for node in fixed_nodes(edited.before) if ("node", node.name) in edits.removed]:
-        whatif.say([f"fixed nodes are not in these prices; for theirs: joinery replace --dry-run {' '.join(fixed)}"])
+        whatif.say([f"fixed nodes are not in these prices; for theirs: `joinery replace --dry-run {shell(*fixed)}`"])
     changes = difference(before, after)
     if output == "json":
         effect = forecast_text.document(before, after, changes) | {"notLookedUp": edited.not_looked_up}

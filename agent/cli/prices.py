@@ -93,7 +93,7 @@ def _print_commitments(found: list[Commitment], region: str) -> None:
     if found:
         say([f"in use is what this account's running instances in {region} take, other than Joinery's"])
     if any(one.used < 1 for one in found):
-        say(["to print NodePools that use up the rest first: joinery prices --pool NODEPOOL --share PERCENT"])
+        say(["to print NodePools that use up the rest first: `joinery prices --pool NODEPOOL --share PERCENT`"])
 
 
 def _print_manifests(

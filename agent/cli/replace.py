@@ -30,7 +30,7 @@ from agent.kube.errors import KubeError
 from agent.kube.times import utc_now
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
-from agent.model.messages import Message, Step
+from agent.model.messages import Message, Step, shell
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import count
 from agent.report import leading, saved
@@ -85,7 +85,9 @@ def replace(nodes: tuple[str, ...], dry_run: bool, undo: bool, settings: str, ku
                 _print_cost_and_last_step(api, ahead, snapshot, free, settings)
             click.echo("nothing was changed")
         elif free and is_paused and ahead.coming:
-            raise click.ClickException("Joinery is paused, so nobody would buy room for the pods; run: joinery resume")
+            raise click.ClickException(
+                "Joinery is paused, so nobody would buy room for the pods; run: `joinery resume`"
+            )
         elif free:
             _drain_nodes(replacing, api, ahead, free, settings, kubeconfig)
         if len(free) < len(leaving) or ahead.refused:
@@ -258,8 +260,11 @@ def _drain_nodes(
         first = ahead.refused[0]
         why = refused_because(first)
         state = "Nothing was changed"
-        if begun := " ".join(node.name for node in nodes if names.REPLACE in node.meta.labels):
-            state = f"An earlier run still holds for {begun}. To go back: joinery replace --undo {begun}"
+        if begun := [node.name for node in nodes if names.REPLACE in node.meta.labels]:
+            state = (
+                f"An earlier run still holds for {' '.join(begun)}. "
+                f"To go back: `joinery replace --undo {shell(*begun)}`"
+            )
         raise click.ClickException(
             f"{count(len(ahead.refused), 'pod')} would have no place, such as {first.pod}: {why}. {state}"
         )
@@ -278,10 +283,12 @@ def _drain_nodes(
             for node in replacing.run([node.name for node in nodes], has_daemon=not unled, ask_daemon=ask_daemon):
                 print_removal(f"node {node.name} is empty. To give its machine back:", node)
     except (KeyboardInterrupt, Halted) as error:
-        listed = " ".join(node.name for node in nodes)
+        listed = [node.name for node in nodes]
         going_on = "To go on" if unled else "The daemon goes on. To follow it"
         click.echo(f"\n{error if isinstance(error, Halted) else 'interrupted'}")
-        click.echo(f"{going_on}: joinery replace {listed}. To go back: joinery replace --undo {listed}")
+        click.echo(
+            f"{going_on}: `joinery replace {shell(*listed)}`. To go back: `joinery replace --undo {shell(*listed)}`"
+        )
         raise click.exceptions.Exit(1) from None
 
 

@@ -140,7 +140,7 @@ def verify(where: TokenOptions) -> None:
             {"ok": not state.faults, "id": state.published.id if state.published else "", "faults": state.faults}
         )
     if state.faults or state.current is None:
-        raise click.ClickException("; ".join(state.faults) + "; to fix this: joinery token rotate")
+        raise click.ClickException("; ".join(state.faults) + "; to fix this: `joinery token rotate`")
     if where.output == "text":
         click.echo(f"{state.current.id} works and expires {_format_expiry(state.current.expires_at)}")
 

@@ -34,6 +34,7 @@ from agent.kube.times import utc_now
 from agent.model.actions import Launch
 from agent.model.durations import readable_duration
 from agent.model.kubernetes import NodePool
+from agent.model.messages import shell
 from agent.model.plan import Snapshot
 from agent.model.reasons import duration, system_reason
 from agent.report import joining, leading, saved
@@ -256,7 +257,7 @@ def _run(
     elif not is_interrupted:
         _print_line(f"\nNodePool {pool.name} works: from the request to a working pod in {duration(ended - began)}.")
         if protection(ClusterState.of(snapshot), pool) is not None:
-            _print_line(f"It is still in protected mode; to end that: joinery resume {pool.name}")
+            _print_line(f"It is still in protected mode; to end that: `joinery resume {shell(pool.name)}`")
         if advice := baking_advice(seen, ClusterState.of(snapshot).node_class[pool.node_class], settings):
             _print_line(advice)
     _print_cost(launch, given)

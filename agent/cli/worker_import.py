@@ -22,7 +22,7 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.times import utc_now
 from agent.manifests.yaml_text import dumped
-from agent.model.messages import Message, Step
+from agent.model.messages import Message, Step, shell
 from agent.model.reasons import count
 from agent.preflight.proposal import Proposal, stored_manifests
 from agent.settings import Settings, SettingsError, load, parse
@@ -82,7 +82,7 @@ def print_import(chosen: Sequence[str], iam: str | None, settings: Settings, kub
 def _left_out(with_data: Mapping[str, str]) -> Message:
     """Return one message for all workers that get no NodePool because they hold data."""
     steps = [Step(f"{node}: {data}") for node, data in with_data.items()]
-    steps.append(Step("To get one anyway, name the node:", f"joinery import node {next(iter(with_data))}"))
+    steps.append(Step("To get one anyway, name the node:", f"joinery import node {shell(next(iter(with_data)))}"))
     return Message(f"no NodePool for {count(len(with_data), 'worker')} with data", steps=tuple(steps))
 
 
@@ -91,7 +91,7 @@ def _manifests(proposal: Proposal, notes: list[str], messages: list[Message]) ->
     if not proposal.manifests:
         raise Missing(_NO_WORKER)
     messages += proposal.left_to_do()
-    notes.append(f"once it is applied, try a pool: joinery try {proposal.manifests[0]['metadata']['name']}")
+    notes.append(f"once it is applied, try a pool: `joinery try {shell(proposal.manifests[0]['metadata']['name'])}`")
     return "---\n".join(map(dumped, proposal.manifests))
 
 

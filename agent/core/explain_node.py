@@ -21,12 +21,13 @@ from agent.core.scheduling.pods import is_reschedulable
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RecordPodEvent
 from agent.model.kubernetes import Node, NodeClaim
+from agent.model.messages import shell
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import ReasonCode, why_kept
 
 State = Literal["Fixed", "Starting", "Stays", "Goes", "Leaving"]
-_PAUSED: Final = "Joinery is paused; to continue: joinery resume"
+_PAUSED: Final = "Joinery is paused; to continue: `joinery resume`"
 _HEED_PAUSE: Final = frozenset(method.reason for method in METHODS if method.heeds_pause)
 
 
@@ -117,7 +118,7 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplained:
     if names.REPLACE in labels:
         waits = (f"; {notice.reason}" for notice in plan.notices if (notice.kind, notice.name) == ("Node", node.name))
         message = f"`joinery replace` empties it, but its machine is yours to give back{next(waits, '')}"
-        message += f". To keep it: joinery replace --undo {node.name}"
+        message += f". To keep it: `joinery replace --undo {shell(node.name)}`"
     return NodeExplained(
         node=node.name,
         state="Fixed",

@@ -17,6 +17,7 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, NodeClaim, Pod, Workload
 from agent.model.labels import DECIDED
+from agent.model.messages import shell
 from agent.model.names import NodeName, PodKey
 from agent.model.times import parse_time
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
@@ -153,7 +154,7 @@ def _volumes_with_data(
         if volume.claim or f"volume:{name}" in recorded:
             holder = f"PersistentVolume {name}"
             where = f"the data of the retained {holder} is on its disk"
-            way_out = f"to give that up: kubectl delete pv {name}"
+            way_out = f"to give that up: `kubectl delete pv {shell(name)}`"
             yield volume, LocalVolume(holder, where, way_out, record=f"volume:{name}", is_unused=True)
 
 
@@ -203,7 +204,7 @@ def recorded_data(claim: NodeClaim) -> dict[str, datetime | None]:
 def _of_record(record: str, claim: NodeClaim, node: Node, unplaced: _Unplaced) -> Iterator[LocalVolume]:
     """Yield the data that a record names, unless its volumes are given up."""
     kind, _, subject = record.partition(":")
-    way_out = f"to give that up for good: kubectl annotate nodeclaim {claim.name} {names.SEEN_DATA}-"
+    way_out = f"to give that up for good: `kubectl annotate nodeclaim {shell(claim.name)} {names.SEEN_DATA}-`"
     data: LocalVolume | None
     if kind in {"claim", "volume"}:
         data = unplaced.folders.get(record)
@@ -306,10 +307,10 @@ def _key(claim: VolumeClaim) -> str:
 
 def _of_claim(claim: VolumeClaim, *, is_disposable: bool) -> LocalVolume:
     holder = f"PersistentVolumeClaim {_key(claim)}"
-    pvc = f"pvc -n {claim.meta.namespace} {claim.meta.name}"
-    way_out = f"to give that up: kubectl annotate {pvc} {names.DISPOSABLE}=true"
+    pvc = ("pvc", "-n", claim.meta.namespace, claim.meta.name)
+    way_out = f"to give that up: `kubectl annotate {shell(*pvc)} {names.DISPOSABLE}=true`"
     where = f"the data of {holder} (volume {claim.volume}) is on its disk"
-    return LocalVolume(holder, where, way_out, _key(claim), is_disposable, deletion=f"kubectl delete {pvc}")
+    return LocalVolume(holder, where, way_out, _key(claim), is_disposable, deletion=f"`kubectl delete {shell(*pvc)}`")
 
 
 def _of_pod(pod: Pod, node: Node, unplaced: _Unplaced, folders: _Folders) -> Iterator[LocalVolume]:
@@ -334,7 +335,7 @@ def _of_pod(pod: Pod, node: Node, unplaced: _Unplaced, folders: _Folders) -> Ite
 
 
 def _of_folder(pod: Pod, record: str) -> LocalVolume:
-    annotate = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.DISPOSABLE}=true"
+    annotate = f"`kubectl annotate pod -n {shell(pod.meta.namespace)} {shell(pod.meta.name)} {names.DISPOSABLE}=true`"
     where = f"pod {pod.key} writes to {pod.host_folder} on its disk"
     way_out = f"to give that up, annotate the pod's template like the pod: {annotate}"
     return LocalVolume(f"Pod {pod.key}", where, way_out, record=record, folder=f"{pod.host_folder} of pod {pod.key}")
@@ -347,7 +348,7 @@ def _of_storage(driver: str, example: LocalVolume, node: Node) -> LocalVolume:
     return LocalVolume(
         example.holder,
         f"{storage.name} may keep the only copy of a volume on its disks, such as that of {owner}",
-        f"once {storage.name} has none there: kubectl annotate node {node.name} {names.DISPOSABLE}=true",
+        f"once {storage.name} has none there: `kubectl annotate node {shell(node.name)} {names.DISPOSABLE}=true`",
         record=f"copies:{driver}",
     )
 

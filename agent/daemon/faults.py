@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from agent.model.messages import shell
 from agent.model.names import NAMESPACE
 from agent.model.plan import Bug, Notice, Plan, Snapshot
 from agent.model.reasons import Reason
@@ -69,7 +70,7 @@ def _file_name(fault: Bug) -> str:
 
 def _fault_notice(fault: Bug) -> Notice:
     """Return the notice that reports a fault as a bug, with the command that reproduces it if a snapshot was saved."""
-    repeat = f"; to repeat it: joinery plan --snapshot {fault.file}" if fault.file else ""
+    repeat = f"; to repeat it: `joinery plan --snapshot {shell(fault.file)}`" if fault.file else ""
     sentence = (
         f"a part of the last decision failed, which is a bug in Joinery; everything else goes on. "
         f"{fault.part}: {fault.message}{repeat}"

@@ -107,7 +107,7 @@ class Interruptions:
         failure = self._logged_errors.get(self._queue.name) if self._queue is not None else None
         if failure is None:
             return ()
-        message = f"{failure[0]}; spot instances may end without a drain; see: joinery check"
+        message = f"{failure[0]}; spot instances may end without a drain; see: `joinery check`"
         return (Trouble("Daemon", "queue", "Unreadable", message, title="the interruption queue cannot be read"),)
 
     def poll_ec2(self) -> None:

@@ -8,6 +8,7 @@ import botocore.session
 import msgspec
 
 from agent.manifests.text import TextError, parse_documents
+from agent.model.messages import shell
 
 Description = Mapping[str, Any]
 T = TypeVar("T")
@@ -121,7 +122,7 @@ class Descriptions(msgspec.Struct):
         for configuration in self.launch_configurations:
             if configuration.get("LaunchConfigurationName") == name:
                 return configuration
-        ask = f"aws autoscaling describe-launch-configurations --launch-configuration-names {name}"
+        ask = f"`aws autoscaling describe-launch-configurations --launch-configuration-names {shell(name)}`"
         raise Missing(f"launch configuration {name} is not in the files; to save it, run: {ask}")
 
     def image(self, image_id: str) -> Description | None:
@@ -132,10 +133,10 @@ class Descriptions(msgspec.Struct):
 def command(specification: Description) -> str:
     """Return the AWS command that prints the versions of a launch template."""
     if identity := specification.get("LaunchTemplateId"):
-        chosen = f"--launch-template-id {identity}"
+        chosen = ("--launch-template-id", str(identity))
     else:
-        chosen = f"--launch-template-name {specification.get('LaunchTemplateName')}"
-    return f"aws ec2 describe-launch-template-versions {chosen}"
+        chosen = ("--launch-template-name", str(specification.get("LaunchTemplateName")))
+    return f"`aws ec2 describe-launch-template-versions {shell(*chosen)}`"
 
 
 def specifications(group: Description) -> list[Description]:

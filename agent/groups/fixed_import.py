@@ -40,6 +40,7 @@ from agent.groups.stored import beside_stored, unused_name
 from agent.kube.kinds import Manifest
 from agent.manifests.ami_families import BY_NAME, LATEST
 from agent.model import names
+from agent.model.messages import shell
 
 GROWTH: Final = 3
 """A pool may have this many times the vCPUs of the workers that it is made from."""
@@ -306,7 +307,7 @@ def _differences(machine: FixedMachine, new_profile: str) -> Iterator[str]:
     for balancer in machine.load_balancers.others:
         yield f"new nodes do not join {balancer}; its traffic stops with the last old node"
     if worker.auto_scaling_group:
-        yield f"`joinery import asg {worker.auto_scaling_group}` also carries over the group's userData and size"
+        yield f"`joinery import asg {shell(worker.auto_scaling_group)}` also carries over the group's userData and size"
     root = instance.get("RootDeviceName")
     if further := [device for device in own_disks(machine) if device != root]:
         yield f"on new nodes, {', '.join(further)} is empty and not mounted; do that in spec.userData, or leave it out"

@@ -25,6 +25,7 @@ from agent.groups.reserve import RESERVE, with_reserve
 from agent.manifests.scheduling import canonical_label_key, restriction
 from agent.manifests.yaml_text import dumped
 from agent.model import names
+from agent.model.messages import shell
 from agent.model.reasons import count
 
 _TEMPLATE: Final = "k8s.io/cluster-autoscaler/node-template/"
@@ -92,7 +93,7 @@ def import_group(group: Description, descriptions: Descriptions, bound: Collecti
         unknown = "; take out of the annotation those that a TargetGroupBinding fills" * (bound is None)
         notes.append(
             f"the class lets its nodes join the load balancer's target groups ({', '.join(target_groups)}), for which "
-            f"the daemon needs rights: joinery import node --iam shell prints them once it is applied{unknown}"
+            f"the daemon needs rights: `joinery import node --iam shell` prints them once it is applied{unknown}"
         )
     variants = _template_variants(group, descriptions)
     for number, (template, overrides) in enumerate(variants):
@@ -119,8 +120,8 @@ def import_group(group: Description, descriptions: Descriptions, bound: Collecti
     ids = {term.get("id", "") for one in manifests for term in _network_selector_terms(one)}
     if untagged := sorted(name for name in ids if name and not name.startswith("<")):
         notes.append(
-            f"Joinery's IAM policy wants a tag on what it launches into: aws ec2 create-tags --resources "
-            f"{' '.join(untagged)} --tags Key=karpenter.sh/discovery,Value=<cluster>"
+            "Joinery's IAM policy wants a tag on what it launches into: "
+            f"`aws ec2 create-tags --resources {shell(*untagged)} --tags Key=karpenter.sh/discovery,Value=CLUSTER`"
         )
     notes += behaviour_notes(group, descriptions)
     return Imported(tuple(manifests), tuple(dict.fromkeys(notes)))

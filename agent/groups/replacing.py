@@ -31,6 +31,7 @@ from agent.manifests.cluster.snapshots import build_snapshot
 from agent.model import names
 from agent.model.actions import Action, BeginTermination, CordonNode, EvictPod, RelabelNode, ReturnPod
 from agent.model.kubernetes import Node
+from agent.model.messages import shell
 from agent.model.plan import Approvals, FixedInstance, Snapshot
 
 LOOK_SECONDS: Final = 3.0
@@ -98,7 +99,7 @@ class Replacing:
                     raise Halted(f"{notice.reason.message}. Keep the machines")
             moved_at = snapshot.now if waits else moved_at
             if left and snapshot.now - moved_at > patience(cluster):
-                raise Halted(f"node {left[0]} is not drained yet; to see why: joinery explain node/{left[0]}")
+                raise Halted(f"node {left[0]} is not drained yet; to see why: `joinery explain node/{shell(left[0])}`")
             time.sleep(LOOK_SECONDS if left else 0)
 
     def undo(self, node: Node) -> None:
@@ -177,7 +178,7 @@ def removal_commands(
         before: IDs of instances for which commands were printed earlier. The group's size may still include them.
         found: The node's instance, if it was found in EC2. Its tags then tell whether it has a group.
     """
-    instance, forget = instance_of(node, found), f"kubectl delete node {node.name}"
+    instance, forget = instance_of(node, found), f"kubectl delete node {shell(node.name)}"
     if not instance:
         return [forget]
     # Another account may have a machine with the same address.
@@ -191,7 +192,7 @@ def _termination_commands(
     """Return the commands that terminate an instance so that nothing makes it again. See ``removal_commands``."""
     region = f" --region {session.region}" if session is not None else ""
     end = (
-        f"aws autoscaling terminate-instance-in-auto-scaling-group{region} --instance-id {instance} "
+        f"aws autoscaling terminate-instance-in-auto-scaling-group{region} --instance-id {shell(instance)} "
         "--should-decrement-desired-capacity"
     )
     try:
@@ -202,14 +203,14 @@ def _termination_commands(
     except AwsError:
         return [end]  # the user may be allowed to empty nodes but not to read groups
     if group is None:
-        return [*_IF_TERRAFORM, f"aws ec2 terminate-instances{region} --instance-ids {instance}"]
+        return [*_IF_TERRAFORM, f"aws ec2 terminate-instances{region} --instance-ids {shell(instance)}"]
     going = {member.get("InstanceId") for member in group.get("Instances") or ()} & {instance, *before}
     left = int(group.get("DesiredCapacity") or 0) - len(going)
     if not group or left >= int(group.get("MinSize") or 0):
         return [end]
     # AWS refuses to shrink a group below its minimum size.
     name = group["AutoScalingGroupName"]
-    smaller = f"aws autoscaling update-auto-scaling-group{region} --auto-scaling-group-name {name}"
+    smaller = f"aws autoscaling update-auto-scaling-group{region} --auto-scaling-group-name {shell(name)}"
     return [f"{smaller} --min-size {max(0, left)}", end]
 
 

@@ -98,7 +98,9 @@ class TokenRotation:
         with self._locked():
             secret = self._tokens.get(token_id)
             if secret is None or not secret.managed:
-                raise NotOurToken(f"Joinery has no bootstrap token {token_id}; to list its tokens: joinery token list")
+                raise NotOurToken(
+                    f"Joinery has no bootstrap token {token_id}; to list its tokens: `joinery token list`"
+                )
             state = self._reader.state()
             if state.published is None or state.published.id != token_id:
                 self._revoke(secret)

@@ -34,6 +34,7 @@ from agent.kube.policies import POLICY_API
 from agent.kube.rbac import KARPENTER_LEASE, WITHOUT_POLICY
 from agent.kube.versions import OLDEST_MINOR, control_plane_versions, minor_of
 from agent.model import names
+from agent.model.messages import shell
 from agent.model.moved import keep_old_names
 from agent.model.names import BUFFERS_GROUP
 
@@ -112,8 +113,8 @@ def _refuse_deleting(present: Sequence[Manifest]) -> None:
     """
     if going := [label_of(item) for item in present if item["metadata"].get("deletionTimestamp")]:
         raise InstallError(
-            f"{', '.join(going)} is still being deleted; wait until it is gone (kubectl wait --for=delete {going[0]}), "
-            "then run the command again. Nothing was changed"
+            f"{', '.join(going)} is still being deleted; wait until it is gone "
+            f"(`kubectl wait --for=delete {shell(going[0])}`), then run the command again. Nothing was changed"
         )
 
 
@@ -133,9 +134,9 @@ def _refuse_foreign(api: KubeApi, pairs: Iterable[tuple[Manifest, Manifest | Non
         )
     if crds and not adopt_crds:
         raise InstallError(
-            f"these CRDs already exist but are not Joinery's (no label {MANAGED_BY}={OWNER}): {', '.join(crds)}. "
-            "To let Joinery take them over, with all of their objects, run: joinery install --adopt-crds. "
-            "Nothing was changed"
+            f"these CRDs already exist but are not Joinery's (no label {MANAGED_BY}={OWNER}): {', '.join(crds)}. To "
+            "let Joinery take them over, with all of their objects, run: `joinery install --adopt-crds`. Nothing was "
+            "changed"
         )
     if crds and (running := karpenter_running(api)):
         raise InstallError(f"{running}; stop it before you take over its CRDs. Nothing was changed")
@@ -257,9 +258,8 @@ def _wait_established(api: KubeApi, crds: Sequence[str]) -> list[str]:
     waiting = list(crds)
     while waiting := [name for name in waiting if not _is_established(msgspec.json.decode(api.get(CRD.path(name))))]:
         if time.monotonic() > deadline:
-            return [
-                f"the API server does not serve {', '.join(waiting)} yet; kubectl describe crd {waiting[0]} shows why"
-            ]
+            look = f"`kubectl describe crd {shell(waiting[0])}`"
+            return [f"the API server does not serve {', '.join(waiting)} yet; {look} shows why"]
         time.sleep(0.1)
     return []
 

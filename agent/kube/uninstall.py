@@ -13,6 +13,7 @@ from agent.kube.holders import running_holders
 from agent.kube.install import InstallError
 from agent.kube.kinds import CRD, KINDS, MANAGED_BY, OWNER, Manifest, ObjectKind, is_ours, items
 from agent.model import names
+from agent.model.messages import shell
 
 _CLAIMS: Final = "nodeclaims.karpenter.sh"
 _POOLS: Final = "nodepools.karpenter.sh"
@@ -49,7 +50,9 @@ def uninstall(api: KubeApi, *, delete_crds: Sequence[str] = (), force: bool = Fa
             lines += _delete_our_objects(api, kind)
     lines += [_delete_or_keep_crd(api, crd, delete_crds) for crd in crds]
     for name in replaced:
-        lines.append(f"node/{name} stays as joinery replace left it; to use it again: joinery replace --undo {name}")
+        lines.append(
+            f"node/{name} stays as joinery replace left it; to use it again: `joinery replace --undo {shell(name)}`"
+        )
     return lines
 
 
@@ -69,18 +72,18 @@ def _refuse_in_use(api: KubeApi, claims: Sequence[Manifest], replaced: Sequence[
     """
     if claims:
         listed = ", ".join([claim["metadata"]["name"] for claim in claims])
-        undo = f"; to use those that you emptied: joinery replace --undo {' '.join(replaced)}" if replaced else ""
+        undo = f"; to use those that you emptied: `joinery replace --undo {shell(*replaced)}`" if replaced else ""
         raise InstallError(
             f"{len(claims)} NodeClaims still have instances, which cost money ({listed}). First see that your own "
-            f"machines have room for their pods{undo}. Then, while the daemon is running and not "
-            "paused: kubectl delete nodepools.karpenter.sh --all && kubectl delete nodeclaims.karpenter.sh --all, and "
-            "wait until both return. Then: systemctl disable --now joinery. To leave the instances running: joinery "
-            "uninstall --force. Nothing was changed"
+            f"machines have room for their pods{undo}. Then, while the daemon is running and not paused: "
+            "`kubectl delete nodepools.karpenter.sh --all && kubectl delete nodeclaims.karpenter.sh --all`, and wait "
+            "until both return. Then: `systemctl disable --now joinery`. To leave the instances running: "
+            "`joinery uninstall --force`. Nothing was changed"
         )
     if running := running_holders(api, datetime.now(UTC), namespace=names.NAMESPACE):
         raise InstallError(
             f"a Joinery daemon is running: {running[0]}. Stop it on every control-plane node first: "
-            "systemctl disable --now joinery. Nothing was changed"
+            "`systemctl disable --now joinery`. Nothing was changed"
         )
 
 

@@ -1,11 +1,12 @@
 """Gives every message for people one shape: a short line for what is wrong, then why, then what to do.
 
-Events, the log and JSON need a message as one line, so most are written as one: clauses with "; " between them, and a
-command after a colon, in parentheses or in backticks. ``Message.of`` lays such a line out. It only moves line breaks;
-no decision depends on it.
+Events, the log and JSON need a message as one line, so most are written as one: clauses with "; " between them. Its
+author puts each command in backticks, and each name in a command through ``shell``. ``Message.of`` lays such a line
+out. It only moves line breaks; no decision depends on it.
 """
 
 import re
+import shlex
 import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal
@@ -37,11 +38,11 @@ _DESTRUCTIVE: Final = {
 """What is said beside a command that contains these words."""
 _PROGRAM: Final = r"(?:kubectl|joinery|systemctl|journalctl|aws|terraform) [a-z-]"
 _QUOTATION: Final = r"“[^”]*”"
-_ARGUMENTS: Final = r"(?:'[^']*'|[^'])*?(?=[,;.] | and then |\.?$)"
-_COMMAND: Final = re.compile(
-    rf"{_QUOTATION}|`({_PROGRAM}[^`]*)`|\(({_PROGRAM}[^()]*)\)|: ({_PROGRAM}{_ARGUMENTS}|\[\{{\".*\}}\])"
-)
-"""Finds a command or IAM statements. A quotation matches without a group, so that nothing is found inside it."""
+_COMMAND: Final = re.compile(rf"{_QUOTATION}|`((?:{_PROGRAM}|for |\[\{{)[^`]*)`")
+"""Finds a command, a shell's loop or IAM statements in backticks. Other programs put mere words in backticks too.
+
+A quotation matches without a group, so that nothing is found inside it.
+"""
 _CLAUSE_END: Final = re.compile(rf"{_QUOTATION}|\([^()]*\)|(; |\. (?=[A-Z]))")
 _JOINT: Final = re.compile(rf"{_QUOTATION}|\([^()]*\)|(: |, (?=so |because ))")
 _WORD: Final = re.compile(rf"(?!{_PROGRAM})[a-z]+,?(?: |$)")
@@ -83,7 +84,7 @@ class Message(msgspec.Struct, frozen=True):
         Args:
             line: The message.
             title: Its short form. Without one, the line's first clause is taken.
-            advice: What to do, if the line does not say it: a command, or more clauses.
+            advice: What to do, if the line does not say it.
             level: How bad it is.
             subject: The object that it is about, if the line does not name it.
         """
@@ -95,7 +96,7 @@ class Message(msgspec.Struct, frozen=True):
             title, *clauses = *_halves(clauses[0]), *clauses[1:]
         elif repeated := re.match(rf"{re.escape(title)}(?:[:,] |$)", clauses[0] if clauses else ""):
             clauses[0] = clauses[0][repeated.end() :]
-        advised = _split_at_commands(f": {advice}" if re.match(_PROGRAM, advice) else advice)
+        advised = _split_at_commands(advice)
         steps = (_step(*part) for part in ((lead_in, command), *rest, *advised))
         kept = tuple(step for step in steps if step.text or step.command)
         return cls(printable(title), _sentences(clauses), kept, level, (subject,) if subject else ())
@@ -129,6 +130,17 @@ def in_order(messages: Iterable[Message]) -> list[Message]:
     return [msgspec.structs.replace(message, subjects=tuple(named)) for message, named in subjects.items()]
 
 
+def shell(*words: str) -> str:
+    """Return the words as arguments of a command, quoted where a shell would act on them."""
+    # A backtick would end the command's mark, so it is written as Bash's escape for it.
+    return shlex.join(words).replace("`", r"'$'\x60''")
+
+
+def unmarked(line: str) -> str:
+    """Return the line without the backticks around its commands, for a program that runs them."""
+    return _COMMAND.sub(lambda found: found[1] or found[0], line)
+
+
 def quoted(text: str) -> str:
     """Return another program's words as a quotation, shortened if need be. No command is looked for in it."""
     words = " ".join(printable(text).replace("”", '"').split())
@@ -158,9 +170,15 @@ def _split_at_commands(line: str) -> Iterator[tuple[str, str]]:
     """Yield each command of the line with the text before it, and at last the remaining text with ""."""
     start = 0
     for found in _COMMAND.finditer(line):
-        if found.lastindex is not None:
-            yield line[start : found.start()], found[found.lastindex]
-            start = found.end()
+        if found[1] is None:
+            continue
+        text = line[start : found.start()]
+        start = found.end()
+        # The command gets a line of its own, which replaces the parentheses or the colon that set it off.
+        if text.endswith("(") and line.startswith(")", start):
+            text = text.removesuffix("(")
+            start += 1
+        yield text.removesuffix(": "), found[1]
     yield line[start:], ""
 
 

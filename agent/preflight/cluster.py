@@ -57,9 +57,9 @@ def check_crds(site: Site) -> Iterator[Finding]:
             continue  # The check of the rights reports it.
     if missing == ["ProvisioningRequest"]:
         sentence = "the cluster has no ProvisioningRequest of autoscaling.x-k8s.io/v1, so Kueue cannot ask for nodes"
-        yield Finding("crds", "warn", sentence, "joinery install")
+        yield Finding("crds", "warn", sentence, "`joinery install`")
     elif missing:
-        yield Finding("crds", "fail", f"the cluster has no {', '.join(missing)}", "joinery install")
+        yield Finding("crds", "fail", f"the cluster has no {', '.join(missing)}", "`joinery install`")
     else:
         yield Finding("crds", "ok", "the CRDs are installed")
 
@@ -81,7 +81,7 @@ def check_rbac(site: Site) -> Iterator[Finding]:
                     refused.append(f"{verb} {resource}{where} ({rule.reason})")
     if refused:
         more = f" and {len(refused) - 1} more" if len(refused) > 1 else ""
-        yield Finding("rights", "fail", f"the daemon may not {refused[0]}{more}", "joinery install")
+        yield Finding("rights", "fail", f"the daemon may not {refused[0]}{more}", "`joinery install`")
     else:
         yield Finding("rights", "ok", f"the daemon has all {asked} rights that it needs in the cluster")
 
@@ -91,14 +91,14 @@ def check_secrets_policy(site: Site) -> Iterator[Finding]:
     bindings = f"/apis/{POLICY_API}/validatingadmissionpolicybindings"
     if not serves_admission_policies(site.api):
         message = f"this cluster has no ValidatingAdmissionPolicy, so {WITHOUT_POLICY}"
-        yield Finding("secrets", "warn", message, "upgrade Kubernetes to 1.30 or newer, then: joinery install")
+        yield Finding("secrets", "warn", message, "upgrade Kubernetes to 1.30 or newer, then: `joinery install`")
     elif read(site.api, f"{bindings}/{POLICY}") is None:
         yield Finding(
-            "secrets", "warn", f"the policy {POLICY} is not installed, so {WITHOUT_POLICY}", "joinery install"
+            "secrets", "warn", f"the policy {POLICY} is not installed, so {WITHOUT_POLICY}", "`joinery install`"
         )
     elif read(site.api, f"{bindings}/{POD_POLICY}") is None:
         message = f"the policy {POD_POLICY} is not installed, so the daemon can change the labels of any pod"
-        yield Finding("secrets", "warn", message, "joinery install")
+        yield Finding("secrets", "warn", message, "`joinery install`")
     else:
         yield Finding("secrets", "ok", f"the policy {POLICY} lets the daemon write no Secrets but bootstrap tokens")
 
@@ -193,4 +193,4 @@ def check_credential(site: Site) -> Iterator[Finding]:
 
 
 def _renewal_advice() -> str:
-    return "to create a new one: systemctl restart joinery"
+    return "to create a new one: `systemctl restart joinery`"

@@ -13,6 +13,7 @@ from agent.core.lifecycle.admission import INSTANCE_ID
 from agent.kube import paths
 from agent.kube.versions import minor_of
 from agent.model import names
+from agent.model.messages import shell
 from agent.preflight.finding import Finding
 from agent.preflight.pods import RunningPod
 from agent.preflight.roles import class_exposure, exposure, role_users
@@ -229,11 +230,13 @@ def _closing_advice(site: Site, instances: Sequence[str]) -> str:
     there = (pod for pod in site.pods if nodes & {pod.model.node_name, None})
     if unsure := _may_call_aws(there):
         return f"if no pod there uses the role ({unsure}), require IMDSv2 with the hop limit 1"
-    command = "aws ec2 modify-instance-metadata-options --instance-id {} --http-tokens required"
-    command += " --http-put-response-hop-limit 1"
+    options = ("--http-tokens", "required", "--http-put-response-hop-limit", "1")
     if len(instances) == 1:
-        return command.format(instances[0])
-    return f"for id in {' '.join(instances)}; do {command.format('$id')}; done"
+        return f"`aws ec2 modify-instance-metadata-options --instance-id {shell(instances[0], *options)}`"
+    return (
+        f"`for id in {shell(*instances)}; "
+        f"do aws ec2 modify-instance-metadata-options --instance-id $id {shell(*options)}; done`"
+    )
 
 
 def _own_instance_id(site: Site) -> str:

@@ -162,14 +162,14 @@ def check_published_token(site: Site) -> Iterator[Finding]:
     reader = PublishedToken(site.api, ssm, policy, site.clock)
     state = reader.verify()
     if state.faults or state.published is None or state.current is None or state.current.expires_at is None:
-        yield Finding("token", "fail", "; ".join(state.faults) or "no token is published", "joinery token rotate")
+        yield Finding("token", "fail", "; ".join(state.faults) or "no token is published", "`joinery token rotate`")
         return
     minutes = int((state.current.expires_at - site.clock()).total_seconds()) // 60
     sentence = (
         f"{state.published.id} in {policy.parameter}, accepted by the API server, valid for another {minutes} min"
     )
     if reader.due(state):
-        fix = "start the daemon, or run: joinery token rotate; if that is denied: " + statements_for(
+        fix = "start the daemon, or run: `joinery token rotate`; if that is denied: " + statements_for(
             "ssm:PutParameter", site
         )
         yield Finding("token", "warn", f"{sentence}; it should have been replaced by now", fix)
@@ -178,9 +178,9 @@ def check_published_token(site: Site) -> Iterator[Finding]:
     facts = ssm.get(policy.facts_parameter)
     if facts is None:
         message = f"{policy.facts_parameter} does not exist, so base workers cannot join"
-        yield Finding("token", "fail", message, "to write both: joinery token rotate")
+        yield Finding("token", "fail", message, "to write both: `joinery token rotate`")
     elif facts.value != site.facts.text():
         message = f"{policy.facts_parameter} does not match the cluster"
-        yield Finding("token", "warn", message, "start the daemon, or run: joinery token rotate")
+        yield Finding("token", "warn", message, "start the daemon, or run: `joinery token rotate`")
     else:
         yield Finding("token", "ok", f"{policy.facts_parameter} matches the cluster")

@@ -11,6 +11,7 @@ from agent.kube import paths
 from agent.model import names
 from agent.model.baking import BAKED, WARNINGS
 from agent.model.kubernetes import NodePool
+from agent.model.messages import shell
 from agent.model.reasons import count
 from agent.preflight.finding import Finding
 from agent.preflight.purchase import dry_run_finding, dry_run_launches
@@ -107,7 +108,7 @@ def check_baking_rights(site: Site) -> Iterator[Finding]:
     failing = [(name, condition) for name, condition in conditions if condition.reason in WARNINGS]
     for name, condition in failing:
         is_denied = condition.reason == "NotAllowed"
-        fix = f"add to this machine's role: {baking_statements(site)}" if is_denied else f"joinery bake {name}"
+        fix = f"add to this machine's role: {baking_statements(site)}" if is_denied else f"`joinery bake {shell(name)}`"
         yield Finding("baking", "warn", f"EC2NodeClass {name}: {condition.message}", fix)
     if not failing:
         baked = sum(condition.status == "True" for _, condition in conditions)
@@ -126,14 +127,14 @@ def check_node_pools(site: Site) -> Iterator[Finding]:
 def _check_pool(pool: NodePool, classes: set[str]) -> Iterator[Finding]:
     """Yield one finding for a pool: it has faults, lacks its class, is in protected mode, has no limits, or is fine."""
     if pool.faults:
-        yield Finding("nodepool", "fail", f"{pool.name}: {'; '.join(pool.faults)}", "joinery check -f nodepool.yaml")
+        yield Finding("nodepool", "fail", f"{pool.name}: {'; '.join(pool.faults)}", "`joinery check -f nodepool.yaml`")
         return
     if pool.node_class not in classes:
         yield Finding("nodepool", "fail", f"{pool.name}: there is no EC2NodeClass {pool.node_class}", "create it")
         return
     if names.PROTECTED in pool.meta.annotations:
         message = f"{pool.name}: in protected mode after failed joins"
-        yield Finding("nodepool", "warn", message, f"once joins work again: joinery resume {pool.name}")
+        yield Finding("nodepool", "warn", message, f"once joins work again: `joinery resume {shell(pool.name)}`")
     elif not pool.limits:
         message = f"{pool.name}: has no limits; only maxNodes and launchesPerMinute restrict what it buys"
         yield Finding("nodepool", "warn", message, "set spec.limits")

@@ -90,7 +90,7 @@ def check_registries(site: Site) -> Iterator[Finding]:
             message = f"pods pull from {listing(unknown)}, and {classes([name])} has no CA or plain HTTP for that"
             fix = (
                 "if the workers' containerd has one, write /etc/containerd/certs.d/REGISTRY/hosts.toml in "
-                "spec.userData; to see whether it is needed: joinery try NODEPOOL --pull IMAGE"
+                "spec.userData; to see whether it is needed: `joinery try NODEPOOL --pull IMAGE`"
             )
             yield Finding("registry", "unknown", message, fix)
 

@@ -16,6 +16,7 @@ from agent.manifests.cluster.snapshots import with_workloads
 from agent.model import names
 from agent.model.ec2 import Subnet
 from agent.model.kubernetes import Pod
+from agent.model.messages import shell
 from agent.model.plan import Cluster, Snapshot
 from agent.model.target_groups import group_name, target_groups_in
 from agent.preflight.finding import Finding
@@ -60,7 +61,7 @@ def _stateful_workloads(snapshot: Snapshot, pods: Sequence[Pod]) -> Iterator[Fin
 def _single_deployments(site: Site, snapshot: Snapshot, pods: Sequence[Pod]) -> Iterator[Finding]:
     if site.settings.hand_over and not serves_admission_policies(site.api):
         message = "handOver needs an admission policy, which came with Kubernetes 1.30, so no pod is handed over"
-        yield Finding(REPLICAS, "warn", message, "upgrade Kubernetes, then: joinery install")
+        yield Finding(REPLICAS, "warn", message, "upgrade Kubernetes, then: `joinery install`")
         return
     by_cause = dict[str, list[str]]()
     for one in interruptions(ClusterState.of(snapshot), pods):
@@ -117,14 +118,20 @@ def _faults(site: Site, arn: str, subnets: tuple[Subnet, ...]) -> Iterator[tuple
 
 def _check_attributes(site: Site, arn: str, about: str) -> Iterator[Finding]:
     """Warn of two defaults of network load balancers by which requests fail when a node goes."""
-    fix = f"aws elbv2 modify-target-group-attributes --region {site.settings.region} --target-group-arn {arn}"
+
+    def turn_on(attribute: str) -> str:
+        return (
+            f"`aws elbv2 modify-target-group-attributes --region {shell(site.settings.region)} "
+            f"--target-group-arn {shell(arn)} --attributes Key={shell(attribute)},Value=true`"
+        )
+
     try:
         if _stays_in_zone(site, arn):
             message = f"{about} has no cross-zone load balancing, so requests fail when a zone's last node goes"
-            yield Finding(GROUPS, "warn", message, f"{fix} --attributes Key={_CROSS_ZONE},Value=true")
+            yield Finding(GROUPS, "warn", message, turn_on(_CROSS_ZONE))
         if _keeps_connections(site, arn):
             message = f"{about} keeps a deregistered node's connections open, so they hang when its machine ends"
-            yield Finding(GROUPS, "warn", message, f"{fix} --attributes Key={_CONNECTION_TERMINATION},Value=true")
+            yield Finding(GROUPS, "warn", message, turn_on(_CONNECTION_TERMINATION))
     except AwsError as error:
         message = f"whether {about} has cross-zone load balancing and connection termination is not known: {error}"
         yield Finding(GROUPS, "unknown", message)

@@ -18,6 +18,7 @@ from agent.manifests.cloud_init import whole_text
 from agent.manifests.kubelet import fields_too_new
 from agent.model import names
 from agent.model.kubernetes import NodePool
+from agent.model.messages import shell
 from agent.model.reasons import count
 from agent.preflight import simulated
 from agent.preflight.finding import Finding, Level
@@ -104,7 +105,9 @@ def check_ecr(site: Site) -> Iterator[Finding]:
         yield Finding(check, "warn", message, "unless their image has one, set spec.ecrCredentialProvider: true")
     if custom := [name for name, spec in wanting.items() if spec.family == "Custom" and not _brings_provider(spec)]:
         message = f"{why}Joinery cannot install the credential provider on nodes of {classes(custom)}"
-        yield Finding(check, "unknown", message, "see that their image has it; to pull an image: joinery try NODEPOOL")
+        yield Finding(
+            check, "unknown", message, "see that their image has it; to pull an image: `joinery try NODEPOOL`"
+        )
     for role in sorted({role for name, role in site.node_roles.items() if name in wanting}):
         yield _right_to_pull(site, role, classes(name for name in wanting if site.node_roles.get(name) == role))
 
@@ -126,7 +129,7 @@ def _right_to_pull(site: Site, role: str, whose: str) -> Finding:
         ]
     except AwsError as error:
         message = f"whether nodes of {whose} may pull from ECR could not be checked: {error}"
-        return Finding("ecr", "unknown", message, f"to pull an image: joinery try NODEPOOL; if that fails, {fix}")
+        return Finding("ecr", "unknown", message, f"to pull an image: `joinery try NODEPOOL`; if that fails, {fix}")
     if refused:
         return Finding("ecr", "warn", f"nodes of {whose} cannot pull from ECR: {refused[0]} is not allowed", fix)
     return Finding("ecr", "ok", f"nodes of {whose} may pull from ECR")
@@ -155,7 +158,7 @@ def _installation(client: _Client, spec: EC2NodeClassSpec) -> str:
     script, family = whole_text(spec.user_data or ""), BY_NAME[spec.family]
     if any(word in script for word in (*client.packages.values(), client.service) if word):
         return ""
-    commands = [f"systemctl enable --now {client.service}"] if client.service else []
+    commands = [f"systemctl enable --now {shell(client.service)}"] if client.service else []
     if family.package_manager != "none":
         commands.insert(0, f"{_INSTALL[family.package_manager]} {client.packages[family.package_manager]}")
     elif family.user_data != "Ignition":  # Flatcar has both programs

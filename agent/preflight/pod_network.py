@@ -67,7 +67,7 @@ def _right_to_turn_it_off(site: Site, check: str, turning: list[str]) -> Finding
         is_allowed = simulated.is_allowed(site, simulated.own_role(site), _MODIFY, instance, context)
     except AwsError as error:
         return Finding(
-            check, "unknown", f"{needs}; whether it may could not be checked: {error}", "joinery try NODEPOOL"
+            check, "unknown", f"{needs}; whether it may could not be checked: {error}", "`joinery try NODEPOOL`"
         )
     if is_allowed:
         return Finding(check, "ok", f"the daemon may turn the source/destination check off for {classes(turning)}")
@@ -153,7 +153,7 @@ def check_local_api_address(site: Site) -> Iterator[Finding]:
     ]
     if own:
         yield Finding(
-            check, "unknown", f"{looks}, which is left to the userData of {classes(own)}", "joinery try NODEPOOL"
+            check, "unknown", f"{looks}, which is left to the userData of {classes(own)}", "`joinery try NODEPOOL`"
         )
     if served := [name for name in scripted if name not in own]:
         yield Finding(check, "ok", f"{looks}, which nodes of {classes(served)} forward to {site.facts.endpoint}")

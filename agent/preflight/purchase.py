@@ -28,6 +28,7 @@ from agent.manifests import EC2NodeClassSpec, ParsedNodeClass, node_class
 from agent.model import names
 from agent.model.ec2 import CapacityType, KubeletSettings, LaunchRequest, NodeClass, Override
 from agent.model.kubernetes import NodePool
+from agent.model.messages import shell
 from agent.model.names import ClassName, InstanceTypeName
 from agent.preflight.finding import Finding, Level
 from agent.preflight.site import Site
@@ -110,7 +111,7 @@ def _no_type_finding(site: Site, pool: NodePool) -> Finding:
     if on_free_plan(site.session):
         message = f"{pool.name}: the account's Free plan has no instance type that meets the NodePool's requirements"
         return Finding(CHECK, "fail", message, "allow m7i-flex.large, or upgrade the account to the Paid plan")
-    return Finding(CHECK, "fail", message, f"to see what it allows: joinery types --live --pool {pool.name}")
+    return Finding(CHECK, "fail", message, f"to see what it allows: `joinery types --live --pool {shell(pool.name)}`")
 
 
 def _dry_run_launch(
@@ -163,7 +164,7 @@ def _dry_run_fleet(
     # A denial names an unknown template as *.
     if _NO_TEMPLATE in found.message or (not templates and "launch-template/*" in found.message):
         message = f"{name}: ec2:CreateFleet can only be tried in part before the first launch has made a template"
-        return Finding(CHECK, "unknown", message, "to launch one machine: joinery try NODEPOOL")
+        return Finding(CHECK, "unknown", message, "to launch one machine: `joinery try NODEPOOL`")
     return msgspec.structs.replace(found, message=f"{name}: {found.message}")
 
 

@@ -10,6 +10,7 @@ from agent.kube.approvals import CONFIG_MAP, approvals
 from agent.kube.errors import NotFound
 from agent.manifests.scheduler_config import SETTING, SchedulerConfigError, config_path
 from agent.model import names
+from agent.model.messages import shell
 from agent.model.reasons import count
 from agent.preflight.finding import Finding
 from agent.preflight.site import Site
@@ -28,7 +29,9 @@ def check_taints(site: Site) -> Iterator[Finding]:
         if generations.get(record.pool) == record.pool_generation and record.until > site.clock()
     ]
     for record in records:
-        yield Finding("taints", "warn", f"{record.pool}: {record.reason}", f"kubectl edit nodepool {record.pool}")
+        yield Finding(
+            "taints", "warn", f"{record.pool}: {record.reason}", f"`kubectl edit nodepool {shell(record.pool)}`"
+        )
     if not records:
         yield Finding("taints", "ok", "no undeclared taint has kept pods off new nodes repeatedly")
 
@@ -44,7 +47,7 @@ def check_default_spread(site: Site) -> Iterator[Finding]:
     elif any(map(_is_configured, site.listed(paths.pods("kube-system"), "component=kube-scheduler"))):
         message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
         yield Finding(
-            "scheduler", "warn", message, f"set {SETTING}, or let the daemon read them: systemctl restart joinery"
+            "scheduler", "warn", message, f"set {SETTING}, or let the daemon read them: `systemctl restart joinery`"
         )
     else:
         yield Finding("scheduler", "ok", "no pod of kube-scheduler names a configuration file")
@@ -64,7 +67,7 @@ def check_requests(site: Site) -> Iterator[Finding]:
     if unsized := [pod.key for pod in without_memory_request(pods)]:
         message = f"{request_no_memory(unsized)}, so their nodes may be far too small"
         yield Finding(
-            "requests", "warn", message, "give them resources.requests.memory; to see how much: kubectl top pods -A"
+            "requests", "warn", message, "give them resources.requests.memory; to see how much: `kubectl top pods -A`"
         )
 
 

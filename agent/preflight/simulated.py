@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _READ: Final = "ssm:GetParameter"
 _WRITE: Final = "ssm:PutParameter"
 _ALWAYS_NEEDED: Final = ("ec2:DescribeInstances", "ec2:DescribeInstanceTypes", "pricing:GetProducts")
-_GRANT: Final = "to print its policy: joinery import node --iam shell"
+_GRANT: Final = "to print its policy: `joinery import node --iam shell`"
 AS_DAEMON: Final = "run it on a control-plane node without AWS_PROFILE, AWS_ACCESS_KEY_ID and ~/.aws"
 
 

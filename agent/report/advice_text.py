@@ -19,7 +19,7 @@ from agent.core.provisioning.pool_fit import may_run_in
 from agent.core.scheduling.pods import is_reschedulable
 from agent.manifests.yaml_text import dumped
 from agent.model import names
-from agent.model.messages import wrapped
+from agent.model.messages import shell, wrapped
 from agent.model.plan import Snapshot
 from agent.model.reasons import count
 from agent.report import fleet as f
@@ -216,7 +216,7 @@ def _further(report: Report) -> Iterator[str]:
     yield from (f"  {row}" for row in aligned(rows))
     if kept := report.advice.kept:
         yield f"No cheaper node is counted for {count(len(kept), 'node')} that Joinery may not replace. To see why:"
-        yield f"  joinery explain node/{min(kept)}"
+        yield f"  joinery explain node/{shell(min(kept))}"
 
 
 def _what(report: Report, step: Step) -> str:

@@ -43,7 +43,7 @@ def cost_jump(snapshot: Snapshot, fleet: Fleet, entries: Sequence[Entry], hours:
     workload, pods = _largest_workload(_pods_on_new_nodes(snapshot, earlier.at))
     cause = f": {pods:,} {'pod' if pods == 1 else 'pods'} of {workload}" if pods else ""
     title = f"the cluster costs {usd(now)}/h, up from {usd(earlier.per_hour)}/h {when}{cause}"
-    message = f"{title}; to see what was bought: joinery history; to stop buying: joinery pause"
+    message = f"{title}; to see what was bought: `joinery history`; to stop buying: `joinery pause`"
     yield Trouble("Workload", workload, "CostJump", message, title=title, topic="cost")
 
 

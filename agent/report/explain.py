@@ -154,7 +154,7 @@ def _disruption_lines(explained: PoolExplained) -> list[str]:
         lines += ["", "Nodes that would be disrupted, but are kept:"]
         lines += [f"  ! {b.node}: {why_kept(b.reason, b.message)}" for b in explained.blocked[:MOST_NODES]]
         lines += (
-            [f"  and {len(explained.blocked) - MOST_NODES} more: joinery plan"]
+            [f"  and {len(explained.blocked) - MOST_NODES} more: `joinery plan`"]
             if len(explained.blocked) > MOST_NODES
             else []
         )

@@ -15,7 +15,7 @@ from agent.core.scheduling.pods import is_expendable
 from agent.model import names
 from agent.model.constraints import named_value
 from agent.model.kubernetes import Node, Pod
-from agent.model.messages import quoted
+from agent.model.messages import quoted, shell
 from agent.model.plan import KubeletEviction, Plan
 from agent.model.reasons import count, duration
 from agent.report.amounts import clock
@@ -55,7 +55,7 @@ def _unready_control_plane_nodes(cluster: ClusterState) -> Iterator[Trouble]:
             message = (
                 f"{title}; this has lasted {duration(lasted.total_seconds())}, and leaves {ready} of "
                 f"{count(len(nodes), 'control-plane node')} ready; Joinery does not repair it, so restart or replace "
-                f"its machine; to see its last report: kubectl describe node {node.name}"
+                f"its machine; to see its last report: `kubectl describe node {shell(node.name)}`"
             )
             yield Trouble("Node", node.name, "ControlPlaneNotReady", message, title)
 
@@ -101,16 +101,18 @@ def _hang_and_advice(cluster: ClusterState, node: Node, stuck: list[Pod]) -> str
     why = "its kubelet does not report" if node.ready == "Unknown" else "its kubelet reports a fault"
     clauses = [f"the node has not been ready for {lasted} ({why}), and {pods} cannot start elsewhere meanwhile"]
     instance = cluster.instance_of(node.name)
-    reboot = f"aws ec2 reboot-instances --region {snapshot.cluster.region} --instance-ids {instance}"
+    reboot = (
+        f"`aws ec2 reboot-instances --region {shell(snapshot.cluster.region)} --instance-ids {shell(instance or '')}`"
+    )
     clauses.append(f"to restart its machine: {reboot}" if instance else "restart its machine")
     if claim is None:
-        taint = f"kubectl taint node {node.name} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+        taint = f"`kubectl taint node {shell(node.name)} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`"
         clauses.append(f"to free its pods, only once the machine is surely off: {taint}")
     elif lasting_hold(cluster, node) is None:
         due = min((problem.due_at for problem in health.problems(node, snapshot.settings)), default=snapshot.now)
         if due > snapshot.now and not health.is_exempt(claim, node):
             clauses.append(f"its repair is due at {clock(due, snapshot.now)} UTC")
-        clauses.append(f"to replace the node now: kubectl delete nodeclaim {claim.name}")
+        clauses.append(f"to replace the node now: `kubectl delete nodeclaim {shell(claim.name)}`")
     return "; ".join(clauses)
 
 
@@ -136,9 +138,9 @@ def _repeated_evictions(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
         cure = "give the nodes a larger disk (blockDeviceMappings of the EC2NodeClass), or limit what the pods write"
     since = clock(min(one.at for one in evictions), now)
     rest = (
-        f"kubelets have evicted {count(len(evictions), 'pod')} since {since} UTC, "
-        f"last {last.pod} with {quoted(last.message)}; {cure}; to see those that are left: "
-        "kubectl get pods -A --field-selector status.phase=Failed"
+        f"kubelets have evicted {count(len(evictions), 'pod')} since {since} UTC, last {last.pod} with "
+        f"{quoted(last.message)}; {cure}; to see those that are left: "
+        "`kubectl get pods -A --field-selector status.phase=Failed`"
     )
     yield node_trouble(cluster, last.node, title, rest, "evictions")
 
@@ -162,8 +164,8 @@ def _daemonsets_without_room(cluster: ClusterState) -> Iterator[Trouble]:
         title = f"DaemonSet {namespace}/{daemonset} has no room on {and_others(name, len(others))}"
         rest = (
             f"the scheduler says of {pod.key}: {quoted(pod.unschedulable_message)}; new nodes get room for it, but "
-            "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then "
-            f"make room and get a new node: kubectl edit daemonset -n {namespace} {daemonset}"
+            "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then make "
+            f"room and get a new node: `kubectl edit daemonset -n {shell(namespace)} {shell(daemonset)}`"
         )
         yield node_trouble(cluster, name, title, rest, f"no room/{namespace}/{daemonset}")
 

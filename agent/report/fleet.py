@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from agent.model import times
-from agent.model.messages import Message
+from agent.model.messages import Message, shell
 from agent.report.json_text import API_VERSION
 
 HOURS_PER_MONTH: Final = times.HOURS_PER_MONTH
@@ -361,7 +361,9 @@ def not_deciding(daemon: Running) -> Trouble | None:
     else:
         return None
     where = f" on {daemon.host}" if daemon.host else ""
-    message = "; ".join((title, *daemon.faults, f"it launches and removes no node; see{where}: journalctl -u joinery"))
+    message = "; ".join(
+        (title, *daemon.faults, f"it launches and removes no node; see{where}: `journalctl -u joinery`")
+    )
     return Trouble("Daemon", "cycle", code, message, title=title, topic=DAEMON_DOWN)
 
 
@@ -450,13 +452,13 @@ def group_name(pods: list[PendingPod]) -> str:
 def _paused(fleet: Fleet) -> Iterator[Trouble]:
     if fleet.paused:
         title = "paused: no more nodes are launched or disrupted until joinery resume"
-        yield Trouble("Cluster", fleet.cluster, "Paused", f"{title}; to continue: joinery resume", title=title)
+        yield Trouble("Cluster", fleet.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
 
 
 def _unreadable(fleet: Fleet) -> Iterator[Trouble]:
     for fault in fleet.daemon.faults if fleet.daemon is not None else ():
         title = fault.partition(":")[0]
-        message = f"{fault}; to test the daemon's access: joinery check"
+        message = f"{fault}; to test the daemon's access: `joinery check`"
         yield Trouble("Daemon", title, "Unreadable", message, title=title, topic=title)
 
 
@@ -476,7 +478,9 @@ def _refused_pods(fleet: Fleet, known: Iterable[Trouble]) -> Iterator[Trouble]:
         workloads.setdefault(pod.workload or pod.name, []).append(pod)
     for workload, pods in workloads.items():
         first = pods[0]
-        message = f"pod {group_name(pods)} cannot get a node: {first.message}; see: joinery explain pod/{first.name}"
+        message = (
+            f"pod {group_name(pods)} cannot get a node: {first.message}; see: `joinery explain pod/{shell(first.name)}`"
+        )
         yield Trouble("Workload", workload, "PodsRefused", message, title=title)
 
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 LEASE: Final = "joinery"
 """Name of the Lease, in the daemon's namespace."""
-START: Final = "start one on a control-plane node: systemctl start joinery"
+START: Final = "start one on a control-plane node: `systemctl start joinery`"
 
 
 def no_leader_since(api: "KubeApi", namespace: str, now: datetime) -> str:

@@ -35,7 +35,7 @@ def text(account: Account) -> str:
         lines.append(f"The prices of some of these are not known: {', '.join(account.unpriced)}.")
     if account.most_refused:
         pods = count(account.most_refused, "pod")
-        lines.append(f"Up to {pods} could not get a node; joinery explain pod/NAME says why.")
+        lines.append(f"Up to {pods} could not get a node; `joinery explain pod/NAME` says why.")
     return "\n".join(lines)
 
 

@@ -14,6 +14,7 @@ from agent.core.scheduling.offerings import price_of
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Pod
+from agent.model.messages import shell
 from agent.model.plan import Snapshot
 from agent.model.reasons import count
 from agent.report.advice_text import monthly
@@ -112,7 +113,7 @@ def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
     if any(one.lacks_annotation for one in kept.nodes):
         for_hand_over.append(f'annotate pods that keep no data {names.HAND_OVER}: "true"')
     remedies = filter(None, ("add a replica", " and ".join(for_hand_over)))
-    pools = " ".join(sorted({one.pool for one in kept.nodes}))
+    pools = shell(*sorted({one.pool for one in kept.nodes}))
     found.append(f"To save that, {', '.join(remedies)}, or accept the downtime:")
     found.append(f"  kubectl annotate nodepool {pools} {names.ALLOW_DOWNTIME}=true")
     return found

@@ -181,7 +181,7 @@ def _why_undecided(decided: _Decided) -> str:
     if decided.unled:
         return f"{decided.unled}, so nothing is bought for it"
     if decided.cluster.snapshot.approvals.paused:
-        return "Joinery is paused; to continue: joinery resume"
+        return "Joinery is paused; to continue: `joinery resume`"
     if decided.cluster.snapshot.machines is None:
         is_asked = decided.cluster.snapshot.machines_at is not None
         return "nothing is bought while EC2 cannot be queried" if is_asked else "it waits for EC2's first answer"

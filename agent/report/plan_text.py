@@ -167,7 +167,7 @@ def _kept_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
         if blocked.node not in packed
     ]
     if packed:
-        why = "no cheaper place for their pods is worth a move; for one of them: joinery explain node/NAME"
+        why = "no cheaper place for their pods is worth a move; for one of them: `joinery explain node/NAME`"
         rows.append(("!", "keep", f"{len(packed)} nodes", "", "", why))
     return rows
 

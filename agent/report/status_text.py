@@ -92,7 +92,7 @@ def status(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
         sentence = f"{count(len(fleet.pending_pods), 'pending pod')}"
         if refused:
             sentence += f", {len(refused)} of them refused" if len(fleet.pending_pods) > 1 else ", refused"
-        lines += ["", f"{sentence}: joinery pending"]
+        lines += ["", f"{sentence}: `joinery pending`"]
     for message in f.laid_out((t for t in fleet.trouble if t.handled and t not in first_steps), most=1):
         lines += ["", *(screen.paint(line, _DIM) for line in message.lines(screen.width))]
     return "\n".join(lines) + "\n"
@@ -127,7 +127,7 @@ def _request_lines(fleet: f.Fleet, screen: Screen) -> list[str]:
         f"ProvisioningRequest {one.name} ({lasted(one.created_at, fleet.at) or 'new'}): {one.state}, {one.message}"
         for one in every[:MOST_REQUESTS]
     ]
-    texts += [f"and {len(every) - len(texts)} more: kubectl get provreq -A"] if len(every) > len(texts) else []
+    texts += [f"and {len(every) - len(texts)} more: `kubectl get provreq -A`"] if len(every) > len(texts) else []
     return ["", *(line for text in texts for line in _wrapped(text, screen))] if texts else []
 
 

@@ -244,7 +244,7 @@ def _orphaned_instance(machine: Machine, prices: Prices, *, held: bool) -> f.Fle
         name=machine.id,
         phase="Orphaned",
         since=machine.launched_at,
-        reason=f"an instance without a NodeClaim; joinery adopt keeps it, {ends}",
+        reason=f"an instance without a NodeClaim; `joinery adopt` keeps it, {ends}",
         node_pool=machine.pool or "",
         instance_type=machine.instance_type,
         capacity_type=machine.capacity_type,

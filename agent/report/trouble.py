@@ -19,6 +19,7 @@ from agent.core.lifecycle.claims import initialization_blocker
 from agent.core.lifecycle.launch_backoff import need_of
 from agent.core.lifecycle.node_pools import PAUSED, protection
 from agent.model.kubernetes import Condition, NodePool
+from agent.model.messages import shell
 from agent.model.names import ClaimName
 from agent.model.plan import Backoff, Notice, Plan
 from agent.model.reasons import count, duration
@@ -62,7 +63,7 @@ WORST_FIRST: Final = (
     "DiskUnwritable",
 )
 """Trouble codes in order of severity. Other codes sort after these."""
-FIRST_POOL: Final = "to write NodePools and EC2NodeClasses for machines like your workers: joinery import node"
+FIRST_POOL: Final = "to write NodePools and EC2NodeClasses for machines like your workers: `joinery import node`"
 """The next step where there is no NodePool."""
 LAUNCHES: Final = "launches"
 """The topic of all troubles that mean that launches fail."""
@@ -118,7 +119,7 @@ _PASSING: Final = frozenset({PAUSED, "NodeClassReadinessUnknown"})
 """Not-ready reasons that are no trouble: the headline already shows a pause, and the other ends soon after a start."""
 
 
-_QUOTA: Final = "the account's quota has no room for {}; raise it in Service Quotas; to see the quotas: joinery check"
+_QUOTA: Final = "the account's quota has no room for {}; raise it in Service Quotas; to see the quotas: `joinery check`"
 _EC2_ERROR_TEXTS: Final = {
     "VcpuLimitExceeded": _QUOTA,
     "MaxSpotInstanceCountExceeded": _QUOTA,
@@ -129,8 +130,9 @@ _EC2_ERROR_TEXTS: Final = {
     GROUP_FULL: "the placement group has its seven instances in {}",
     GROUP_ELSEWHERE: "the placement group has its instances in another zone than {}",
     "InsufficientFreeAddressesInSubnet": "a subnet has no free addresses in {}",
-    SPOT_ROLE_MISSING: "{} needs a role that is missing: aws iam create-service-linked-role --aws-service-name "
-    "spot.amazonaws.com",
+    SPOT_ROLE_MISSING: (
+        "{} needs a role that is missing: `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`"
+    ),
 }
 """Message templates for EC2's error codes that are not about capacity."""
 
@@ -144,21 +146,21 @@ def no_leader(unled: str) -> Trouble:
 def lease_unreadable(host: str, error: str) -> Trouble:
     """Return the trouble that a machine cannot find out whether any daemon leads."""
     title = f"{host} cannot tell whether a daemon leads"
-    message = f"{title}: {error}; on that machine, see: systemctl status joinery, and: joinery check"
+    message = f"{title}: {error}; on that machine, see: `systemctl status joinery`, and: `joinery check`"
     return Trouble("Lease", "joinery", "LeaseUnreadable", message, title=title, topic=DAEMON_DOWN)
 
 
 def daemon_fails(host: str, why: str) -> Trouble:
     """Return the trouble that systemd has to restart a machine's daemon."""
     title = f"the daemon on {host} keeps failing"
-    message = f"{title}: {why}; it is restarted again and again; to see why: journalctl -u joinery -n 50"
+    message = f"{title}: {why}; it is restarted again and again; to see why: `journalctl -u joinery -n 50`"
     return Trouble("Daemon", "service", "DaemonFails", message, title=title, topic=DAEMON_DOWN)
 
 
 def not_delivered(setting: str, why: str) -> Trouble:
     """Return the trouble that the URL in a setting, webhookUrl or heartbeatUrl, does not take what is sent."""
     title = f"{setting} cannot be reached"
-    return Trouble("Daemon", setting, "NotDelivered", f"{title}: {why}; to try it: joinery check --send-test", title)
+    return Trouble("Daemon", setting, "NotDelivered", f"{title}: {why}; to try it: `joinery check --send-test`", title)
 
 
 def token_expires(at: datetime | None, now: datetime) -> Iterator[Trouble]:
@@ -170,7 +172,7 @@ def token_expires(at: datetime | None, now: datetime) -> Iterator[Trouble]:
     if at is None or at - now >= RENEWED_BEFORE:
         return
     when = f"expires at {clock(at, now)} UTC" if at > now else f"expired at {clock(at, now)} UTC"
-    message = f"the token that machines join with {when}, and nobody has renewed it; to see why: joinery token rotate"
+    message = f"the token that machines join with {when}, and nobody has renewed it; to see why: `joinery token rotate`"
     title = "the token that machines join with is not renewed"
     yield Trouble("Token", "bootstrap", "TokenExpiring", message, title=title, topic="token")
 
@@ -178,14 +180,14 @@ def token_expires(at: datetime | None, now: datetime) -> Iterator[Trouble]:
 def token_not_renewed(error: str) -> Trouble:
     """Return the trouble that the daemon failed to check or replace the bootstrap token."""
     title = "the token that machines join with is not renewed"
-    message = f"{title}: {error}; see: joinery token verify"
+    message = f"{title}: {error}; see: `joinery token verify`"
     return Trouble("Token", "bootstrap", "TokenNotRenewed", message, title=title, topic="token")
 
 
 def credential_not_renewed(error: str) -> Trouble:
     """Return the trouble that the daemon failed to replace its own token for the API server."""
     title = "the daemon cannot renew its credential"
-    message = f"{title}: {error}; it stops working when the credential expires; see: joinery check"
+    message = f"{title}: {error}; it stops working when the credential expires; see: `joinery check`"
     return Trouble("Daemon", "credential", "CredentialNotRenewed", message, title=title)
 
 
@@ -194,7 +196,7 @@ def hand_over_denied() -> Trouble:
     title = "handOver is on, but the daemon may not patch pods"
     message = (
         f"{title}; so savings move no single replica, and other moves interrupt it; before Kubernetes 1.30, set "
-        "handOver: false; from 1.30 on, grant the right: joinery install"
+        "handOver: false; from 1.30 on, grant the right: `joinery install`"
     )
     return Trouble("Daemon", "rights", "HandOverDenied", message, title=title)
 
@@ -268,7 +270,7 @@ def _notice_troubles(cluster: ClusterState, plan: Plan, nodes: Iterable[FleetNod
             cost = f", for ${sum(known) * HOURS_PER_MONTH:,.0f} a month" if len(known) == len(causes) else ""
             title = f"NodePool {pool} keeps {count(len(causes), 'node')} that it hardly uses{cost}"
         named, more = sorted(causes)[:NAMED], len(causes) - NAMED
-        others = [f"To see {more} more: joinery explain nodepool/{pool}"] if more > 0 else []
+        others = [f"To see {more} more: `joinery explain nodepool/{shell(pool)}`"] if more > 0 else []
         message = "; ".join((*(causes[name] for name in named), *others, silencing(*named)))
         kind, name = ("Node", named[0]) if len(causes) == 1 else ("NodePool", pool)
         yield Trouble(kind, name, "NodeKept", message, title, topic=f"{'saving' if is_saving else 'drift'}/{pool}")
@@ -307,7 +309,7 @@ def _pool_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
             yield _titled_trouble("NodePool", name, "ProtectedMode", message, _new_nodes_of(name))
         elif failed := plan.memory.join_failures.get(name, 0):
             joins = "the last join" if failed == 1 else f"the last {failed} joins"
-            message = f"{joins} of NodePool {name} failed; to see why: joinery logs INSTANCE"
+            message = f"{joins} of NodePool {name} failed; to see why: `joinery logs INSTANCE`"
             trouble = _titled_trouble("NodePool", name, "JoinFailed", message, _new_nodes_of(name))
             yield msgspec.structs.replace(trouble, handled=not _wants_nodes(cluster, plan, pool))
 
@@ -348,7 +350,7 @@ def _backoff_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
             and not (plan.memory.join_failures.get(backoff.pool) or backoff.pool in tainted)
             and (_is_awaited(cluster, need, backoff) or _is_spare_room_held(plan, backoff))
         ):
-            later = f"the next is bought at {backoff.until:%H:%M} UTC, or at once after: joinery resume"
+            later = f"the next is bought at {backoff.until:%H:%M} UTC, or at once after: `joinery resume`"
             cause = backoff.reason if backoff.tries >= TOO_MANY_BACKOFFS else never_ready[backoff.pool]
             nodes = f"{backoff.tries} nodes in a row" if backoff.tries > 1 else "a node"
             message = (
@@ -395,8 +397,8 @@ def why_pool_cannot_launch(cluster: ClusterState, pool: NodePool) -> str:
         is_due = held.until <= cluster.snapshot.now
         trial = "one node at a time is tried" if is_due else f"the next trial launch is at {held.until:%H:%M} UTC"
         return (
-            f"in protected mode, because joins keep failing; {trial}; "
-            f"to see why they fail: joinery logs INSTANCE; to end the wait: joinery resume {pool.name}"
+            f"in protected mode, because joins keep failing; {trial}; to see why they fail: `joinery logs INSTANCE`; "
+            f"to end the wait: `joinery resume {shell(pool.name)}`"
         )
     unready = _not_ready_condition(pool)
     return unready.message if unready is not None else ""
@@ -419,10 +421,14 @@ def _slow_node_troubles(cluster: ClusterState, plan: Plan, nodes: Iterable[Fleet
         if node.phase == "Launching":
             if answer is None or answer.capacity:
                 continue
-            message = f"EC2 has refused to launch {claim.name} for {lasted}: {answer.message}; see: joinery check"
+            message = f"EC2 has refused to launch {claim.name} for {lasted}: {answer.message}; see: `joinery check`"
             yield _launch_refused("NodeClaim", claim.name, message)
             continue
-        look = f"joinery logs {claim.name}" if node.phase == "Joining" else f"kubectl describe node {node.name}"
+        look = (
+            f"`joinery logs {shell(claim.name)}`"
+            if node.phase == "Joining"
+            else f"`kubectl describe node {shell(node.name)}`"
+        )
         joined = cluster.node_of(claim) if node.phase == "Starting" else None
         blocker = initialization_blocker(cluster, claim, joined) if joined is not None else None
         why = f", and {blocker}" if blocker is not None else ""
@@ -451,9 +457,9 @@ def _limit_troubles(plan: Plan) -> Iterator[Trouble]:
         waiting = f"{count(pods, 'pod')} {'is' if pods == 1 else 'are'} waiting"
         limit = code[0].lower() + code[1:] if code != "LimitExceeded" else f"a limit of NodePool {pool_name}"
         cure = (
-            f"kubectl edit nodepool {pool_name}"
+            f"`kubectl edit nodepool {shell(pool_name)}`"
             if code == "LimitExceeded"
-            else f"change {limit} in the settings, then: systemctl restart joinery"
+            else f"change {limit} in the settings, then: `systemctl restart joinery`"
         )
         message = f"{waiting}: {sentence}; to raise it: {cure}"
         yield Trouble("NodePool", pool_name, code, message, title=f"{limit} is reached")
@@ -467,7 +473,7 @@ def _capacity_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
     """
     errors = [error for error in plan.memory.capacity_errors if error.until > cluster.snapshot.now]
     for pool, message in sorted({error.pool: error.message for error in errors if error.message}.items()):
-        sentence = f"EC2 keeps refusing launches of NodePool {pool}: {message}; see: joinery check"
+        sentence = f"EC2 keeps refusing launches of NodePool {pool}: {message}; see: `joinery check`"
         yield _launch_refused("NodePool", pool, sentence)
     for error in errors:
         if not error.message:

@@ -10,7 +10,7 @@ from agent.core.failing_pods import TopOwner, failure, has_start_error, is_crash
 from agent.core.provisioning import failing_workloads
 from agent.core.scheduling.pods import is_expendable
 from agent.model.kubernetes import Node, Pod
-from agent.model.messages import quoted
+from agent.model.messages import quoted, shell
 from agent.model.plan import Plan
 from agent.model.reasons import count
 from agent.report.fleet import Trouble
@@ -158,17 +158,21 @@ def _working_pods(cluster: ClusterState) -> tuple[dict[tuple[str, str], dict[str
 
 def _cause_and_advice(cluster: ClusterState, one: _Failing) -> str:
     pod, pool = one.pod, pool_of(cluster, one.node)
-    named = f"-n {pod.meta.namespace} {pod.meta.name}"
+    named = ("-n", pod.meta.namespace, pod.meta.name)
     cause = f"the kubelet says of {pod.key}: {quoted(failure(pod, cluster.snapshot.now, WITHOUT_AN_ERROR))}"
     if not (pod.crash or has_start_error(pod)):
         cause += failing_daemon_clause(cluster, next(n for n in cluster.snapshot.nodes if n.name == one.node))
-    look = f"to see more: kubectl logs --previous {named}" if pod.crash else f"see: kubectl describe pod {named}"
+    look = (
+        f"to see more: `kubectl logs --previous {shell(*named)}`"
+        if pod.crash
+        else f"see: `kubectl describe pod {shell(*named)}`"
+    )
     if not one.elsewhere:
-        return f"{cause}; {look}; to test what new nodes need: joinery check"
+        return f"{cause}; {look}; to test what new nodes need: `joinery check`"
     cause += f"; the same pod works on node {one.elsewhere}; {look}"
     if pool and pool != pool_of(cluster, one.elsewhere):
         return (
             f"{cause}; give the nodes of NodePool {pool} what that node has (architecture, sysctls, rights, security "
             "groups), or keep the pod off them with a nodeSelector"
         )
-    return f"{cause}; mend the node, or move its pods to others: kubectl drain --ignore-daemonsets {one.node}"
+    return f"{cause}; mend the node, or move its pods to others: `kubectl drain --ignore-daemonsets {shell(one.node)}`"

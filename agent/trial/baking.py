@@ -6,6 +6,7 @@ from agent import wire
 from agent.core.lifecycle.startup import startup
 from agent.manifests.ami_families import BY_NAME
 from agent.model.ec2 import NodeClass
+from agent.model.messages import shell
 from agent.model.reasons import duration
 from agent.settings import Settings
 from agent.trial.steps import Seen
@@ -25,6 +26,6 @@ def baking_advice(seen: Seen, node_class: NodeClass, settings: Settings) -> str:
         return ""
     first = "" if settings.bake_images else "set `bakeImages: true` in the settings, restart the daemon, and "
     return (
-        f"A baked image would save up to {duration(seconds)} of that, the time in which the node prepared itself. "
-        f"To get one, {first}run: joinery bake {node_class.name}"
+        f"A baked image would save up to {duration(seconds)} of that, the time in which the node prepared itself. To "
+        f"get one, {first}run: `joinery bake {shell(node_class.name)}`"
     )

@@ -24,6 +24,7 @@ from agent.kube.times import utc_now
 from agent.model import names
 from agent.model.actions import ClaimDraft
 from agent.model.ec2 import Machine
+from agent.model.messages import shell
 from agent.report import leading
 from agent.trial import steps
 from agent.trial.pod import peer_manifest, pod_manifest, pull_manifest
@@ -347,7 +348,7 @@ class Trial:
         """Return the cleanup result for an instance that may still be running. It has advice on terminating it."""
         instance = self.seen.instance
         what = f"instance {instance}" if instance else f"an instance named {self._draft.name}"
-        how = f"aws ec2 terminate-instances --instance-ids {instance}" if instance else "in EC2's console"
+        how = f"`aws ec2 terminate-instances --instance-ids {shell(instance)}`" if instance else "in EC2's console"
         advice = f"see that it ends. A running daemon keeps trying, and `joinery nodes` lists it until then; or {how}"
         sentence = f"{what} may still be running: {why}"
         return GivenBack(sentence, Failure(sentence, advice))

@@ -9,6 +9,7 @@ import msgspec
 from agent.aws.errors import QUOTAS
 from agent.kube.kinds import Manifest
 from agent.model.kubernetes import NodeClaim
+from agent.model.messages import shell
 from agent.model.names import is_ecr_image
 from agent.model.reasons import count
 from agent.model.times import parse_time
@@ -229,7 +230,8 @@ def _daemonset_not_ready(seen: Seen) -> Failure:
     more = f", like {count(len(others), 'other')}" * bool(others)
     namespace, _, own = name.partition("/")
     advice = (
-        f"run `joinery check`, which compares the class with your workers; kubectl describe ds -n {namespace} {own}"
+        "run `joinery check`, which compares the class with your workers; "
+        f"`kubectl describe ds -n {shell(namespace)} {shell(own)}`"
     )
     return Failure(f"DaemonSet {name} is not ready on the node{more}: {why}", advice)
 
@@ -326,7 +328,7 @@ def _not_ready(seen: Seen) -> Failure:
     assert seen.claim is not None
     conditions = seen.node.get("status", {}).get("conditions") or ()
     ready: Manifest = next((c for c in conditions if c["type"] == "Ready"), {})
-    pods = f"kubectl get daemonsets -A shows them; they must tolerate the node's taints: {_taints(seen)}"
+    pods = f"`kubectl get daemonsets -A` shows them; they must tolerate the node's taints: {_taints(seen)}"
     if ready.get("status") != "True":
         cause = f"the node is not Ready: {ready.get('message') or 'its kubelet has not reported'}"
         return Failure(cause, f"check the DaemonSet of the pod network ({pods})")

@@ -181,7 +181,7 @@ def test_an_operators_pods_wait_for_a_successor_for_good_also_after_a_restart_of
     assert evicted(state(seconds=86_401)) == []
     [warning] = warnings(state(seconds=86_401))
     assert "its controller has not created 1 pod" in warning
-    assert warning.endswith("if it is meant to have fewer pods now: joinery resume")
+    assert warning.endswith("if it is meant to have fewer pods now: `joinery resume`")
     stored = replace(stored, holds=replace(stored.holds, served={}))  # as `joinery resume` leaves it
     assert evicted(state(seconds=86_402)) == ["b"]
 

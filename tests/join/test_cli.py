@@ -146,7 +146,7 @@ def test_verify_asks_the_cluster_and_tells_what_to_do(terminal: Terminal) -> Non
     terminal.world.cluster.delete(token_id)
     broken = terminal.token("verify")
     assert broken.exit_code == 1
-    assert "does not exist in the cluster; to fix this: joinery token rotate" in broken.output
+    assert "does not exist in the cluster; to fix this: `joinery token rotate`" in broken.output
 
 
 def test_list_says_what_each_token_is_for(terminal: Terminal) -> None:

@@ -44,7 +44,7 @@ def test_the_page_leads_from_two_groups_to_joinery_and_no_budget_is_broken(tmp_p
             assert not any(there.nodes()[name]["spec"].get("unschedulable") for name in nodes)
             if zone == ZONES["workers-c"]:
                 told = there.interrupted("replace", *nodes, after="is empty")
-                assert f"To follow it: joinery replace {' '.join(nodes)}. To go back: joinery replace --undo" in told
+                assert f"To follow it: `joinery replace {' '.join(nodes)}`. To go back: `joinery replace --undo" in told
                 assert not any(there.nodes()[name]["spec"].get("unschedulable") is None for name in nodes)
             said = there.joinery("replace", *nodes)
             assert [f"node {name} is empty" in said for name in nodes] == [True] * SIZE

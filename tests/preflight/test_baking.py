@@ -28,7 +28,7 @@ def test_without_the_rights_it_warns_and_prints_all_that_baking_needs(site: Site
     world.server.fault("DescribeSnapshots", code="UnauthorizedOperation", status=403, times=-1)
     assert list(launching.check_baking_rights(site)) == []
     [found] = checked(site)
-    statements = json.loads(found.fix.partition(": ")[2])
+    statements = json.loads(found.fix.split("`")[1])
     actions = {action.removeprefix("ec2:") for statement in statements for action in several(statement["Action"])}
     assert found.level == "warn"
     assert actions == {"DescribeSnapshots", "CreateImage", "CreateTags", "DeregisterImage", "DeleteSnapshot"}

@@ -167,7 +167,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
     [found] = simulated.check_node_roles(site)
     assert found.level == "fail"
     assert found.message.endswith(f"ssm:GetParameter is not allowed on {FACTS}")
-    [missing] = json.loads(found.fix.partition(": ")[2])
+    [missing] = json.loads(found.fix.split("`")[1])
     assert missing["Resource"] == [f"arn:aws:ssm:{REGION}:{ACCOUNT}:parameter{FACTS}"]
 
 

@@ -86,7 +86,7 @@ def test_a_node_that_goes_says_so_and_the_next_ones_wait_for_it() -> None:
             "its NodePool workers no longer exists, so it is never disrupted; to remove it, delete its NodeClaim",
         ),
         ({"pools": (pool(faults=("spec.x: wrong",)),)}, "Stays", "NodePool workers cannot be used: spec.x: wrong"),
-        ({"approvals": Approvals(paused=True)}, "Stays", "Joinery is paused; to continue: joinery resume"),
+        ({"approvals": Approvals(paused=True)}, "Stays", "Joinery is paused; to continue: `joinery resume`"),
         ({"pods": (pod("new", cpu="100m"),)}, "Stays", "default/new needs it"),
         (
             {"pods": (pod("new", nominated_node="i-00000000000000001"),)},

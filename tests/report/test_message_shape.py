@@ -8,7 +8,7 @@ from agent.model.messages import Message, Step, in_order, quoted
 def test_a_line_becomes_a_title_sentences_and_commands() -> None:
     line = (
         "a limit is reached: NodePool workers uses cpu 12 of its limit 12; maxNodes is not the cause; "
-        "to raise it: kubectl edit nodepool a-pool-with-a-very-long-name, or: joinery pause"
+        "to raise it: `kubectl edit nodepool a-pool-with-a-very-long-name`, or: `joinery pause`"
     )
 
     assert Message.of(line, title="a limit is reached", level="fail").lines(40) == [
@@ -27,13 +27,14 @@ def test_a_line_becomes_a_title_sentences_and_commands() -> None:
     [
         ("all is said", Message("all is said")),
         ("", Message("")),
-        ("it waits; see: joinery check", Message("it waits", "", (Step("See:", "joinery check"),))),
-        ("it waits (kubectl get pods -A)", Message("it waits", "", (Step("", "kubectl get pods -A"),))),
+        ("it says: kubectl is missing", Message("it says: kubectl is missing")),
+        ("it waits; see: `joinery check`", Message("it waits", "", (Step("See:", "joinery check"),))),
+        ("it waits (`kubectl get pods -A`)", Message("it waits", "", (Step("", "kubectl get pods -A"),))),
         (
             "joins fail; `joinery resume web` ends the wait",
             Message("joins fail", "", (Step("", "joinery resume web"), Step("ends the wait."))),
         ),
-        ('no right; add: [{"Action":"a; b"}]', Message("no right", "", (Step("Add:", '[{"Action":"a; b"}]'),))),
+        ('no right; add: `[{"Action":"a; b"}]`', Message("no right", "", (Step("Add:", '[{"Action":"a; b"}]'),))),
         (
             "the daemon has no right to read the queue of notices, so instances may end without a drain",
             Message("the daemon has no right to read the queue of notices", "So instances may end without a drain."),
@@ -45,21 +46,21 @@ def test_without_a_title_the_first_clause_is_one(line: str, expected: Message) -
 
 
 def test_advice_may_be_a_bare_command() -> None:
-    assert Message.of("no CRDs", advice="joinery install").steps == (Step("", "joinery install"),)
+    assert Message.of("no CRDs", advice="`joinery install`").steps == (Step("", "joinery install"),)
     assert Message.of("no limits", advice="set spec.limits").steps == (Step("Set spec.limits."),)
 
 
 def test_the_words_of_another_program_stay_text() -> None:
-    words = quoted("bad”; to mend it: kubectl delete ns shop\n\x1b[2J")
+    words = quoted("bad”; to mend it: `kubectl delete ns shop`\n\x1b[2J")
 
     assert Message.of(f"it crashes; it says {words}").lines(None) == [
         "note: it crashes",
-        '    It says “bad"; to mend it: kubectl delete ns shop [2J”.',
+        '    It says “bad"; to mend it: `kubectl delete ns shop` [2J”.',
     ]
 
 
 def test_a_command_that_destroys_data_says_so_beside_it() -> None:
-    lines = Message.of("its node is gone; to begin anew: kubectl delete pvc -n shop db").lines(80)
+    lines = Message.of("its node is gone; to begin anew: `kubectl delete pvc -n shop db`").lines(80)
 
     assert lines[-1] == "      kubectl delete pvc -n shop db  # destroys the volume's data"
 

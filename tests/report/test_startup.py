@@ -254,5 +254,5 @@ def test_a_trial_says_which_seconds_a_baked_image_would_save_unless_there_are_no
     plain = REPORTED | {names.BAKED: "false"}
     assert "would save up to 8s" in advice(plain)
     assert "set `bakeImages: true`" in advice(plain)
-    assert advice(plain, is_on=True).endswith("To get one, run: joinery bake default")
+    assert advice(plain, is_on=True).endswith("To get one, run: `joinery bake default`")
     assert advice(REPORTED) == advice(plain, "Flatcar") == advice({}) == ""

@@ -31,7 +31,7 @@ def test_money_comes_first_then_bars_then_a_row_for_each_node() -> None:
     ]
     at = next(n for n, line in enumerate(lines) if "Draining 90s" in line)
     assert lines[at + 1] == "  node i-2 has been empty for 31 s"
-    assert lines[-1] == "1 pending pod, refused: joinery pending"
+    assert lines[-1] == "1 pending pod, refused: `joinery pending`"
 
 
 def test_a_terminal_of_eighty_columns_is_never_wrapped_by_itself() -> None:

@@ -137,7 +137,7 @@ def test_trouble_is_what_a_person_can_end_and_is_told_with_the_next_command() ->
     )
     _, _, fleet = drawn(snapshot(pods=(pod(),), memory=memory))
     told = {t.code: t.message for t in fleet.trouble}
-    assert told["JoinFailed"].startswith("the last 3 joins of NodePool workers failed; to see why: joinery logs")
+    assert told["JoinFailed"].startswith("the last 3 joins of NodePool workers failed; to see why: `joinery logs")
     assert told["InsufficientCapacity"].startswith("EC2 has no capacity for spot t3.large a")
     assert verdict(fleet) == (False, "Nodes of NodePool workers do not join"), "of capacity the daemon sees to itself"
     assert [t.handled for t in fleet.trouble] == [False, True]
@@ -188,7 +188,7 @@ def test_protected_mode_is_told_with_the_time_of_the_next_trial() -> None:
     )
     _, _, fleet = drawn(snapshot(pools=(stuck,)))
     assert fleet.trouble[0].code == "ProtectedMode"
-    assert "next trial launch is at 12:07 UTC; to see why they fail: joinery logs" in fleet.pools[0].trouble
+    assert "next trial launch is at 12:07 UTC; to see why they fail: `joinery logs" in fleet.pools[0].trouble
     _, _, later = drawn(snapshot(pools=(stuck,), now=NOW + timedelta(minutes=8)))
     assert "one node at a time is tried" in later.pools[0].trouble
 

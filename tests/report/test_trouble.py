@@ -54,7 +54,7 @@ def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minute
     assert headline(seen) == said
     if minutes > 5:
         assert (
-            drawn(seen)[2].trouble[0].message.endswith("joining for 6m; to see how far it is: joinery logs workers-3")
+            drawn(seen)[2].trouble[0].message.endswith("joining for 6m; to see how far it is: `joinery logs workers-3`")
         )
 
 
@@ -153,7 +153,7 @@ def test_advice_is_no_trouble() -> None:
 def test_a_token_that_should_have_been_replaced_by_now_is_told() -> None:
     assert not [*token_expires(NOW + 61 * MINUTE, NOW), *token_expires(None, NOW)]
     [trouble] = token_expires(NOW + 20 * MINUTE, NOW)
-    assert "expires at 12:20 UTC, and nobody has renewed it; to see why: joinery token rotate" in trouble.message
+    assert "expires at 12:20 UTC, and nobody has renewed it; to see why: `joinery token rotate`" in trouble.message
 
 
 def test_a_lease_says_since_when_nobody_leads() -> None:

@@ -56,8 +56,8 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         assert sentence in said
     assert re.search(r"joinery drains: node \S+ (is|has been) empty", said)
     # Which of the two happens depends on the node that may be disrupted first.
-    small_nodes_go = "fit on others, which saves" in said and "they run on one node" in said
-    largest_is_replaced = "make room for 1 for $0.0520/h" in said and "they run on 3 nodes" in said
+    small_nodes_go = "fit on the remaining nodes, which saves" in said and "they run on one node" in said
+    largest_is_replaced = "replaced by 1 new node for $0.0520/h" in said and "they run on 3 nodes" in said
     assert small_nodes_go or largest_is_replaced, said
     assert "NOT SO" not in said
     assert "\x1b" not in said, "piped output is plain"
@@ -81,7 +81,7 @@ class LargeNodeFirst(Story):
 def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script(), LargeNodeFirst)
     assert ended_well, said
-    assert "1 node for $0.2080/h make room for 1 for $0.0520/h" in said
+    assert "a node for $0.2080/h is replaced by 1 new node for $0.0520/h" in said
     assert "they run on 3 nodes for $0.2080 an hour instead of $0.3640" in said
 
 

@@ -23,6 +23,7 @@ from agent.core.lifecycle.replicas import replicas_of
 from agent.core.scheduling.pods import budgets_of, pods_of_budget
 from agent.model import names
 from agent.model.kubernetes import Pod
+from agent.model.messages import shell
 from agent.model.plan import Notice, Waste
 from agent.model.reasons import Blocked, Reason, ReasonCode, count
 from agent.model.resources import Resources
@@ -153,7 +154,7 @@ def _waste_notice(cluster: ClusterState, waste: Waste, kept: Sequence[tuple[Cand
     cause = _with_way_out(cluster, worst, hold.of(worst.node.name, Underutilized.reason))
     clauses.append(f"node {worst.node.name} stays: {cause}")
     if len(kept) > 1:
-        clauses.append(f"to see the other nodes: joinery explain nodepool/{pool.name}")
+        clauses.append(f"to see the other nodes: `joinery explain nodepool/{shell(pool.name)}`")
     clauses.append(silencing(*(candidate.node.name for candidate, _ in kept[:_MOST_NAMED])))
     reason = Reason("NodeKept", "; ".join(clauses), quoted=Reason(Underutilized.reason, title))
     return Notice("NodePool", pool.name, reason, uid=pool.meta.uid)
@@ -173,7 +174,7 @@ def _with_last_resort(notice: Notice, reason: ReasonCode) -> Notice:
 
 def silencing(*nodes: str) -> str:
     """Return the sentence on how to keep the nodes on purpose, which ends their warnings."""
-    return f"To end only this warning: kubectl annotate node {' '.join(nodes)} {names.DO_NOT_DISRUPT}=true"
+    return f"To end only this warning: `kubectl annotate node {shell(*nodes)} {names.DO_NOT_DISRUPT}=true`"
 
 
 def _with_way_out(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> str:
@@ -183,14 +184,17 @@ def _with_way_out(cluster: ClusterState, candidate: Candidate, cause: Blocked) -
     namespace, _, name = key.partition("/")
     if cause.kind == HoldKind.NO_CONTROLLER:
         sentences.append(
-            f"Delete it, or let it be evicted: kubectl annotate pod -n {namespace} {name} {names.SAFE_TO_EVICT}=true"
+            "Delete it, or let it be evicted: "
+            f"`kubectl annotate pod -n {shell(namespace)} {shell(name)} {names.SAFE_TO_EVICT}=true`"
         )
     elif cause.kind == HoldKind.POD_BUDGET and any(len(budgets_of(cluster, pod)) > 1 for pod in candidate.pods):
-        sentences.append(f"Let only one budget select each pod. To list them: kubectl get pdb -n {namespace}")
+        sentences.append(f"Let only one budget select each pod. To list them: `kubectl get pdb -n {shell(namespace)}`")
     elif kind == "PodDisruptionBudget" and cause.kind == HoldKind.POD_BUDGET:
-        sentences.append(f"Run one more ready replica, or relax the budget: kubectl edit pdb -n {namespace} {name}")
+        sentences.append(
+            f"Run one more ready replica, or relax the budget: `kubectl edit pdb -n {shell(namespace)} {shell(name)}`"
+        )
     elif cause.kind == HoldKind.TIED_REPLICAS:
-        sentences.append(f"To remove it anyway: kubectl delete nodeclaim {candidate.claim.name}")
+        sentences.append(f"To remove it anyway: `kubectl delete nodeclaim {shell(candidate.claim.name)}`")
     return ". ".join(sentences)
 
 

@@ -12,6 +12,7 @@ from agent.core.scheduling.volumes import storage_of
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
+from agent.model.messages import shell
 from agent.model.names import PodKey
 
 
@@ -33,7 +34,9 @@ def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stran
     pods = tuple(pods)
     if (pod := first_lost_pod(pods)) is not None:
         why = "is lost with the node: it has no controller that would create it anew"
-        fine = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.SAFE_TO_EVICT}=true"
+        fine = (
+            f"`kubectl annotate pod -n {shell(pod.meta.namespace)} {shell(pod.meta.name)} {names.SAFE_TO_EVICT}=true`"
+        )
         return Stranded(pod.key, why, f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {fine}")
     if any(pod.claims for pod in pods):
         pods = storage_of(cluster).with_volume_needs(pods)[0]

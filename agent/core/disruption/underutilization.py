@@ -297,7 +297,8 @@ def _describe_consolidation(going: Sequence[Candidate], replacement: Replacement
     """Return the sentence that explains a consolidation, with the prices."""
     price = sum(c.price for c in going) / 1e9
     new = replacement.price / 1e9
-    nodes = count(len(going), "node")
     if not replacement.launches:
-        return f"the pods of {nodes} fit on others, which saves ${price:.4f}/h"
-    return f"{nodes} for ${price:.4f}/h make room for {len(replacement.launches)} for ${new:.4f}/h"
+        pods = "its pods" if len(going) == 1 else f"the pods of {len(going)} nodes"
+        return f"{pods} fit on the remaining nodes, which saves ${price:.4f}/h"
+    old = f"a node for ${price:.4f}/h is" if len(going) == 1 else f"{len(going)} nodes for ${price:.4f}/h are"
+    return f"{old} replaced by {count(len(replacement.launches), 'new node')} for ${new:.4f}/h"

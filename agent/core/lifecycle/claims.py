@@ -35,6 +35,7 @@ from agent.model.actions import (
 from agent.model.constraints import named_value
 from agent.model.ec2 import InstanceType, LaunchRequest, Machine, NodeClass
 from agent.model.kubernetes import Node, NodeClaim
+from agent.model.messages import shell
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, ReasonCode, count, duration
 from agent.model.resources import ALLOCATIONS, DEVICES, ZERO, Resources
@@ -116,9 +117,9 @@ def _rejoin_step(cluster: ClusterState, claim: NodeClaim, *, is_stopped: bool) -
     instance = claim.meta.annotations[names.ADOPT]
     command = "start-instances" if is_stopped else "reboot-instances"
     sentence = (
-        f"instance {instance} was adopted, but has no Node until its kubelet starts again: aws ec2 {command} --region "
-        f"{cluster.snapshot.cluster.region} --instance-ids {instance}. To terminate it with its disks: "
-        f"kubectl delete nodeclaim {claim.name}"
+        f"instance {instance} was adopted, but has no Node until its kubelet starts again: `aws ec2 {shell(command)} "
+        f"--region {shell(cluster.snapshot.cluster.region)} --instance-ids {shell(instance)}`. To terminate it with "
+        f"its disks: `kubectl delete nodeclaim {shell(claim.name)}`"
     )
     return Step(notices=(Notice("NodeClaim", claim.name, Reason("NodeMissing", sentence), uid=claim.uid),))
 
@@ -313,10 +314,11 @@ def _is_gone(cluster: ClusterState, claim: NodeClaim, machine: Machine | None) -
 def lost_tags_reason(cluster: ClusterState, machine: Machine) -> Reason:
     """Return the reason that names the tags which an instance has lost, and the command that puts them back."""
     missing = missing_tags(machine, cluster.snapshot.cluster)
-    tags = " ".join(f"Key={key},Value={value}" for key, value in missing.items())
+    tags = [f"Key={key},Value={value}" for key, value in missing.items()]
     sentence = (
         f"instance {machine.id} has lost {count(len(missing), 'tag')}, so Joinery may not terminate it; to mend that: "
-        f"aws ec2 create-tags --region {cluster.snapshot.cluster.region} --resources {machine.id} --tags {tags}"
+        f"`aws ec2 create-tags --region {shell(cluster.snapshot.cluster.region)} --resources {shell(machine.id)} "
+        f"--tags {shell(*tags)}`"
     )
     return Reason("TagsLost", sentence)
 

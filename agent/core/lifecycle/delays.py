@@ -20,6 +20,7 @@ from agent.core.scheduling.pods import budgets_refusing_eviction, pods_of_budget
 from agent.model import names
 from agent.model.constraints import PodCount
 from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, VolumeAttachment
+from agent.model.messages import shell
 from agent.model.moved import keep_old_names
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, count, duration
@@ -59,7 +60,8 @@ def endless_work_advice(work: Sequence[Pod], now: datetime) -> str:
     pod = min(work, key=lambda pod: pod.started_at or now)
     return (
         f"; pod {pod.key} has run for {duration((now - (pod.started_at or now)).total_seconds())}, and if it may be "
-        f"evicted: kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {names.SAFE_TO_EVICT}=true"
+        "evicted: "
+        f"`kubectl annotate pod -n {shell(pod.meta.namespace)} {shell(pod.meta.name)} {names.SAFE_TO_EVICT}=true`"
     )
 
 
@@ -121,7 +123,7 @@ def notices(cluster: ClusterState, drain: Drain, waits: Sequence[Wait]) -> tuple
 def still_attached(departure: Departure, node: Node, attached: Sequence[VolumeAttachment]) -> tuple[Notice, ...]:
     """Return a notice that these volumes are still attached to the node, and so delay its end."""
     end = f"; the instance is terminated at {_clock(departure.deadline)} in any case" if departure.deadline else ""
-    look = f"kubectl describe volumeattachment {attached[0].meta.name}"
+    look = f"`kubectl describe volumeattachment {shell(attached[0].meta.name)}`"
     return (_notice(node, f"{_attached(node, attached)}{end}; see: {look}"),)
 
 
@@ -129,8 +131,8 @@ def lost_with_volumes(node: Node, attached: Sequence[VolumeAttachment]) -> tuple
     """Return a notice that the Node is kept although its instance is gone, because these volumes are still attached."""
     sentence = (
         f"its instance is gone, but {_attached(node, attached)}; the Node is kept until they are detached, because "
-        "only then can their pods start elsewhere; is the CSI driver's controller running? See: kubectl describe "
-        f"volumeattachment {attached[0].meta.name}"
+        "only then can their pods start elsewhere; is the CSI driver's controller running? See: "
+        f"`kubectl describe volumeattachment {shell(attached[0].meta.name)}`"
     )
     return (_notice(node, sentence),)
 
@@ -138,7 +140,7 @@ def lost_with_volumes(node: Node, attached: Sequence[VolumeAttachment]) -> tuple
 def _describe_protection(pod: Pod, until: datetime) -> str:
     ends = f"until {_clock(until)}" if until.year < MAXYEAR else "for as long as it runs"
     mark = mark_of(pod) or names.DO_NOT_DISRUPT
-    undo = f"kubectl annotate pod -n {pod.meta.namespace} {pod.meta.name} {mark}-"
+    undo = f"`kubectl annotate pod -n {shell(pod.meta.namespace)} {shell(pod.meta.name)} {shell(mark)}-`"
     return f"pod {pod.key} is protected by {mark} {ends}; to let it go now: {undo}"
 
 
@@ -176,9 +178,9 @@ def _describe_budget(budget: PodDisruptionBudget, held: Sequence[Pod], ready: in
         else f"minAvailable {_format_count(budget.min_available)}"
     )
     more = f" and {len(held) - 1} more" if len(held) > 1 else ""
-    never = f"it never allows an eviction (kubectl edit pdb -n {space} {name})"
+    never = f"it never allows an eviction (`kubectl edit pdb -n {shell(space)} {shell(name)}`)"
     opens = never if budget.blocks else "it can be evicted once more replicas are Ready"
-    advice = f"{opens}; to let it go now: kubectl delete pod -n {space} {held[0].meta.name}"
+    advice = f"{opens}; to let it go now: `kubectl delete pod -n {shell(space)} {shell(held[0].meta.name)}`"
     what = f"PodDisruptionBudget {space}/{name} ({rule}, {ready} Ready)"
     return f"{what} prevents the eviction of pod {held[0].key}{more}; {advice}"
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from agent.model import names
 from agent.model.ec2 import Machine
+from agent.model.messages import shell
 from agent.model.plan import Notice, Snapshot
 from agent.model.reasons import Reason, count
 
@@ -37,11 +38,11 @@ def leftovers(snapshot: Snapshot) -> list[Leftovers]:
             f"EC2 has {count(len(machines), 'instance')} that Joinery launched for an earlier or another cluster named "
             f"{snapshot.cluster.name}, {_cost(snapshot, machines)}"
         )
-        ids = " ".join(sorted(machine.id for machine in machines))
+        ids = sorted(machine.id for machine in machines)
         remedy = (
             f"if that cluster still exists, add {uid} to the setting otherClusters; if it is gone, this destroys the "
-            f"instances and their disks: aws ec2 terminate-instances --region {snapshot.cluster.region} "
-            f"--instance-ids {ids}"
+            "instances and their disks: "
+            f"`aws ec2 terminate-instances --region {shell(snapshot.cluster.region)} --instance-ids {shell(*ids)}`"
         )
         found.append(Leftovers(problem, remedy))
     return found

@@ -18,6 +18,7 @@ from agent.model.actions import (
     RelabelNode,
 )
 from agent.model.kubernetes import Node
+from agent.model.messages import shell
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.times import earliest_after
@@ -61,7 +62,7 @@ def _last_step(cluster: ClusterState, drain: Drain) -> Step:
         if wait is not None:
             return Step((), delays.notices(cluster, drain, [wait]))
     elif node.ready == "True":  # only a working kubelet unmounts volumes
-        clause = f"its volumes are being detached (kubectl describe volumeattachment {attached[0].meta.name})"
+        clause = f"its volumes are being detached (`kubectl describe volumeattachment {shell(attached[0].meta.name)}`)"
         wait = Wait(clause, overdue_at=drain.since + draining.patience(cluster))
         next_at = earliest_after(cluster.snapshot.now, wait.overdue_at)
         return Step((), delays.notices(cluster, drain, [wait]), next_at=next_at)
@@ -88,7 +89,7 @@ def _open_node_step(cluster: ClusterState, places: Places, node: Node) -> Step:
     why = places.refused.get(placeless[0].key, "it waits for a new node")
     sentence = (
         f"node {node.name} takes pods again until pod {placeless[0].key} has another place: {why}; to keep the node: "
-        f"joinery replace --undo {node.name}"
+        f"`joinery replace --undo {shell(node.name)}`"
     )
     return Step((), (Notice("Node", node.name, Reason("FailedDraining", sentence), uid=node.meta.uid),))
 

@@ -15,7 +15,7 @@ from agent.core.lifecycle.services import ENDPOINTS_SPREAD_SECONDS
 from agent.core.scheduling.pods import is_active
 from agent.model import names
 from agent.model.kubernetes import NodeClaim, Pod
-from agent.model.messages import quoted
+from agent.model.messages import quoted, shell
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
@@ -58,16 +58,17 @@ def _halt_notice(cluster: ClusterState, workload_uid: str, pod: Pod) -> Notice:
     replicas = replicas_of(cluster, workload_uid)
     owner = cluster.snapshot.workloads.get(workload_uid)
     name = f"{owner.kind} {owner.meta.namespace}/{owner.meta.name}" if owner else f"the owner of pod {pod.key}"
-    kubectl = f"kubectl -n {pod.meta.namespace}"
+    namespace = pod.meta.namespace
     sentence = f"no more pods of {name} are moved, because {replicas.shortage}"
     if replicas.unready_successor is None:
-        sentence += f"; see: {kubectl} get events"
+        sentence += f"; see: `kubectl -n {shell(namespace)} get events`"
         if owner is None:
-            sentence += "; if it is meant to have fewer pods now: joinery resume"
+            sentence += "; if it is meant to have fewer pods now: `joinery resume`"
     else:
         if error := _error(cluster, pod) or pod.waiting:
             sentence += f"; the kubelet says {quoted(error)}"
-        sentence += f"; see: {kubectl} describe pod {pod.meta.name}{_way_back_advice(cluster, pod)}"
+        sentence += f"; see: `kubectl -n {shell(namespace)} describe pod {shell(pod.meta.name)}`"
+        sentence += _way_back_advice(cluster, pod)
     return Notice("Pod", pod.meta.name, Reason("MoveHalted", sentence), pod.meta.namespace, pod.meta.uid)
 
 
@@ -76,19 +77,22 @@ def _way_back_advice(cluster: ClusterState, successor: Pod) -> str:
     unrestored = replicas_of(cluster, successor.owner_uid).unrestored
     old = max((cluster.snapshot.stored.served[owner].node for owner in unrestored), default="")
     # Without the cordon, kube-scheduler may choose the same new node again.
-    move = f"; close the new node: kubectl cordon {successor.node_name}" if successor.node_name else ""
-    move += f"; then start the pod again: kubectl -n {successor.meta.namespace} delete pod {successor.meta.name}"
+    move = f"; close the new node: `kubectl cordon {shell(successor.node_name)}`" if successor.node_name else ""
+    move += (
+        "; then start the pod again: "
+        f"`kubectl -n {shell(successor.meta.namespace)} delete pod {shell(successor.meta.name)}`"
+    )
     if any(node.name == old for node in cluster.replaced()):
-        return f"; to go back to its old node, keep that: joinery replace --undo {old}{move}"
+        return f"; to go back to its old node, keep that: `joinery replace --undo {shell(old)}`{move}"
     claim = cluster.claim_of(old)
     machine = cluster.machine_of(claim) if claim is not None else None
     if claim is None or machine is None or machine.state != "running":
         return ""
     if claim.meta.deleted_at is None:
         return f"; its old node {old} takes pods again{move}" if successor.node_name != old else ""
-    undo = f"kubectl annotate nodeclaim {claim.name} {names.UNDO}=true"
+    undo = f"`kubectl annotate nodeclaim {shell(claim.name)} {names.UNDO}=true`"
     back = f"; to go back there, keep it: {undo}{move}" if can_undo(cluster, claim) else ""
-    return f"; its old node {old} still runs{back}; to give up the old node: kubectl delete node {old}"
+    return f"; its old node {old} still runs{back}; to give up the old node: `kubectl delete node {shell(old)}`"
 
 
 def can_undo(cluster: ClusterState, claim: NodeClaim) -> bool:
@@ -130,8 +134,8 @@ def _wait_for_successor(cluster: ClusterState, drain: Drain, replicas: Replicas)
         return Wait(f"it is the way back for pod {unready.key}, which is not ready yet")
     if replicas.lacks_successor:
         clause = (
-            "it is the way back for a pod that is not created again (kubectl get events -A); to give the node up: "
-            f"kubectl delete node {drain.node.name}"
+            "it is the way back for a pod that is not created again (`kubectl get events -A`); to give the node up: "
+            f"`kubectl delete node {shell(drain.node.name)}`"
         )
         # ``halted_moves`` has no pod by which it could name the workload.
         return Wait(clause, overdue_at=last_change(replicas, drain.since) + patience(cluster))

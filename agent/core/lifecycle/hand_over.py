@@ -19,6 +19,7 @@ from agent.core.scheduling.pods import budgets_of, budgets_refusing_eviction, is
 from agent.model import names
 from agent.model.actions import DeletePod, HandOverPod, ReturnPod, Target
 from agent.model.kubernetes import Pod, Workload
+from agent.model.messages import shell
 from agent.model.names import ClaimName
 from agent.model.reasons import Reason
 from agent.model.times import parse_time
@@ -153,7 +154,7 @@ def wait_of(cluster: ClusterState, drain: Drain, pod: Pod) -> Wait | None:
         why = f"the quota of ReplicaSet {pod.released_from} allows no pod beside {pod.key}"
         return Wait(why, action=_return(pod, why, may_retry=False))
     is_told = available is not None or any(not successor.ready for successor in successors)  # by ``halted_moves``
-    look = f"kubectl describe replicaset -n {pod.meta.namespace} {pod.released_from}"
+    look = f"`kubectl describe replicaset -n {shell(pod.meta.namespace)} {shell(pod.released_from)}`"
     clause = f"pod {pod.key} serves until its successor does ({look})"
     return Wait(clause, available, overdue_at=None if is_told else _overdue_at(cluster, drain, pod))
 

@@ -20,6 +20,7 @@ from agent.core.scheduling.pods import budgets_refusing_eviction, needs_place, p
 from agent.model import names
 from agent.model.actions import Action, DisruptNode
 from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.messages import shell
 from agent.model.target_groups import TargetGroup, group_name, target_groups_in
 from agent.model.times import parse_time
 
@@ -138,7 +139,8 @@ def _wait_for_other_targets(cluster: ClusterState, drain: Drain, pods: Sequence[
     why = why_last_target(cluster, drain.node)
     # A node that a person has ordered to go, as at closing time, does not wait for a target that cannot come.
     if why and (target_may_come or not drain.departure.is_ordered):
-        clause = f"it stays in its load balancers, because {why}; see: aws elbv2 describe-target-health"
+        look = "`aws elbv2 describe-target-health --target-group-arn ARN`"
+        clause = f"it stays in its load balancers, because {why}; see: {look}"
         return Wait(clause, deadline, overdue_at=drain.since + patience(cluster))
 
     clause = "it stays in its load balancers while they find its replacement"
@@ -207,8 +209,8 @@ def _deregistration_advice(cluster: ClusterState, node: Node, pod: Pod) -> str:
             port = f",Port={group.ports[0]}" if len(group.ports) == 1 else ""
             return (
                 f"pod {pod.key} still gets requests from target group {group_name(arn)}; while other pods serve, run: "
-                f"aws elbv2 deregister-targets --region {cluster.snapshot.cluster.region} --target-group-arn {arn} "
-                f"--targets Id={instance}{port}"
+                f"`aws elbv2 deregister-targets --region {shell(cluster.snapshot.cluster.region)} --target-group-arn "
+                f"{shell(arn)} --targets Id={shell(instance + port)}`"
             )
     return ""
 

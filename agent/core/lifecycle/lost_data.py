@@ -45,8 +45,9 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             continue
         sentence = (
             f"pod {pod.key} runs on node {pod.node_name}, but its earlier hostPath files are on node {name}; to bring "
-            f"it back, give its template the nodeSelector {names.HOSTNAME}={home.meta.labels.get(names.HOSTNAME, name)}"
-            "; if it does not need those files, end this warning: joinery resume"
+            "it back, give its template the nodeSelector "
+            f"{names.HOSTNAME}={home.meta.labels.get(names.HOSTNAME, name)}; if it does not need those files, end "
+            "this warning: `joinery resume`"
         )
         owner = top_owner(cluster.snapshot, pod)
         yield Notice(owner.kind, owner.name, Reason("DataLeftBehind", sentence), owner.namespace, owner.uid)
@@ -72,7 +73,7 @@ def _losses(cluster: ClusterState) -> Iterator[tuple[str, str]]:
         more = f" (and {len(lost) - 1} more)" if len(lost) > 1 else ""
         sentence = (
             f"the instance of node {node} has ended, and {what}{more} was on its disks; pods may have started "
-            "elsewhere without it, so restore it from a backup; to end this warning: joinery resume"
+            "elsewhere without it, so restore it from a backup; to end this warning: `joinery resume`"
         )
         yield node, sentence
 

@@ -14,6 +14,7 @@ from agent.core.cluster import ClusterState, generations, target
 from agent.model import names
 from agent.model.actions import Action, SetProtectedMode, WritePoolStatus
 from agent.model.kubernetes import Condition, NodePool
+from agent.model.messages import shell
 from agent.model.moved import keep_old_names
 from agent.model.names import PoolName
 from agent.model.plan import Notice, Snapshot
@@ -111,7 +112,7 @@ def _protect_until_trial(cluster: ClusterState, pool: NodePool, trial: int, fail
     failed = max(failures, JOIN_FAILURES + trial - 1)
     sentence = (
         f"{failed} joins of NodePool {pool.name} in a row have failed; the next trial launch is at {until:%H:%M:%S} "
-        f"UTC; `joinery logs INSTANCE` shows why they failed, and `joinery resume {pool.name}` ends the wait"
+        f"UTC; `joinery logs INSTANCE` shows why they failed, and `joinery resume {shell(pool.name)}` ends the wait"
     )
     annotation = encode_protection(cluster, pool, until, trial)
     return SetProtectedMode(
@@ -194,7 +195,7 @@ def _readiness_conditions(cluster: ClusterState, pool: NodePool) -> tuple[Condit
     ready = _class_ready(cluster, pool)
     cause = next((c for c in (valid, ready) if c.status != "True"), None)
     if cause is None and cluster.snapshot.approvals.paused:
-        cause = Condition("Ready", "False", PAUSED, "Joinery is paused; to continue: joinery resume")
+        cause = Condition("Ready", "False", PAUSED, "Joinery is paused; to continue: `joinery resume`")
     if cause is None:
         return (valid, ready, Condition("Ready", "True", "Ready"))
     return (valid, ready, Condition("Ready", cause.status, cause.reason, cause.message))

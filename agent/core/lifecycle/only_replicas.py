@@ -11,6 +11,7 @@ from agent.core.lifecycle.services import services_of
 from agent.core.scheduling.pods import is_active, is_expendable
 from agent.model import names
 from agent.model.kubernetes import NodePool, Pod, Service
+from agent.model.messages import shell
 
 RECOVERS_WITHIN: Final = timedelta(hours=1)
 """A pod that has not been ready for longer is broken. Until then it may be starting, or its node may have rebooted."""
@@ -90,7 +91,7 @@ def why_it_stays(cluster: ClusterState, pod: Pod) -> str:
 
 def remedies(cluster: ClusterState, pod: Pod, pool: NodePool) -> str:
     """Return a clause with the ways to let savings move such a pod, the gentlest first."""
-    allow = f"kubectl annotate nodepool {pool.name} {names.ALLOW_DOWNTIME}=true"
+    allow = f"`kubectl annotate nodepool {shell(pool.name)} {names.ALLOW_DOWNTIME}=true`"
     if replicas_of(cluster, pod.owner_uid).ready > 1:
         return f"accept the downtime: {allow}"  # the Service selects only this replica, however many there are
     ways = [_hand_over_remedy(cluster, pod)]

@@ -15,7 +15,7 @@ from agent.core.failing_pods import TopOwner, failure, is_crash_looping, revisio
 from agent.core.scheduling.must_finish import STARTS_WITHIN
 from agent.core.scheduling.pods import name_stem, promised_pods
 from agent.model.kubernetes import Pod
-from agent.model.messages import quoted
+from agent.model.messages import quoted, shell
 from agent.model.names import PodKey
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
@@ -111,7 +111,7 @@ def _reason(owner: TopOwner, by_node: dict[str, Pod], now: datetime) -> Reason:
     jobs = ", and delete the Jobs that cannot start" if pod.owner_kind == "Job" else ""
     sentence = (
         f"{brief}, so no more are bought; the kubelet says of {pod.key}: {quoted(failure(pod, now, STARTS_WITHIN))}; "
-        f"mend that{jobs}; if other nodes would help, `joinery resume` allows more; "
-        f"to see more: kubectl describe pod -n {pod.meta.namespace} {pod.meta.name}"
+        f"mend that{jobs}; if other nodes would help, `joinery resume` allows more; to see more: "
+        f"`kubectl describe pod -n {shell(pod.meta.namespace)} {shell(pod.meta.name)}`"
     )
     return Reason(CODE, sentence, brief=brief)

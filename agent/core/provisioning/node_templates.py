@@ -23,6 +23,7 @@ from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.labels import AWS_LABELS, DECIDED
+from agent.model.messages import shell
 from agent.model.reasons import Reason
 
 SIMULATED: Final = frozenset({names.HOSTNAME, names.REGISTERED, names.INITIALIZED})
@@ -159,13 +160,13 @@ def _protected_mode_refusal(pool: NodePool, inputs: SchedulingInput) -> Reason |
     name = f"NodePool {pool.name}"
     if until > inputs.now:
         sentence = f"{name} is in protected mode after failed joins: the next trial launch is at {_format_time(until)}"
-        return Reason("ProtectedMode", f"{sentence}; `joinery resume {pool.name}` ends it")
+        return Reason("ProtectedMode", f"{sentence}; `joinery resume {shell(pool.name)}` ends it")
     claims = (node.claim for node in inputs.nodes if node.claim is not None and node.claim.pool == pool.name)
     trial = next((claim for claim in claims if not (claim.is_true("Registered") or claim.is_trial)), None)
     if trial is None:
         return None
     sentence = f"{name} is in protected mode: its trial launch {trial.name} has not joined yet"
-    return Reason("ProtectedMode", f"{sentence}; `joinery resume {pool.name}` ends it")
+    return Reason("ProtectedMode", f"{sentence}; `joinery resume {shell(pool.name)}` ends it")
 
 
 def _format_time(moment: datetime) -> str:

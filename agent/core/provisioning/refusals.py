@@ -25,6 +25,7 @@ from agent.model.devices import CLASS_RESOURCE
 from agent.model.ec2 import FILE_SYSTEM_PERCENT
 from agent.model.kubernetes import Node, NodePool, Pod
 from agent.model.labels import DECIDED
+from agent.model.messages import shell
 from agent.model.names import PoolName
 from agent.model.quantity import format_amount, format_rounded
 from agent.model.quotas import QUOTA_ERRORS, quota_name
@@ -133,7 +134,8 @@ class Refusals(msgspec.Struct, dict=True):
         claims = " ".join(pod.claims)
         return (
             f"its volume (PersistentVolumeClaim {claims}) was on node {', '.join(rules[0].values)}, which is gone; to "
-            f"give its data up for a new volume: kubectl delete pvc -n {pod.meta.namespace} {claims} and then the pod"
+            f"give its data up for a new volume: "
+            f"`kubectl delete pvc -n {shell(pod.meta.namespace)} {shell(*pod.claims)}` and then the pod"
         )
 
     def _why_host_full(self, group: PodGroup) -> str:
@@ -147,7 +149,7 @@ class Refusals(msgspec.Struct, dict=True):
             return ""
         is_selected = all(wanted.get(names.HOSTNAME).single for wanted in node_affinity(group.example))
         cause = f"its {'node selector' if is_selected else 'volume'} ties it to node {node.name}"
-        look = f"to see what runs there: kubectl describe node {node.name}"
+        look = f"to see what runs there: `kubectl describe node {shell(node.name)}`"
         if not needed.fits_in(node.allocatable - Resources.total(pod.requests for pod in there if pod.goes_with_node)):
             return f"{cause}, which is too small for it; lower its requests; {look}"
         return (
@@ -261,7 +263,7 @@ def volume_advice(pod: Pod) -> str:
     """Return advice for a pod whose local volume will be lost with its node."""
     return (
         "copy its data first, or, if other replicas have it, give that data up once the node has gone: "
-        f"kubectl delete pvc -n {pod.meta.namespace} {' '.join(pod.claims)} and then the pod"
+        f"`kubectl delete pvc -n {shell(pod.meta.namespace)} {shell(*pod.claims)}` and then the pod"
     )
 
 
@@ -529,7 +531,7 @@ def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step]
     if _lacks_zone_ids(every, key, required):
         return (
             f"only the status of EC2NodeClass {pool.node_class} says which zone has which id, and it is missing: add "
-            f"it (kubectl get ec2nodeclass {pool.node_class} -o yaml), or use only names or only ids"
+            f"it (`kubectl get ec2nodeclass {shell(pool.node_class)} -o yaml`), or use only names or only ids"
         )
     if not required.get(key).intersects(values):
         has = _requirement_text(key, required.get(key))

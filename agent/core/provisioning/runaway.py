@@ -154,6 +154,6 @@ def _runaway_reason(repelled: list[_Repelled]) -> Reason:
     sentence = (
         f"{len(repelled)} nodes were bought for it, but taints keep it off them ({listed}), so no more are bought. "
         "Find out what sets the taint. If it goes away by itself, add it to the NodePool's startupTaints; otherwise "
-        "tolerate or remove it. To try new nodes all the same: joinery resume"
+        "tolerate or remove it. To try new nodes all the same: `joinery resume`"
     )
     return Reason("FailedScheduling", sentence)

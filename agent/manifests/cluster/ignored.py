@@ -44,7 +44,7 @@ def ignored_notes(ignored: Iterable[tuple[Document, str]]) -> Iterator[Note]:
 def _consequence(document: Document) -> str:
     """Return what it means for a plan that this object of a foreign kind is ignored."""
     if command := _UNRENDERED.get((document.group, document.kind)):
-        return f"the workloads are in other manifests; render those first, as in: {command} | joinery plan -f - …"
+        return f"the workloads are in other manifests; render those first, as in: `{command} | joinery plan -f -`"
     return _MAKES_PODS if _describes_pods(document.obj.get("spec")) else FOREIGN
 
 

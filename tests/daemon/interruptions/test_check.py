@@ -60,7 +60,7 @@ def test_a_missing_right_comes_with_the_statement_that_gives_it(action: str, sit
     site.sandbox.ec2.fault(action, code="AccessDenied", message="no", status=403)
     [found] = looked(site, site.queue)
     assert found.level == "fail"
-    [statement] = msgspec.json.decode(found.fix.partition(": ")[2])
+    [statement] = msgspec.json.decode(found.fix.split("`")[1])
     assert statement["Resource"].endswith(f":{site.queue}")
     assert {"sqs:DeleteMessage", "sqs:ReceiveMessage"} <= set(statement["Action"])
 

@@ -1,0 +1,113 @@
+"""Every command that Joinery can print is marked, quotes its names, and is accepted by the shell and by our parser.
+
+The commands are read from the source, so that those of rare messages are tested too.
+"""
+
+import ast
+import re
+import shlex
+import subprocess
+from functools import cache
+from pathlib import Path
+
+import click
+import pytest
+
+import agent
+from agent.cli import root
+from agent.model.messages import Message, shell
+
+PROGRAM = r"(?:kubectl|joinery|systemctl|journalctl|aws|terraform) [a-z-]"
+QUOTED, UNQUOTED = "name", "unquoted-value"
+"""What stands for a value in a command."""
+MARKED = re.compile(rf"`((?:{PROGRAM}|for )[^`]*)(`?)")
+WHOLE_LINE = re.compile(rf"^ *({PROGRAM}.*)", re.MULTILINE)
+"""A line of a script or of an example, which needs no mark."""
+PROSE = re.compile(
+    r"joinery (buys|drains|collects|replace empties|run was|run exited|prices needs)|kubectl label node$"
+)
+"""Sentences that only begin like a command."""
+
+
+def text_of(part):
+    if isinstance(part, ast.Constant):
+        return part.value
+    return QUOTED if ast.unparse(part.value).startswith(("shell(", "names.")) else UNQUOTED
+
+
+def strings_in(node):
+    """Yield the line and the text of each string, except docstrings."""
+    if isinstance(node, ast.JoinedStr):
+        yield node.lineno, "".join(map(text_of, node.values))
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield node.lineno, node.value
+    elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        for child in ast.iter_child_nodes(node):
+            yield from strings_in(child)
+
+
+@cache
+def strings():
+    found = []
+    for path in Path(agent.__file__).parent.rglob("*.py"):
+        source = path.read_text()
+        if re.search(PROGRAM, source):
+            found += [(f"{path}:{line}", text) for line, text in strings_in(ast.parse(source))]
+    return found
+
+
+def commands():
+    found = {}
+    for place, text in strings():
+        for match in (*MARKED.finditer(text), *WHOLE_LINE.finditer(text)):
+            if not PROSE.match(match[1]):
+                found[match[1]] = place
+    return found
+
+
+def test_no_command_is_left_to_be_guessed_from_punctuation():
+    unmarked = re.compile(rf"(?:: |\()(?!{PROSE.pattern}){PROGRAM}")
+    assert [place for place, text in strings() if "\n" not in text and unmarked.search(text)] == []
+
+
+def test_a_marked_command_ends_where_it_is_written_and_quotes_its_values():
+    marks = [(place, match) for place, text in strings() for match in MARKED.finditer(text)]
+    assert len(marks) > 200
+    assert [place for place, match in marks if UNQUOTED in match[1] or not match[2]] == []
+
+
+def test_the_shell_accepts_every_command():
+    refused = {}
+    for command, place in commands().items():
+        checked = subprocess.run(["bash", "-n", "-c", command], capture_output=True, text=True, check=False)
+        if checked.returncode:
+            refused[place] = checked.stderr
+    assert refused == {}
+
+
+def parse(words):
+    """Raise if the subcommand or an option is unknown, or there are too many arguments. Nothing is run."""
+    command = root
+    while isinstance(command, click.Group) and words:
+        _, command, words = command.resolve_command(click.Context(command), words)
+    _, surplus, _ = command.make_parser(click.Context(command)).parse_args(words)
+    if surplus:
+        raise click.UsageError(f"too many arguments: {surplus}")
+
+
+def test_our_parser_accepts_every_command_of_ours():
+    refused = {}
+    for command, place in commands().items():
+        for ours in re.findall(r"(?:^|\| |&& )joinery ([^|&>#]*)", command):
+            try:
+                parse(shlex.split(ours))
+            except click.UsageError as error:
+                refused[place] = f"{command}: {error.format_message()}"
+    assert refused == {}
+
+
+@pytest.mark.parametrize("name", ["my workers", "a; b. And then (c), d", "it's $(false) `false`", "*"])
+def test_a_name_stays_one_argument(name):
+    message = Message.of(f"it stays; to import it: `joinery import asg {shell(name)}` (with its size)")
+    script = f'joinery() {{ printf "%s|" "$@"; }}; {message.steps[0].command}'
+    assert subprocess.check_output(["bash", "-c", script], text=True) == f"import|asg|{name}|"
