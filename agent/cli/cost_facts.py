@@ -9,6 +9,7 @@ import msgspec
 
 from agent.aws.errors import AwsError
 from agent.aws.extras import Extras, extras
+from agent.aws.session import AwsSession
 from agent.cli.administrator import admin_kubeconfig
 from agent.cli.fixed_access import NoRegion, opened
 from agent.cli.preview import Preview
@@ -17,6 +18,7 @@ from agent.core.forecast.fixed_nodes import Facts
 from agent.core.forecast.safe_places import Measured
 from agent.core.forecast.savings import FirstContainer
 from agent.core.scheduling.pods import is_reschedulable
+from agent.groups.cautions import own_traffic
 from agent.groups.fixed_import import data_of, own_disks
 from agent.groups.fixed_machines import FixedMachine, described_by_nodes, read_machines
 from agent.kube import paths
@@ -52,11 +54,13 @@ def read_known(
     A ``preview`` has the machines and classes already. If the cluster cannot be read, a note says what is lacking.
     """
     try:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            machines = preview.machines if preview is not None else _machines(snapshot, api, settings, kubeconfig)
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
+            session = _aws_session(stack, snapshot, settings, kubeconfig)
+            machines = preview.machines if preview is not None else _machines(snapshot, api, session)
             classes = preview.classes if preview is not None else items(api, paths.node_classes())
             data = {one.worker.node: clause for one in machines if (clause := data_of(one))}
-            facts, containers = Facts(prices, data, _measured(api)), _first_containers(api)
+            facts = Facts(prices, data, _measured(api), traffic=own_traffic(snapshot, prices, api, session))
+            containers = _first_containers(api)
     except KubeError as error:
         say([f"what the workers hold and use is not known: {error}"])
         return known_from(snapshot, prices)
@@ -83,16 +87,24 @@ def known_from(snapshot: Snapshot, prices: Mapping[str, int]) -> Known:
     tainted = {node.name for node in snapshot.nodes if node.taints}
     holding = (pod for pod in snapshot.pods if pod.claims and pod.node_name in tainted and is_reschedulable(pod))
     data = {str(pod.node_name): f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}" for pod in holding}
-    return Known(Facts(prices, data))
+    return Known(Facts(prices, data, traffic=own_traffic(snapshot, prices)))
 
 
-def _machines(snapshot: Snapshot, api: KubeApi, settings: str, kubeconfig: str | None) -> Sequence[FixedMachine]:
+def _aws_session(stack: ExitStack, snapshot: Snapshot, settings: str, kubeconfig: str | None) -> AwsSession | None:
+    """Return a session that ends with the stack, or None if AWS cannot be asked."""
+    if not (snapshot.cluster.region or Path(settings).is_file()):
+        return None
+    region = "" if Path(settings).is_file() else snapshot.cluster.region
+    with suppress(AwsError, SettingsError, NoRegion):
+        return stack.enter_context(opened(settings, kubeconfig, region))[1]
+    return None
+
+
+def _machines(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> Sequence[FixedMachine]:
     """Return the fixed workers as AWS describes them, or else as their Nodes do. Raises ``KubeError``."""
     by_nodes = described_by_nodes(api, snapshot.fixed_instances)
-    region = "" if Path(settings).is_file() else snapshot.cluster.region
-    if by_nodes and (region or Path(settings).is_file()):
-        with ExitStack() as stack, suppress(AwsError, SettingsError, NoRegion):
-            _, session = stack.enter_context(opened(settings, kubeconfig, region))
+    if by_nodes and session is not None:
+        with suppress(AwsError):
             described = {one.worker.node: one for one in read_machines(api, session, ()).workers}
             return [described.get(one.worker.node, one) for one in by_nodes]
     return by_nodes

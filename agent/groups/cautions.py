@@ -29,6 +29,8 @@ _WEB_PORTS: Final = frozenset({80, 443})
 _SERVICES: Final = paths.path_of("v1", "services")
 _IPV4: Final = re.compile(r"\d+(?:\.\d+){3}")
 NOT_LOOKED_UP: Final = "what points at these machines in EC2 is not known"
+NodeClause = tuple[str, str]
+"""A node's name, and a clause about the node."""
 
 
 def cautions(
@@ -38,7 +40,11 @@ def cautions(
 
     ``gathered`` is that of their ``Outlook``. A clause says so if EC2 cannot be asked, as without ``access``.
     """
-    found = [*_possible_data(snapshot, nodes), *_tied_jobs(snapshot, nodes), *_host_ports(snapshot, nodes)]
+    found = [
+        *_possible_data(snapshot, nodes),
+        *_tied_jobs(snapshot, nodes),
+        *map(": ".join, _host_ports(snapshot, nodes)),
+    ]
     try:
         if access is None:
             found.append(NOT_LOOKED_UP)
@@ -46,7 +52,7 @@ def cautions(
             services = items(access[0], _SERVICES)
             pods = items(access[0], paths.pods())
             found += _read_folders(snapshot, nodes, pods)
-            found += _named_addresses(snapshot, nodes, services, pods)
+            found += map(": ".join, _named_addresses(snapshot, nodes, services, pods))
             found += _ways_in(snapshot, nodes, services, *access)
     except (AwsError, KubeError) as error:
         denial = error.denial if isinstance(error, Denied) else None
@@ -56,6 +62,32 @@ def cautions(
             f"all replicas of the workloads of {', '.join(gathered)} could end up on one node; "
             "topologySpreadConstraints with DoNotSchedule keep them apart"
         )
+    return found
+
+
+def own_traffic(
+    snapshot: Snapshot, nodes: Collection[str], api: KubeApi | None = None, session: AwsSession | None = None
+) -> dict[str, str]:
+    """Return a clause for each of these nodes at whose own address requests arrive, which no new node would get.
+
+    What cannot be looked up is left out here, and named by ``cautions``.
+    """
+    found = dict(_host_ports(snapshot, nodes))
+    if api is None:
+        return found
+    with suppress(AwsError, KubeError):
+        named = dict(_named_addresses(snapshot, nodes, items(api, _SERVICES), items(api, paths.pods())))
+        found |= named
+        if session is None:
+            return found
+        instances = {name: instance for name, instance in _instances(api, session).items() if name in nodes}
+        elastic = dict(_elastic_addresses(instances))
+        found |= elastic
+        balancers = _memberships(instances, api, session)
+        for name, instance in instances.items():
+            if name not in named and name not in elastic and memberships_of(instance, balancers).target_groups:
+                found.pop(name, None)  # its host ports are reached through a load balancer
+        found = dict(_unjoined_balancers(snapshot, instances, balancers)) | found
     return found
 
 
@@ -114,7 +146,7 @@ def _tied_jobs(snapshot: Snapshot, nodes: Collection[str]) -> Iterator[str]:
 
 def _named_addresses(
     snapshot: Snapshot, nodes: Collection[str], services: Sequence[Manifest], pods: Sequence[Manifest]
-) -> Iterator[str]:
+) -> Iterator[NodeClause]:
     """Yield the Services and pods that name an address of these nodes, as an external IP or a server, say."""
     node_at = {address: node.name for node in snapshot.nodes if node.name in nodes for address in node.addresses}
     texts = {f"Service {_key(one)}": [one.get("spec"), one.get("status")] for one in services}
@@ -124,7 +156,7 @@ def _named_addresses(
         for address in node_at.keys() & _IPV4.findall(json.dumps(parts)):
             users.setdefault(address, []).append(user)
     for address, some in sorted(users.items()):
-        yield f"{node_at[address]}: its address {address} is named by {_first_of(some)}"
+        yield node_at[address], f"its address {address} is named by {_first_of(some)}"
 
 
 def _key(manifest: Manifest) -> str:
@@ -141,13 +173,41 @@ def _is_reached_by_node_port(service: Manifest) -> bool:
     return service["spec"].get("type") in {"NodePort", "LoadBalancer"} and not has_balancer
 
 
-def _host_ports(snapshot: Snapshot, nodes: Collection[str]) -> Iterator[str]:
+def _host_ports(snapshot: Snapshot, nodes: Collection[str]) -> Iterator[NodeClause]:
     for pod in snapshot.pods:
         if pod.node_name in nodes and not pod.is_finished:
             ports = sorted({one.port for one in pod.host_ports if not pod.goes_with_node or one.port in _WEB_PORTS})
             if ports:
                 listed = ", ".join(map(str, ports))
-                yield f"{pod.node_name}: pod {pod.key} answers at this machine's own address, on port {listed}"
+                yield str(pod.node_name), f"pod {pod.key} answers at this machine's own address, on port {listed}"
+
+
+def _elastic_addresses(instances: Mapping[str, Description]) -> Iterator[NodeClause]:
+    for name, instance in instances.items():
+        for address in elastic_addresses(instance):
+            yield name, f"what arrives at its Elastic IP address {address}, or is allowed by it, ends with it"
+
+
+def _memberships(instances: Mapping[str, Description], api: KubeApi, session: AwsSession) -> Mapping[str, Memberships]:
+    """Return the load balancers of the targets in the instances' VPCs."""
+    vpcs = {instance.get("VpcId", "") for instance in instances.values()}
+    return memberships(session, vpcs, bound_target_groups(api)) if instances else {}
+
+
+def _joined_by_new_nodes(snapshot: Snapshot) -> set[str]:
+    return {arn for node_class in snapshot.classes for arn in node_class.target_groups}
+
+
+def _unjoined_balancers(
+    snapshot: Snapshot, instances: Mapping[str, Description], found: Mapping[str, Memberships]
+) -> Iterator[NodeClause]:
+    """Yield the load balancers that these nodes are in, and that new nodes would not join."""
+    joined = _joined_by_new_nodes(snapshot)
+    for name, instance in instances.items():
+        own = memberships_of(instance, found)
+        unjoined = [f"target group {group_name(arn)}" for arn in own.target_groups if arn not in joined]
+        for balancer in (*unjoined, *own.others):
+            yield name, f"it is in {balancer}, and new nodes are not"
 
 
 def _ways_in(
@@ -158,21 +218,15 @@ def _ways_in(
     if missing := sorted(set(nodes) - instances.keys()):
         yield f"{', '.join(missing)}: no instance is found in {session.region}, so what points at it is not known"
     going = {name: instance for name, instance in instances.items() if name in nodes}
-    for name, instance in going.items():
-        for address in elastic_addresses(instance):
-            yield f"{name}: what arrives at its Elastic IP address {address}, or is allowed by it, ends with it"
-    vpcs = {instance.get("VpcId", "") for instance in going.values()}
-    found = memberships(session, vpcs, bound_target_groups(api)) if going else {}
-    joined = {arn for node_class in snapshot.classes for arn in node_class.target_groups}
+    yield from map(": ".join, _elastic_addresses(going))
+    found = _memberships(going, api, session)
+    yield from map(": ".join, _unjoined_balancers(snapshot, going, found))
+    yield from _last_targets(going, found, _joined_by_new_nodes(snapshot))
     unbalanced = list[str]()
     for name, instance in going.items():
         own = memberships_of(instance, found)
         if not own.target_groups and not own.others:
             unbalanced.append(name)
-        unjoined = [f"target group {group_name(arn)}" for arn in own.target_groups if arn not in joined]
-        for balancer in (*unjoined, *own.others):
-            yield f"{name}: it is in {balancer}, and new nodes are not"
-    yield from _last_targets(going, found, joined)
     exposed = [f"Service {_key(one)}" for one in services if _is_reached_by_node_port(one)]
     if unbalanced and exposed:
         yield (

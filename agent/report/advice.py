@@ -27,6 +27,8 @@ CLOSE: Final = "close"
 EDITS: Final[Mapping[str, Callable[[Edit], Edit]]] = {
     "families": savings.with_sibling_families,
     "share": savings.with_shared_nodes,
+    "addresses": savings.with_moved_traffic,
+    "control-plane": savings.with_control_plane,
     "graviton": savings.with_graviton,
     "spot": savings.with_spot,
     CLOSE: savings.with_closing_time,

@@ -37,6 +37,8 @@ _WHAT: Final = {
     DECLARE: "smaller nodes",
     "share": "share tainted workers",
     "families": "sibling families",
+    "addresses": "workers with own traffic",
+    "control-plane": "fewer workers",
     "graviton": "Graviton",
     "spot": "spot for stateless pods",
     CLOSE: "close at night",
@@ -45,12 +47,16 @@ _ASKS: Final = {
     DECLARE: "requests and spread rules",
     "share": "no taints or selectors",
     "families": "one line in each NodePool",
+    "addresses": "move that traffic first",
+    "control-plane": "applications beside etcd",
     "graviton": "arm64 images",
     "spot": "interruptions",
     CLOSE: f"up only {OPEN_HOURS} hours a week",
 }
 _BEFORE: Final = {
     "share": "Workloads that had machines of their own then compete for CPU, disk and network.",
+    "addresses": "First move what arrives at these machines' own addresses, as listed below, or those requests fail.",
+    "control-plane": "Applications may then run on the control plane, and take memory and disk time from etcd.",
     "graviton": "First see that every image which may run in these pools, those of DaemonSets too, exists for arm64.",
     "spot": (
         "EC2 takes a spot instance back with two minutes' notice, and a single replica is down until it runs again. "
@@ -67,6 +73,8 @@ _BEFORE: Final = {
 _STAYING: Final = {
     Cause.DATA: "for their data",
     Cause.PODS: "for pods that cannot move",
+    Cause.TRAFFIC: "for traffic to their own addresses",
+    Cause.OPEN_CONTROL_PLANE: "to keep applications off the control plane",
     Cause.RISK: "for memory or replicas",
     Cause.NO_SAVING: "because new nodes would be no cheaper",
 }

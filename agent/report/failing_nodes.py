@@ -100,11 +100,12 @@ def _hang_and_advice(cluster: ClusterState, node: Node, stuck: list[Pod]) -> str
     pods = f"pod {first.key}" + (f" and {len(stuck) - 1} more" if len(stuck) > 1 else "")
     why = "its kubelet does not report" if node.ready == "Unknown" else "its kubelet reports a fault"
     clauses = [f"the node has not been ready for {lasted} ({why}), and {pods} cannot start elsewhere meanwhile"]
-    instance = cluster.instance_of(node.name)
-    reboot = (
-        f"`aws ec2 reboot-instances --region {shell(snapshot.cluster.region)} --instance-ids {shell(instance or '')}`"
-    )
-    clauses.append(f"to restart its machine: {reboot}" if instance else "restart its machine")
+    if instance := cluster.instance_of(node.name):
+        region = snapshot.cluster.region
+        reboot = f"`aws ec2 reboot-instances --region {shell(region)} --instance-ids {shell(instance)}`"
+        clauses.append(f"to restart its machine: {reboot}")
+    else:
+        clauses.append("restart its machine")
     if claim is None:
         taint = f"`kubectl taint node {shell(node.name)} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`"
         clauses.append(f"to free its pods, only once the machine is surely off: {taint}")

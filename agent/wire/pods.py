@@ -51,6 +51,8 @@ _SCRATCH_MOUNTS = (
 """Folders of a container where charts mount an emptyDir because the rest of its file system is read-only."""
 _DATA_NAME = re.compile(r"data|storage|upload|db\b|^/(bitnami|srv|var/lib)/")
 _SCRATCH_NAME = re.compile(r"cache|sock|\b(te?mp|logs?|nginx|scratch)\b")
+_CACHING_IMAGE = re.compile(r"fluxcd/|\b(source|image-reflector)-controller\b")
+"""Flux's controllers call the folder of their downloads data. They fetch it all again when they start."""
 
 
 class _Named(msgspec.Struct, gc=False):
@@ -209,7 +211,8 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
         for volume in self.volumes or ():
             if volume.empty_dir is None or volume.empty_dir.medium:
                 continue
-            mounts = [m for c in self.containers or () for m in c.volume_mounts or () if m.name == volume.name]
+            writers = (c for c in self.containers or () if not _CACHING_IMAGE.search(c.image or ""))
+            mounts = [m for c in writers for m in c.volume_mounts or () if m.name == volume.name]
             lasting = [mount for mount in mounts if not _is_scratch(mount)]
             if (lasting or not mounts) if owner_kind == "StatefulSet" else any(map(_is_named_as_data, lasting)):
                 return volume.name or ""

@@ -12,6 +12,10 @@ from agent.core.disruption.holds import lasting_hold
 from agent.core.forecast.outlook import Outlook, outlook, unmovable_pods
 from agent.core.forecast.safe_places import Measured, why_unsafe
 from agent.core.forecast.stateful_sets import has_data_in_empty_dir
+from agent.core.scheduling.node_fit import fits
+from agent.core.scheduling.pods import is_reschedulable
+from agent.core.scheduling.taints import tolerates
+from agent.model import names
 from agent.model.actions import Launch
 from agent.model.kubernetes import Node, Taint
 from agent.model.names import NodeName
@@ -31,6 +35,10 @@ class Cause(StrEnum):
     DATA = "Data"
     PODS = "Pods"
     """One of its pods may not move, or would have no place."""
+    TRAFFIC = "Traffic"
+    """Requests arrive at its machine's own address."""
+    OPEN_CONTROL_PLANE = "OpenControlPlane"
+    """One of its applications could move to a control-plane node."""
     RISK = "Risk"
     """Memory would be short, or replicas would come together."""
     NO_SAVING = "NoSaving"
@@ -56,6 +64,9 @@ class Facts(msgspec.Struct, frozen=True):
     """The same for a new node of each class."""
     open_share: float = 1.0
     """The share of the time in which new nodes run."""
+    traffic: Mapping[str, str] = {}
+    """A clause for each node at whose own address requests arrive."""
+    may_use_control_plane: bool = False
 
     def cost_of(self, launches: Iterable[Launch]) -> int:
         """Return what these new nodes cost on average, with their disks and addresses."""
@@ -232,15 +243,38 @@ def why_no_candidate(cluster: ClusterState, node: Node, facts: Facts) -> Stay | 
         return Cause.PODS, hold.message
     if unmovable := unmovable_pods(cluster, cluster.pods_on.get(node.name, ())):
         return Cause.PODS, f"pod {unmovable[0].pod.key} {unmovable[0].why}"
+    if node.name in facts.traffic:
+        return Cause.TRAFFIC, facts.traffic[node.name]
+    if not facts.may_use_control_plane and (clause := _move_to_control_plane(cluster, node)):
+        return Cause.OPEN_CONTROL_PLANE, clause
     return None if facts.prices[node.name] else (Cause.UNKNOWN, "its price is not known")
 
 
+def open_control_planes(cluster: ClusterState) -> list[Node]:
+    """Return the control-plane nodes that take any pod."""
+    nodes = filter(cluster.is_control_plane, cluster.snapshot.nodes)
+    return [node for node in nodes if not node.unschedulable and tolerates((), node.taints)]
+
+
+def _move_to_control_plane(cluster: ClusterState, node: Node) -> str:
+    """Return a clause if kube-scheduler could put one of the node's applications beside etcd, else ""."""
+    for control_plane in cluster.once(open_control_planes):
+        for pod in filter(is_reschedulable, cluster.pods_on.get(node.name, ())):
+            is_meant_to = tolerates(pod.tolerations, (Taint(names.CONTROL_PLANE, "NoSchedule"),))
+            if not is_meant_to and fits(cluster, pod, control_plane):
+                return f"pod {pod.key} could move to the control-plane node {control_plane.name}, which has no taint"
+    return ""
+
+
 def _data_on(cluster: ClusterState, node: Node) -> str:
-    """Return a clause that names data which would end with the node, or "". Nobody has asked how to give that up."""
+    """Return a clause that names data which would end with the node, or "". Only a guess comes with its remedy."""
     for volume in cluster.local_volumes.get(node.name, ()):
         if not volume.is_disposable:
             return volume.where
     for pod in cluster.pods_on.get(node.name, ()):
         if has_data_in_empty_dir(pod, cluster.snapshot.workloads):
-            return f"pod {pod.key} keeps its data in an emptyDir"
+            return (
+                f"pod {pod.key} seems to keep data in the emptyDir {pod.empty_dir}; if that is only a cache, "
+                f'annotate its template {names.DISPOSABLE}: "true"'
+            )
     return ""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
 from agent.core.disruption.assumed_memory import ASSUMED_BYTES
-from agent.core.forecast.fixed_nodes import Facts, why_no_candidate
+from agent.core.forecast.fixed_nodes import Facts, open_control_planes, why_no_candidate
 from agent.core.forecast.safe_places import MIB, spread_workloads, zone_of
 from agent.core.forecast.stateful_sets import has_data_in_empty_dir, topmost_owner
 from agent.core.forecast.unrequested import above_request, without_memory_request
@@ -72,6 +72,18 @@ def with_graviton(edit: Edit) -> Edit:
         return _allowing(_with_siblings(edit.snapshot, pool, to_graviton=True), names.ARCH, ["arm64"])
 
     return _with_requirements(edit, widened)
+
+
+def with_moved_traffic(edit: Edit) -> Edit:
+    """Assume that the user has pointed whatever reaches a worker's own address at another machine."""
+    return replace(edit, facts=replace(edit.facts, traffic={})) if edit.facts.traffic else edit
+
+
+def with_control_plane(edit: Edit) -> Edit:
+    """Let applications move to the control-plane nodes that have no taint."""
+    if not open_control_planes(ClusterState.of(edit.snapshot)):
+        return edit
+    return replace(edit, facts=replace(edit.facts, may_use_control_plane=True))
 
 
 def with_spot(edit: Edit) -> Edit:
