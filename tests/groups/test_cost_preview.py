@@ -62,6 +62,15 @@ def unwrapped(done: Result) -> str:
     return done.stdout.replace("\n    ", " ")
 
 
+def first_step(folder: Path) -> Json:
+    return json.loads(cost(folder, "--region", REGION, "-o", "json").stdout)["fixedNodes"]
+
+
+def script_of(folder: Path, step: str) -> str:
+    """Return the script of a step as one line, without the signs of its comments."""
+    return " ".join(cost(folder, "--region", REGION, "--step", step).stdout.replace("#", "").split())
+
+
 def test_it_names_the_ways_in_that_end_at_a_machine(cluster: Cluster, tmp_path: Path) -> None:
     aws: Any = cluster.world.session
     ec2, elbv2, instance = aws.client("ec2"), aws.client("elbv2"), cluster.instances["a"]
@@ -75,17 +84,60 @@ def test_it_names_the_ways_in_that_end_at_a_machine(cluster: Cluster, tmp_path: 
     run_pod(cluster, "ingress-1", "a", ports=[{"containerPort": 443, "hostPort": 443}])
     run_pod(cluster, "api-1", "b")
 
-    said = unwrapped(cost(tmp_path, "--region", REGION))
+    assert first_step(tmp_path)["canGo"] == ["b"]
+    said = script_of(tmp_path, "addresses")
 
-    assert "Fixed nodes that can go: a, b" in said
+    assert said.endswith("joinery replace a b")
     for caution in (
         "a: pod default/ingress-1 answers at this machine's own address, on port 443",
         f"a: what arrives at its Elastic IP address {elastic['PublicIp']}",
         "a: it is in target group by-address, which has its targets by address",
         "a: it is in target group other-port on port 30080",
     ):
-        assert f"\n  {caution}" in said
-    assert "\n  b: " not in said
+        assert f" {caution}" in said
+    assert " b: " not in said
+
+
+def test_the_first_step_keeps_the_machine_with_an_elastic_ip_address(cluster: Cluster, tmp_path: Path) -> None:
+    ec2: Any = cluster.world.session.client("ec2")
+    elastic = ec2.allocate_address(Domain="vpc")
+    ec2.associate_address(InstanceId=cluster.instances["a"], AllocationId=elastic["AllocationId"])
+    run_pod(cluster, "web-1", "a")
+    run_pod(cluster, "api-1", "b")
+
+    found = first_step(tmp_path)
+
+    assert found["canGo"] == ["b"]
+    assert elastic["PublicIp"] in found["keptBy"]["a"]
+    assert re.search(r"addresses .* move that traffic first", cost(tmp_path, "--region", REGION).stdout)
+
+
+def test_the_first_step_moves_no_application_beside_etcd(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.CONTROL_PLANE: ""}}})
+    run_pod(cluster, "api-1", "b")
+
+    found = first_step(tmp_path)
+
+    assert found["canGo"] == []
+    assert "could move to the control-plane node a" in found["keptBy"]["b"]
+    assert script_of(tmp_path, "control-plane").endswith("joinery replace b")
+
+
+@pytest.mark.parametrize(("image", "is_data"), [("ghcr.io/fluxcd/source-controller:v1.4.1", False), ("wiki", True)])
+def test_a_known_cache_keeps_no_machine_and_a_guess_names_its_remedy(cluster, tmp_path, image, is_data):
+    mounts = [{"name": "data", "mountPath": "/data"}]
+    run_pod(cluster, "one-1", "a", volumes=[{"name": "data", "emptyDir": {}}], volumeMounts=mounts, image=image)
+    template = {"metadata": {"labels": {"app": "one"}}, "spec": {"containers": [{"name": "main", "image": image}]}}
+    wanted = {"replicas": 1, "selector": {"matchLabels": {"app": "one"}}, "template": template}
+    sets = paths.path_of("apps/v1", "replicasets", "default")
+    uid = json.loads(cluster.api.create(sets, {"metadata": {"name": "one"}, "spec": wanted}))["metadata"]["uid"]
+    owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "one", "uid": uid, "controller": True}
+    cluster.api.merge_patch(paths.pods("default", "one-1"), {"metadata": {"ownerReferences": [owner]}})
+
+    found = first_step(tmp_path)
+
+    assert ("a" not in found["canGo"]) == is_data
+    assert (names.DISPOSABLE in found["keptBy"].get("a", "")) == is_data
 
 
 def test_it_names_the_services_and_pods_that_depend_on_a_machines_address(cluster: Cluster, tmp_path: Path) -> None:
@@ -98,7 +150,9 @@ def test_it_names_the_services_and_pods_that_depend_on_a_machines_address(cluste
 
     said = unwrapped(cost(tmp_path, "--region", REGION))
 
-    assert f"\n  a: its address {address} is named by Service default/ingress and 1 more\n" in said
+    assert (
+        first_step(tmp_path)["keptBy"]["a"] == f"its address {address} is named by Service default/ingress and 1 more"
+    )
     assert "a proxy or DNS record may send requests there, for the node ports of Service default/web;" in said
 
 
