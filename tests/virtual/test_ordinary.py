@@ -103,7 +103,7 @@ def test_a_saving_does_not_squeeze_pods_that_request_no_memory():
     with site("t3") as cluster:
         cluster.install(App("peak", 1, 1000, 6000, service=None))
         cluster.run(5 * MINUTE)
-        apps = [*MONITORING[1:], *ARGO, *(App(f"operator-{number}") for number in range(7))]
+        apps = [*MONITORING[1:], *ARGO[1:], *(App(f"operator-{number}") for number in range(8))]
         cluster.install(*(replace(app, service=None) for app in apps))
         cluster.run(5 * MINUTE)
         cluster.scale("peak", 0)

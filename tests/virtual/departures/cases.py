@@ -76,8 +76,8 @@ class Case(NamedTuple):
 
     @property
     def keeps_only_replica(self) -> bool:
-        """Whether a saving would take a Service down, so that the node stays until a person allows that."""
-        return self.why == "underutilized" and self.pods == "one"
+        """Whether a saving would take a single replica down, so that the node stays until a person allows that."""
+        return self.why == "underutilized" and self.pods in {"one", "member"}
 
     @property
     def size(self) -> int:
