@@ -29,6 +29,9 @@ def now(fleet: f.Fleet, packing: Packing, *, is_brief: bool = False) -> str:
     ``is_brief``, it has only the first pools and no namespaces, which leaves the screen room for advice.
     """
     money = fleet.money
+    if not money.is_known:
+        unknown = f"The cost is not known, since no price was found for {count(money.unpriced_nodes, 'node')}."
+        return "\n".join([unknown, *_packing_lines(packing)]) + "\n"
     rows: list[Row] = [("POOL", "CAPACITY", "NODES", "COST")]
     shown = money.shares[:_BRIEF_POOLS] if is_brief and len(money.shares) > _BRIEF_POOLS + 1 else money.shares
     rows += [(s.node_pool or f.FIXED, s.capacity_type, str(s.nodes), rate(s.price_per_hour)) for s in shown]

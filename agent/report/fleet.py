@@ -248,6 +248,11 @@ class Money(_Part, frozen=True):
     """The hourly cost of each namespace's pods, highest first."""
 
     @property
+    def is_known(self) -> bool:
+        """Whether the sums say anything. They do not if all nodes that cost money lack a price."""
+        return bool(self.per_hour) or not self.unpriced_nodes
+
+    @property
     def idle_share(self) -> float:
         """The idle cost as a fraction of the total cost."""
         return self.idle_per_hour / self.per_hour if self.per_hour else 0.0

@@ -166,6 +166,8 @@ def _headline_lines(fleet: f.Fleet, screen: Screen) -> list[str]:
 
 def _cost_lines(money: f.Money) -> list[str]:
     """Return the status lines on the fleet's cost, with caveats for nodes whose price is unknown or estimated."""
+    if not money.is_known:
+        return [f"not known, since no price was found for {count(money.unpriced_nodes, 'node')}"]
     parts = [f"{usd(money.per_hour)}/h", f"{usd(money.per_month)}/month"]
     parts.append(f"{percent(money.idle_share)} idle")
     if money.spot_saves_per_hour:
