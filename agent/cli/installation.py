@@ -16,6 +16,7 @@ from agent.kube.errors import KubeError
 from agent.kube.kubeconfig import default_path
 from agent.kube.times import utc_now
 from agent.model.messages import Message, in_order, unmarked
+from agent.preflight.finding import Untried
 from agent.preflight.messages import send_test
 from agent.report.json_text import API_VERSION, pretty
 from agent.settings import Settings, SettingsError, left_empty, load
@@ -44,6 +45,9 @@ def check_installation(
     else:
         show(_messages(findings if verbose or only_test else _without_details(findings)))
         hidden = 0 if verbose or only_test else sum(f.level == "ok" for f in findings)
+        if not verbose and (untried := sorted({f.check for f in findings if isinstance(f, Untried)})):
+            advice = "to test that with one machine: `joinery try NODEPOOL`"
+            show([Message.of(f"not fully checked: {', '.join(untried)}", advice=advice, level="note")])
         click.echo(f"{len(findings)} checks, " + f"{hidden} ok (-v shows them), " * bool(hidden) + f"{failed} failed")
     if failed:
         raise click.exceptions.Exit(1)
@@ -67,7 +71,7 @@ def _without_details(findings: Iterable[preflight.Finding]) -> Iterator[prefligh
     for finding in findings:
         if finding.message.startswith(preflight.OTHER_CREDENTIALS):
             yield preflight.Finding(finding.check, finding.level, f"in order {preflight.OTHER_CREDENTIALS}")
-        elif finding.level != "ok":
+        elif finding.level != "ok" and not isinstance(finding, Untried):
             yield finding
 
 

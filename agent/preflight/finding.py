@@ -15,3 +15,7 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     level: Level
     message: str
     fix: str = ""
+
+
+class Untried(Finding, frozen=True, omit_defaults=True):
+    """An "unknown" that a sound installation has too, and that `joinery try` settles. Only `-v` prints it in full."""

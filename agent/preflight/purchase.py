@@ -30,7 +30,7 @@ from agent.model.ec2 import CapacityType, KubeletSettings, LaunchRequest, NodeCl
 from agent.model.kubernetes import NodePool
 from agent.model.messages import shell
 from agent.model.names import ClassName, InstanceTypeName
-from agent.preflight.finding import Finding, Level
+from agent.preflight.finding import Finding, Untried, Level
 from agent.preflight.site import Site
 from agent.preflight.statements import fix_for
 
@@ -164,7 +164,7 @@ def _dry_run_fleet(
     # A denial names an unknown template as *.
     if _NO_TEMPLATE in found.message or (not templates and "launch-template/*" in found.message):
         message = f"{name}: ec2:CreateFleet can only be tried in part before the first launch has made a template"
-        return Finding(CHECK, "unknown", message, "to launch one machine: `joinery try NODEPOOL`")
+        return Untried(CHECK, "unknown", message, "to launch one machine: `joinery try NODEPOOL`")
     return msgspec.structs.replace(found, message=f"{name}: {found.message}")
 
 

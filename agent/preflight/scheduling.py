@@ -1,6 +1,8 @@
 """Checks for scheduling surprises: undeclared taints, kube-scheduler's own configuration, and misplaced annotations."""
 
+import re
 from collections.abc import Iterator
+from typing import Final
 
 from agent.core.forecast.unrequested import request_no_memory, without_memory_request
 from agent.core.provisioning.runaway import recurring_taints
@@ -14,6 +16,11 @@ from agent.model.messages import shell
 from agent.model.reasons import count
 from agent.preflight.finding import Finding
 from agent.preflight.site import Site
+
+_NETWORK_POD: Final = re.compile(
+    r"(calico-system|calico-apiserver|tigera-operator)/|kube-system/(calico|cilium|hubble)-"
+)
+"""Matches the keys of the small pods that Calico and Cilium install without requests. Users did not write those."""
 
 
 def check_taints(site: Site) -> Iterator[Finding]:
@@ -64,7 +71,7 @@ def _is_configured(pod: dict[str, object]) -> bool:
 def check_requests(site: Site) -> Iterator[Finding]:
     """Warn about pods that request no memory and may run on Joinery's nodes, which are sized by requests."""
     pods = (pod.model for pod in site.pods if any(site.may_run_on(pod, name) for name in site.specs))
-    if unsized := [pod.key for pod in without_memory_request(pods)]:
+    if unsized := [pod.key for pod in without_memory_request(pods) if not _NETWORK_POD.match(pod.key)]:
         message = f"{request_no_memory(unsized)}, so their nodes may be far too small"
         yield Finding(
             "requests", "warn", message, "give them resources.requests.memory; to see how much: `kubectl top pods -A`"

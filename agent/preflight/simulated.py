@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from agent.aws.errors import AwsError, Denied, Invalid, mapped
-from agent.preflight.finding import Finding
+from agent.preflight.finding import Finding, Untried
 from agent.preflight.site import Site
 from agent.preflight.statements import SIMULATE, allowing, statements_for
 
@@ -82,7 +82,7 @@ def _check_parameter_access(site: Site, check: str, who: str, asked: tuple[str, 
     except AwsError as error:
         if isinstance(error, Denied) and error.denial is not None:
             fix = f"to check it, use credentials that may call {SIMULATE}; the daemon does not need that"
-            return Finding(check, "unknown", f"{who}: could not be checked", fix)
+            return Untried(check, "unknown", f"{who}: could not be checked", fix)
         return Finding(check, "unknown", f"{who}: could not be checked: {error}")
     if refused:
         fix = f"add to {role}: {_statements_to_add(site, action, refused)}"
