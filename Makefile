@@ -105,9 +105,9 @@ nodes: $(STAMP)  ## Start a kubeadm cluster with real containers and Joinery, un
 test-nodes: $(STAMP)  ## Play the README's way on such a cluster (about five minutes)
 	$(NODES) $(PYTEST) -s tests/real/nodes/test_isolation.py tests/real/nodes/test_readme.py
 
-STORIES ?= moves deploys spot trouble maintenance data upgrade
+STORIES ?= moves deploys spot trouble maintenance data recovery upgrade
 test-nodes-long: $(STAMP)  ## Count failed requests there during moves, deploys, spot notices, upgrades and reboots (two hours; STORIES=moves: only those)
-	$(NODES) --upgrade $(PYTEST) -s -v $(STORIES:%=tests/real/nodes/test_%.py)
+	$(NODES) --upgrade --flannel $(PYTEST) -s -v $(STORIES:%=tests/real/nodes/test_%.py)
 
 test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's tools
 	$(PYTEST) tests/real/system_tools
