@@ -30,7 +30,7 @@ from agent.model.ec2 import CapacityType, KubeletSettings, LaunchRequest, NodeCl
 from agent.model.kubernetes import NodePool
 from agent.model.messages import shell
 from agent.model.names import ClassName, InstanceTypeName
-from agent.preflight.finding import Finding, Untried, Level
+from agent.preflight.finding import Finding, Level, Untried
 from agent.preflight.site import Site
 from agent.preflight.statements import fix_for
 
