@@ -11,13 +11,14 @@ from agent.aws.errors import AwsError
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.options import settings_option
+from agent.cli.printing import terminal_width
 from agent.cli.reaching import PLACE, SshAddressType, SshOptions, ssh_options
 from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.kube.kinds import items
-from agent.model.messages import shell
-from agent.report.joining import JoinProgress, read, redacted
+from agent.model.messages import shell, wrapped
+from agent.report.joining import read, redacted
 from agent.settings import SettingsError, load
 from agent.ssh.connection import Address, Machine
 from agent.ssh.errors import SshError
@@ -65,8 +66,10 @@ def logs(
             uid = wire.uid(api.get(paths.namespaces("kube-system")))
         ec2 = Ec2(aws_session(loaded), loaded.cluster_name, uid)
         progress = read(ec2.console_output(instance))
-    click.echo(f"{instance}: {progress.sentence}")
-    _print_log_lines(progress)
+    width = terminal_width()
+    click.echo("\n".join(wrapped(f"{instance}: {progress.sentence}", width, later="  ")))
+    if progress.lines:
+        click.echo("\n".join(["", *progress.excerpt(width)]))
 
 
 def _print_machine_logs(machine: Machine) -> None:
@@ -78,13 +81,6 @@ def _print_machine_logs(machine: Machine) -> None:
     for name, done in fetched.items():
         click.echo(f"\n== {name}")
         click.echo(redacted(done.output).rstrip() or "(nothing)")
-
-
-def _print_log_lines(progress: JoinProgress) -> None:
-    if progress.lines:
-        click.echo()
-    for line in progress.lines:
-        click.echo(f"  {line}")
 
 
 def _instance_id_of(api: KubeApi, name: str) -> str:

@@ -24,6 +24,7 @@ from agent.aws.errors import AwsError
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.options import settings_option
+from agent.cli.printing import terminal_width
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle.node_pools import protection
 from agent.kube import paths
@@ -34,7 +35,7 @@ from agent.kube.times import utc_now
 from agent.model.actions import Launch
 from agent.model.durations import readable_duration
 from agent.model.kubernetes import NodePool
-from agent.model.messages import shell
+from agent.model.messages import Message, shell, wrapped
 from agent.model.plan import Snapshot
 from agent.model.reasons import duration, system_reason
 from agent.report import joining, leading, saved
@@ -199,8 +200,8 @@ def _timeouts(settings: Settings, given: Mapping[str, int]) -> tuple[dict[str, i
 
 def _announce(launch: Launch, longest: timedelta) -> None:
     """Print which machine the trial would buy, how long the trial can take at most, and the most it can cost."""
-    click.echo(
-        f"The cheapest machine of NodePool {launch.draft.pool} is {_describe_offering(launch)}.\n"
+    _print_wrapped(f"The cheapest machine of NodePool {launch.draft.pool} is {_describe_offering(launch)}.")
+    _print_wrapped(
         f"A trial takes a few minutes, and at most {duration(longest.total_seconds())}: "
         f"{_format_cost(launch, longest.total_seconds())}, without its disk and traffic."
     )
@@ -251,7 +252,7 @@ def _run(
         _print_outcome(outcomes[-1])
     if failures := {outcome.step: outcome.failure for outcome in outcomes if outcome.failure is not None}:
         _print_failures(failures, seen.console)
-        _print_line(
+        _print_wrapped(
             _write_bug_report(bug_report(snapshot, pool, outcomes, seen), f"joinery-try-{launch.draft.name}.json")
         )
     elif not is_interrupted:
@@ -269,13 +270,15 @@ def _print_failures(failures: Mapping[str, Failure], console: str) -> None:
 
     If there were console lines, each step's cause is printed again with its advice.
     """
-    if lines := joining.read(console).lines[-CONSOLE_LINES:]:
-        _print_line("\nThe end of the machine's console:")
-    for line in lines:
-        _print_line(f"  {''.join(filter(str.isprintable, click.unstyle(line)))}")
+    width = _width()
+    if lines := joining.read(console).excerpt(width, CONSOLE_LINES):
+        _print_line("\n".join(["", "From the machine's console:", *lines]))
     for step, failure in failures.items():
-        cause = f"Step {step} has failed: {failure.cause.rstrip('.')}.\n" if lines else ""
-        _print_line(f"\n{cause}What to do: {failure.advice}")
+        _print_line("")
+        if lines:
+            _print_wrapped(f"Step {step} has failed: {failure.cause.rstrip('.')}.")
+        _print_line("\n".join(Message.of("", title="What to do:", advice=failure.advice).lines(width, "")))
+    _print_line("")
 
 
 def _write_bug_report(report: bytes, name: str) -> str:
@@ -297,7 +300,7 @@ def _write_bug_report(report: bytes, name: str) -> str:
 def _print_cost(launch: Launch, given: GivenBack) -> None:
     if given.billed_seconds:
         seconds = given.billed_seconds
-        _print_line(
+        _print_wrapped(
             f"It cost about {_format_cost(launch, seconds)}: {duration(seconds)} of {_describe_offering(launch)}."
         )
 
@@ -313,7 +316,21 @@ def _format_cost(launch: Launch, seconds: float) -> str:
 def _print_outcome(outcome: Outcome) -> None:
     mark = click.style("ok  ", fg="green") if outcome.failure is None else click.style("fail", fg="red")
     seconds = "-" if outcome.seconds is None else f"{outcome.seconds:.0f} s"
-    _print_line(f"{mark}  {outcome.step:10}  {seconds:>5}  {outcome.sentence}")
+    _print_wrapped(outcome.sentence, f"{mark}  {outcome.step:10}  {seconds:>5}  ")
+
+
+def _print_wrapped(text: str, columns: str = "") -> None:
+    """Print the text to the right of ``columns``, wrapped to the terminal."""
+    indent = " " * len(click.unstyle(columns))
+    _print_line(columns + "\n".join(wrapped(text, _width(), indent, indent)).removeprefix(indent))
+
+
+def _width() -> int | None:
+    """Return the terminal's width; None for a pipe, or for a terminal that has closed."""
+    try:
+        return terminal_width()
+    except OSError:
+        return None
 
 
 def _print_line(line: str) -> None:

@@ -169,7 +169,7 @@ class Trial:
         if time.monotonic() - self._ec2_looked_at >= EC2_LOOK_SECONDS:
             self._read_ec2()
         if unled:
-            return Failure(unled, f"`journalctl -u joinery` shows why; {leading.START}")
+            return Failure(unled, f"to see why: `journalctl -u joinery`; {leading.START}")
         self._led_at = time.monotonic()
         return None
 
@@ -348,8 +348,12 @@ class Trial:
         """Return the cleanup result for an instance that may still be running. It has advice on terminating it."""
         instance = self.seen.instance
         what = f"instance {instance}" if instance else f"an instance named {self._draft.name}"
-        how = f"`aws ec2 terminate-instances --instance-ids {shell(instance)}`" if instance else "in EC2's console"
-        advice = f"see that it ends. A running daemon keeps trying, and `joinery nodes` lists it until then; or {how}"
+        how = (
+            f"by hand: `aws ec2 terminate-instances --instance-ids {shell(instance)}`"
+            if instance
+            else "in EC2's console"
+        )
+        advice = f"see that it ends. A running daemon keeps trying, and lists it until then: `joinery nodes`; or end it {how}"
         sentence = f"{what} may still be running: {why}"
         return GivenBack(sentence, Failure(sentence, advice))
 

@@ -22,7 +22,8 @@ _AFTER_PACKAGES: Final = frozenset({"certificate", "token", "user-script", "join
 _AFTER_THE_PULL: Final = frozenset({"CreateContainerConfigError", "CreateContainerError", "RunContainerError"})
 """Reasons for which a container waits although its image is there."""
 
-_CHECK: Final = "run `joinery check`, which names missing rights and quotas"
+_CHECK: Final = "look for missing rights and full quotas: `joinery check`"
+_JOURNAL: Final = "to see what the daemon did: `journalctl -u joinery`"
 _INTERNET: Final = (
     "check that the subnet reaches the package sources, by a NAT gateway or a public address, or set packageMirror or "
     "httpsProxy in the settings"
@@ -46,7 +47,7 @@ _ADVICE_BY_PHASE: Final = {
     "disks": "check instanceStorePolicy of the EC2NodeClass",
     "token": (
         "check that the nodes' role may read the token (docs/security.md, The node) and the subnet reaches SSM; "
-        "`joinery token verify` shows whether one is published"
+        "to see whether one is published: `joinery token verify`"
     ),
     "certificate": f"{_JOIN}; nodes must also reach SSM",
     "user-script": "mend spec.userData of the EC2NodeClass; the console above has the end of its output",
@@ -211,7 +212,7 @@ def failure(step: str, seen: Seen) -> Failure:
     if seen.claim_gone:
         noticed = seen.claim is not None and seen.claim.interruption is not None
         cause = "EC2 has given notice that it takes the instance back" if noticed else "the NodeClaim was deleted"
-        return Failure(cause, "try again; `journalctl -u joinery` shows what the daemon did")
+        return Failure(cause, f"try again; {_JOURNAL}")
     if step == "ready":
         return _not_ready(seen)
     if seen.pod_gone:
@@ -230,7 +231,7 @@ def _daemonset_not_ready(seen: Seen) -> Failure:
     more = f", like {count(len(others), 'other')}" * bool(others)
     namespace, _, own = name.partition("/")
     advice = (
-        "run `joinery check`, which compares the class with your workers; "
+        "compare the class with your workers: `joinery check`; look at the DaemonSet: "
         f"`kubectl describe ds -n {shell(namespace)} {shell(own)}`"
     )
     return Failure(f"DaemonSet {name} is not ready on the node{more}: {why}", advice)
@@ -255,9 +256,7 @@ def _not_pulled(seen: Seen) -> Failure:
     image = (seen.targets or Targets()).image
     advice = "check that nodes reach its registry, or name another image with --pull"
     if is_ecr_image(image):
-        advice = (
-            "check spec.ecrCredentialProvider and the rights of the nodes' role; `joinery check` names what is missing"
-        )
+        advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; to see what is missing: `joinery check`"
     return Failure(f"the node has not pulled {image}: {_kubelets_words(seen.pull_pod) or 'it takes long'}", advice)
 
 
@@ -279,9 +278,9 @@ def _not_launched(seen: Seen) -> Failure:
     event = seen.warning("NodeClaim")
     if not event:
         what = "the NodeClaim was deleted before it had an instance" if seen.claim_gone else "nothing was launched"
-        return Failure(what, f"`journalctl -u joinery` shows what the daemon did; {_CHECK}")
+        return Failure(what, f"{_JOURNAL}; {_CHECK}")
     if any(code in event["message"] for code in QUOTAS):
-        advice = "request a higher quota in Service Quotas, or end other instances; `joinery check` shows the quotas"
+        advice = "request a higher quota in Service Quotas, or end other instances; to see the quotas: `joinery check`"
         return Failure(f"the account's quota has no room for the machine: {event['message']}", advice)
     if event.get("reason") == "InsufficientCapacityError":
         advice = f"try again, which takes the next cheapest machine; if that goes on, {_CHECK}"
@@ -310,17 +309,30 @@ def _not_joined(seen: Seen) -> Failure:
         return Failure(f"{machine} has joined, but is not registered: {refusal}", _CHECK)
     if _SIGNATURE.search(progress.sentence):
         return Failure(f"{machine} has not joined: {progress.sentence}", _SIGNATURE_ADVICE)
-    if progress.phase:
+    # Types without a live console, such as t2, show nothing or an old part until minutes after their end.
+    is_late = not progress.shut_down and not progress.failed and bool(seen.instance_end or not progress.lines)
+    if progress.phase and not is_late:
         return Failure(f"{machine} has not joined: {progress.sentence}", _ADVICE_BY_PHASE.get(progress.phase, _IMAGE))
+    if failure := _not_booted(seen):
+        return failure
+    if seen.console_error:
+        return Failure(f"{machine} has not joined; its console cannot be read: {seen.console_error}", _CHECK)
+    if is_late:
+        shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
+        advice = f"wait a few minutes for EC2 to post the console, then read it: `joinery logs {shell(seen.instance)}`"
+        return Failure(f"{machine} has not joined; EC2 shows {shown}", advice)
+    return Failure(f"{machine} has not joined: {progress.sentence}", f"{_IMAGE}, and that the image runs userData")
+
+
+def _not_booted(seen: Seen) -> Failure | None:
+    """Return the failure for an instance that EC2 has not started, or None if it has."""
     if "Client.InternalError" in seen.instance_end or "KMS" in seen.instance_end:
         advice = "if its disks are encrypted with a key of yours, see docs/security.md, Encrypted disks"
         return Failure(f"instance {seen.instance} {seen.instance_end}", advice)
     if seen.instance_pending:
         advice = "try again, or give it longer with --timeout boot=10m"
-        return Failure(f"EC2 has not started {machine} yet; it is still pending", advice)
-    if seen.console_error:
-        return Failure(f"{machine} has not joined; its console cannot be read: {seen.console_error}", _CHECK)
-    return Failure(f"{machine} has not joined: {progress.sentence}", f"{_IMAGE}, and that the image runs userData")
+        return Failure(f"EC2 has not started instance {seen.instance} yet; it is still pending", advice)
+    return None
 
 
 def _not_ready(seen: Seen) -> Failure:
@@ -328,13 +340,13 @@ def _not_ready(seen: Seen) -> Failure:
     assert seen.claim is not None
     conditions = seen.node.get("status", {}).get("conditions") or ()
     ready: Manifest = next((c for c in conditions if c["type"] == "Ready"), {})
-    pods = f"`kubectl get daemonsets -A` shows them; they must tolerate the node's taints: {_taints(seen)}"
+    pods = f"it must tolerate the node's taints: {_taints(seen)}; to find it: `kubectl get daemonsets -A`"
     if ready.get("status") != "True":
         cause = f"the node is not Ready: {ready.get('message') or 'its kubelet has not reported'}"
-        return Failure(cause, f"check the DaemonSet of the pod network ({pods})")
+        return Failure(cause, f"check the DaemonSet of the pod network; {pods}")
     own = {taint.key for taint in seen.claim.taints}
     if left := [taint["key"] for taint in seen.node["spec"].get("taints") or () if taint["key"] not in own]:
-        return Failure(f"the node still has the taint {left[0]}", f"check the DaemonSet that removes it ({pods})")
+        return Failure(f"the node still has the taint {left[0]}", f"check the DaemonSet that removes it; {pods}")
     if _lacks_address(seen):
         cause = "the node has no address, so kubectl logs and exec cannot reach its pods"
         return Failure(cause, "see that --node-ip in the image and in spec.userData is the machine's own")

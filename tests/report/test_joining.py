@@ -53,3 +53,43 @@ def test_a_token_is_never_shown() -> None:
     told = read(BOOTED + f"joinery: phase=user-script\n+ kubeadm join --token {TOKEN}\n")
     assert TOKEN not in "\n".join(told.lines)
     assert "--token [token]" in told.lines[-1]
+
+
+CAUSE = "joinery: log: E: Package 'nfs-client' has no installation candidate"
+FAILED = "joinery: phase=failed at=user-script status=100 reason=the script has failed"
+SCRIPT = f"{BOOTED}joinery: phase=user-script\n{CAUSE}\n"
+UNITS = "         Stopping a.service...\r\n[\x1b[0;32m  OK  \x1b[0m] Stopped \x1b[0;1;39ma.service\x1b[0m.\r\n" * 75
+SHUTDOWNS = {
+    "whole": f"{UNITS}[   70.1] systemd-shutdown[1]: Powering off.\r\n[   70.2] kvm: exiting\r\n",
+    "quiet": f"{UNITS}[   70.3] reboot: Power down\r\n",
+    "under way": f"[  OK  ] Stopped target Multi-User System.\r\n{UNITS}",
+}
+
+
+@pytest.mark.parametrize("after", [*SHUTDOWNS.values(), "a host key\n" * 150], ids=[*SHUTDOWNS, "other"])
+def test_the_excerpt_ends_at_the_failure(after: str) -> None:
+    assert read(f"{SCRIPT}{FAILED}\n{after}").lines[-2:] == (CAUSE, FAILED)
+
+
+@pytest.mark.parametrize("shutdown", SHUTDOWNS)
+def test_without_a_failure_the_excerpt_ends_before_the_shutdown(shutdown: str) -> None:
+    told = read(SCRIPT + SHUTDOWNS[shutdown])
+    assert told.lines[-1] == CAUSE
+    assert told.sentence.startswith("it shut down in phase user-script")
+
+
+def test_last_words_amid_the_shutdown_are_kept() -> None:
+    told = read(f"{UNITS}setup.sh: no space left\n{SHUTDOWNS['whole']}")
+    assert told.lines == ("setup.sh: no space left",)
+    assert "still booting" not in told.sentence
+
+
+@pytest.mark.parametrize("before", ["", f"{SHUTDOWNS['whole']}Linux version 6.8\n"], ids=["first boot", "second"])
+def test_units_that_stop_on_a_running_machine_are_no_shutdown(before: str) -> None:
+    told = read(SCRIPT + before + UNITS)
+    assert (told.shut_down, told.lines[-1]) == (False, "[  OK  ] Stopped a.service.")
+
+
+@pytest.mark.parametrize("line", [f"\x1b[1m{TOKEN}", f"{TOKEN}\x1b[0mand"])
+def test_a_token_in_colour_is_not_shown(line: str) -> None:
+    assert read(line).lines[0].startswith("[token]")

@@ -86,3 +86,19 @@ def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nod
         explained = explain_pool(seen, decide(seen), PoolName("workers"))
         assert explained is not None
         assert pool_text(explained).count(explained.allowed[0][2]) == times
+
+
+@pytest.mark.parametrize(
+    ("console", "end"),
+    [("", "is stopping"), ("", ""), ("Linux version 6.8", "is stopped"), ("joinery: phase=system", "is terminated")],
+)
+def test_try_points_to_logs_while_the_console_is_late(console: str, end: str) -> None:
+    seen = steps.Seen(LAUNCHED, console=console, instance_end=end)
+    advice = steps.failure("boot", seen).advice
+    assert advice.endswith(f"`joinery logs {seen.instance}`")
+    assert "amiFamily" not in advice
+
+
+@pytest.mark.parametrize(("console", "end"), [("login:", ""), ("login:\nreboot: Power down", "is stopped")])
+def test_try_suspects_the_image_if_the_whole_console_lacks_the_script(console: str, end: str) -> None:
+    assert "amiFamily" in steps.failure("boot", steps.Seen(LAUNCHED, console=console, instance_end=end)).advice
