@@ -72,7 +72,7 @@ class Throttled(AwsError):
 
 
 class Denied(AwsError):
-    """Credentials or permissions are missing: a person must act."""
+    """Credentials or permissions are missing, or AWS restricts the account: a person must act."""
 
 
 class NoCredentials(Denied):
@@ -102,7 +102,7 @@ class TokenSpent(Invalid):
 _CAPACITY = (
     "InsufficientInstanceCapacity InsufficientCapacity InsufficientHostCapacity InsufficientReservedInstanceCapacity "
     "MaxSpotInstanceCountExceeded VcpuLimitExceeded InstanceLimitExceeded UnfulfillableCapacity Unsupported "
-    "InsufficientFreeAddressesInSubnet MaxFleetCountExceeded ReservationCapacityExceeded SpotMaxPriceTooLow "
+    "InsufficientFreeAddressesInSubnet ReservationCapacityExceeded SpotMaxPriceTooLow "
     "InsufficientVolumeCapacity VolumeLimitExceeded AuthFailure.ServiceLinkedRoleCreationNotPermitted FreePlan "
     "PlacementGroupFull InvalidPlacementGroup.InUse"
 )
@@ -118,7 +118,8 @@ _RETRYABLE = (
 )
 _DENIED = (
     "UnauthorizedOperation AccessDenied AccessDeniedException AuthFailure Blocked OptInRequired "
-    "InvalidSecurity OperationNotPermitted NotAuthorized KMSAccessDeniedException"
+    "InvalidSecurity OperationNotPermitted NotAuthorized KMSAccessDeniedException "
+    "MaxFleetCountExceeded MaxSpotFleetRequestCountExceeded"
 )
 _CREDENTIALS = (
     "ExpiredToken ExpiredTokenException InvalidClientTokenId InvalidAccessKeyId UnrecognizedClientException "
@@ -184,14 +185,23 @@ _SPREAD_GROUP_FULL: Final = re.compile(r"limit of instances in this spread place
 GROUP_ELSEWHERE: Final = "InvalidPlacementGroup.InUse"
 """A cluster placement group has its instances in another zone."""
 
+_NO_FLEETS: Final = "AWS restricts this account's use of fleets; ask AWS Support to lift the restriction"
+RESTRICTIONS: Final = {
+    "Blocked": "AWS restricts this account; ask AWS Support to lift the restriction",
+    "MaxFleetCountExceeded": _NO_FLEETS,
+    "MaxSpotFleetRequestCountExceeded": _NO_FLEETS,
+    "PendingVerification": "AWS restricts this account while verifying it; after a few hours, ask AWS Support",
+}
+"""The advice for each code by which AWS restricts a whole account. No other offering or policy helps."""
+
 _ADVICE: Final[dict[str, str]] = {
+    **RESTRICTIONS,
     FREE_PLAN: "allow m7i-flex.large or c7i-flex.large in the NodePool, or upgrade the account to the Paid plan",
     "MaxSpotInstanceCountExceeded": "request a higher quota for spot vCPUs in Service Quotas, or allow on-demand",
     "VcpuLimitExceeded": "request a higher quota for on-demand vCPUs in Service Quotas",
     SUBNET_FULL: "free some addresses in the subnet, or add a subnet to subnetSelectorTerms",
     SPOT_ROLE_MISSING: "create it once: `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`",
     "AuthFailure": "check this machine's clock and credentials, and that the image is shared with the account",
-    "PendingVerification": "AWS is still verifying the account, which usually takes a few hours",
     "OptInRequired": "enable the region in the account, or accept the terms of the image",
     "RequestExpired": "check this machine's clock",
     "RequestTimeTooSkewed": "check this machine's clock",
@@ -208,7 +218,10 @@ _ADVICE: Final[dict[str, str]] = {
     "IdempotentParameterMismatch": "the next attempt uses a new token",
     "IdempotentInstanceTerminated": "the next attempt uses a new token",
 }
-_POLICY_ADVICE: Final = "allow it in the policy of the daemon's role"
+POLICY_ADVICE: Final = (
+    "allow it in the policy of the daemon's role; for a script that grants Joinery's rights: "
+    "`joinery import node --iam shell >iam.sh`"
+)
 _BY_POLICY: Final = frozenset({"UnauthorizedOperation", "AccessDenied", "AccessDeniedException", "NotAuthorized"})
 """Codes for a denial by an IAM policy. For other denials, AWS's own message explains the cause."""
 _ACTION = re.compile(r"not authorized to perform:?\s+([a-z0-9-]+:\w+)(?:\s+on resource:?\s+(\S+))?", re.IGNORECASE)
@@ -248,7 +261,7 @@ def from_code(code: str, message: str, operation: str, http_status: int = 0) -> 
     if code in _BY_POLICY or (kind is Denied and _ACTION.search(text)):
         denial = _parse_denial(text, operation)
         text = _describe_denial(denial, text)
-        advice = denial.cure or _POLICY_ADVICE
+        advice = denial.cure or POLICY_ADVICE
     elif kind is NoCredentials and not advice:
         advice = "check the credentials that Joinery finds (`aws sts get-caller-identity`)"
     text = text[:_MAX_MESSAGE_LENGTH]

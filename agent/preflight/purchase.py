@@ -8,7 +8,17 @@ import msgspec
 
 from agent.aws.catalog import Catalog, describe_catalog, on_free_plan
 from agent.aws.classes import ResolvedClass
-from agent.aws.errors import FREE_PLAN, AwsError, CapacityUnavailable, Denied, Invalid, Retryable, Throttled, mapped
+from agent.aws.errors import (
+    FREE_PLAN,
+    RESTRICTIONS,
+    AwsError,
+    CapacityUnavailable,
+    Denied,
+    Invalid,
+    Retryable,
+    Throttled,
+    mapped,
+)
 from agent.aws.fleet import fleet_request
 from agent.aws.offline import types_of_class
 from agent.aws.shipped import price_table
@@ -75,22 +85,27 @@ def dry_run_finding(site: Site, action: str, ask: Callable[[], object]) -> Findi
     try:
         with mapped(action):
             ask()
-    except Denied as error:
+    except AwsError as error:
+        return _answer_finding(site, action, error)
+    return Finding(CHECK, "unknown", f"{action}: EC2 ignored DryRun")
+
+
+def _answer_finding(site: Site, action: str, error: AwsError) -> Finding:
+    """Return the finding for EC2's answer to a dry run, which is an error even if the call would succeed."""
+    if error.code == _WOULD_HAVE:
+        return Finding(CHECK, "ok", f"{action} is allowed")
+    if error.code == FREE_PLAN or error.code in RESTRICTIONS:
+        return Finding(CHECK, "fail", f"{action} would be refused: {error}")
+    if isinstance(error, Denied):
         if not site.is_daemon:
             return Finding(CHECK, "unknown", f"with your credentials, not the daemon's: {action} is not allowed")
         return Finding(CHECK, "fail", str(error), fix_for(error, site))
-    except CapacityUnavailable as error:
-        if error.code == FREE_PLAN:
-            return Finding(CHECK, "fail", f"{action} would be refused: {error}")
+    if isinstance(error, CapacityUnavailable):
         return Finding(CHECK, "ok", f"{action} is allowed (EC2 adds: {error})")
-    except (Retryable, Throttled) as error:
+    if isinstance(error, Retryable | Throttled):
         return Finding(CHECK, "unknown", f"could not be tried: {error}", "run the check again")
-    except AwsError as error:
-        if error.code == _WOULD_HAVE:
-            return Finding(CHECK, "ok", f"{action} is allowed")
-        level: Level = "fail" if isinstance(error, Invalid) else "warn"
-        return Finding(CHECK, level, f"{action} would be refused: {error}", "check the class that it names")
-    return Finding(CHECK, "unknown", f"{action}: EC2 ignored DryRun")
+    level: Level = "fail" if isinstance(error, Invalid) else "warn"
+    return Finding(CHECK, level, f"{action} would be refused: {error}", "check the class that it names")
 
 
 def _pool_candidates(site: Site, pool: NodePool, node_class: NodeClass, catalog: Catalog) -> Candidates:
@@ -141,7 +156,8 @@ def _dry_run_launch(
     ec2 = site.session.once()
     found = dry_run_finding(site, "ec2:RunInstances", lambda: ec2.run_instances(**request))
     what = f"{bought.capacity_type} {offering.instance_type} in {offering.zone}"
-    yield msgspec.structs.replace(found, message=f"{name}: {found.message} ({what})")
+    answer, separator, advice = found.message.partition("; ")
+    yield msgspec.structs.replace(found, message=f"{name}: {answer} ({what}){separator}{advice}")
     yield _dry_run_fleet(site, name, bought.capacity_type, offering, [*tags, *own])
     yield from _kms_key_findings(name, spec)
 

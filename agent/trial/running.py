@@ -348,12 +348,9 @@ class Trial:
         """Return the cleanup result for an instance that may still be running. It has advice on terminating it."""
         instance = self.seen.instance
         what = f"instance {instance}" if instance else f"an instance named {self._draft.name}"
-        how = (
-            f"by hand: `aws ec2 terminate-instances --instance-ids {shell(instance)}`"
-            if instance
-            else "in EC2's console"
-        )
-        advice = f"see that it ends. A running daemon keeps trying, and lists it until then: `joinery nodes`; or end it {how}"
+        command = f"`aws ec2 terminate-instances --instance-ids {shell(instance)}`"
+        how = f"yourself: {command}" if instance else "in EC2's console"
+        advice = f"see that it ends. A running daemon keeps trying, and lists it: `joinery nodes`; or end it {how}"
         sentence = f"{what} may still be running: {why}"
         return GivenBack(sentence, Failure(sentence, advice))
 

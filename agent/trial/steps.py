@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.errors import QUOTAS
+from agent.aws.errors import POLICY_ADVICE, QUOTAS, RESTRICTIONS
 from agent.kube.kinds import Manifest
 from agent.model.kubernetes import NodeClaim
 from agent.model.messages import shell
@@ -256,7 +256,7 @@ def _not_pulled(seen: Seen) -> Failure:
     image = (seen.targets or Targets()).image
     advice = "check that nodes reach its registry, or name another image with --pull"
     if is_ecr_image(image):
-        advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; to see what is missing: `joinery check`"
+        advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; see: `joinery check`"
     return Failure(f"the node has not pulled {image}: {_kubelets_words(seen.pull_pod) or 'it takes long'}", advice)
 
 
@@ -279,6 +279,9 @@ def _not_launched(seen: Seen) -> Failure:
     if not event:
         what = "the NodeClaim was deleted before it had an instance" if seen.claim_gone else "nothing was launched"
         return Failure(what, f"{_JOURNAL}; {_CHECK}")
+    for advice in (*RESTRICTIONS.values(), POLICY_ADVICE):
+        if advice in event["message"]:
+            return Failure(f"EC2 has refused the launch: {event['message'].replace(f'; {advice}', '')}", advice)
     if any(code in event["message"] for code in QUOTAS):
         advice = "request a higher quota in Service Quotas, or end other instances; to see the quotas: `joinery check`"
         return Failure(f"the account's quota has no room for the machine: {event['message']}", advice)

@@ -30,7 +30,6 @@ CAPACITY = [
     "UnfulfillableCapacity",
     "Unsupported",
     "InsufficientFreeAddressesInSubnet",
-    "MaxFleetCountExceeded",
     "ReservationCapacityExceeded",
     "AuthFailure.ServiceLinkedRoleCreationNotPermitted",
 ]
@@ -99,7 +98,8 @@ def test_a_denial_names_the_action_that_is_missing_and_hides_the_encoded_blob() 
     assert isinstance(error, errors.Denied)
     assert str(error) == (
         "ec2:CreateFleet: not allowed: iam:PassRole on arn:aws:iam::1:role/node (UnauthorizedOperation); "
-        "allow it in the policy of the daemon's role"
+        "allow it in the policy of the daemon's role; for a script that grants Joinery's rights: "
+        "`joinery import node --iam shell >iam.sh`"
     )
 
 
@@ -118,6 +118,7 @@ def test_protection_against_termination_is_not_taken_for_a_missing_right() -> No
         ("AuthFailure", "AWS was not able to validate the provided access credentials"),
         ("AuthFailure", "Not authorized for images: [ami-1]"),
         ("Blocked", "Your account is currently blocked"),
+        ("MaxFleetCountExceeded", "No more fleets for this account"),
     ],
 )
 def test_a_refusal_that_no_policy_decides_keeps_the_words_of_aws(code: str, message: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 
 from agent.model import names
 from agent.model.constraints import Requirement
@@ -121,3 +122,11 @@ def test_a_class_is_told_with_what_its_terms_found(site: Site) -> None:
     [described] = launching.check_node_classes(site)
     free = sum(subnet.free_addresses for _, resolved in site.resolved for subnet in resolved.subnets)
     assert described.message.startswith(f"default: 2 subnets with {free} free addresses, 1 security group, images ami-")
+
+
+@pytest.mark.parametrize("code", ["MaxFleetCountExceeded", "Blocked", "PendingVerification"])
+def test_a_restriction_of_the_account_fails_and_names_aws_support(site: Site, world: World, code: str) -> None:
+    world.server.fault("CreateFleet", code=code, status=400)
+    [failed] = [f for f in tried(site, world)[0] if f.level == "fail"]
+    assert "AWS restricts this account" in failed.message
+    assert "ask AWS Support" in failed.message

@@ -125,3 +125,19 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
     assert "systemctl start joinery. Nothing was bought" in again.said
     sandbox.start_daemon()
     assert_nothing_is_left(sandbox)
+
+
+@pytest.mark.parametrize(
+    ("code", "remedy"),
+    [
+        ("MaxFleetCountExceeded", "Ask AWS Support"),
+        ("PendingVerification", "ask AWS Support"),
+        ("UnauthorizedOperation", "\n      joinery import node --iam shell >iam.sh\n"),
+    ],
+)
+def test_a_refusal_that_no_other_machine_avoids_gets_its_remedy(
+    sandbox: Sandbox, tmp_path: Path, code: str, remedy: str
+) -> None:
+    sandbox.ec2.fault("CreateFleet", code=code, status=400, times=-1)
+    said = trying(sandbox, tmp_path, POOL, "--yes", "--timeout", "request=5s").fails_at("request")
+    assert remedy in said.partition("What to do:")[2]

@@ -254,7 +254,7 @@ class Refusals(msgspec.Struct, dict=True):
             )
             retry = f'raise "{name}" in the AWS console, under Service Quotas, Amazon EC2'
         elif last := next((error for error in reversed(errors) if error.message), None):
-            brief = f"NodePool {pool.name}: EC2 refuses its launches ({last.message})"
+            brief = f"NodePool {pool.name}: EC2 refuses its launches: {last.message}"
             retry = f"the next attempt is after {last.until:%H:%M:%S} UTC"
         return Reason("InsufficientCapacity", f"{brief}; {retry}", brief=brief)
 

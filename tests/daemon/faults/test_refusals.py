@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from agent.report.fleet import needs_attention
 from tests.daemon.faults.playing import BOTH, Wire, cluster, ours, running, settled
 from tests.virtual import cloud, world
 from tests.virtual.line import Call, Mishap
@@ -66,7 +67,7 @@ def test_throttling_within_an_answer_is_tried_again_after_seconds() -> None:
 
 def test_a_refusal_of_the_whole_call_for_want_of_capacity_is_not_asked_for_at_once_again() -> None:
     def refused(call: Call) -> Mishap | None:
-        return Mishap("refuse", "MaxFleetCountExceeded") if call.action == "CreateFleet" else None
+        return Mishap("refuse", "InsufficientInstanceCapacity") if call.action == "CreateFleet" else None
 
     wire = Wire()
     with cluster(wire) as land:
@@ -86,4 +87,20 @@ def test_what_a_class_names_and_ec2_no_longer_has_is_not_asked_for_without_end(c
         assert 1 < wire.calls["CreateFleet"] <= 8
         land.cloud.capacity.clear()
         land.run(240)
+        assert running(land) == 1
+
+
+@pytest.mark.parametrize("code", ["MaxFleetCountExceeded", "Blocked", "PendingVerification"])
+def test_status_names_a_restriction_of_the_account_and_nodes_come_once_it_is_lifted(code: str) -> None:
+    wire = Wire()
+    with cluster(wire, idle_seconds=10.0) as land:
+        wire.fault = lambda call: Mishap("refuse", code) if call.action == "CreateFleet" else None
+        land.land.deploy("scan", 1)
+        land.run(170)
+        said = " ".join(trouble.message for trouble in needs_attention(land.processes[-1].status()))
+        assert "AWS restricts this account" in said
+        assert "ask AWS Support" in said
+        assert "no capacity" not in said
+        wire.fault = lambda _: None
+        land.run(300)
         assert running(land) == 1
