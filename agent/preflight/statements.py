@@ -85,5 +85,4 @@ def _as_list(value: Any) -> list[str]:  # noqa: ANN401 - a policy has one text o
 
 
 def _to_json(statements: Sequence[dict[str, Any]]) -> str:
-    """Return the statements in backticks, so that a message shows them unwrapped on a line of their own."""
-    return f"`{msgspec.json.encode(statements).decode()}`"
+    return msgspec.json.encode(statements).decode()
