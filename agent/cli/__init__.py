@@ -53,7 +53,7 @@ SECTIONS: Final = {
     "Intervene": {
         "resume": (
             "pause",
-            "End `joinery pause`, pauses after launches that failed, and the protected mode of the named pools.",
+            "End `joinery pause`, and every wait or refusal that follows from failed nodes or pods.",
         ),
         "adopt": ("orphans", "Keep Joinery's instances that have lost their NodeClaims."),
         "sweep": ("orphans", "List Joinery's instances that have lost their NodeClaims, or terminate them."),

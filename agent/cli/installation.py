@@ -1,7 +1,8 @@
 """`joinery check` without files: checks the installation and prints what it finds, failures first."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 
 import click
 import msgspec
@@ -37,20 +38,26 @@ def check_installation(
         session.close()
     except (SettingsError, KubeError, AwsError) as error:
         raise click.ClickException(str(error)) from error
-    failed = sum(f.level == "fail" for f in findings)
     if output == "json":
         listed = [msgspec.structs.replace(finding, fix=unmarked(finding.fix)) for finding in findings]
         body = {"apiVersion": API_VERSION, "kind": "Check", "findings": listed}
         click.echo(pretty(body).decode())
     else:
-        show(_messages(findings if verbose or only_test else _without_details(findings)))
-        hidden = 0 if verbose or only_test else sum(f.level == "ok" for f in findings)
-        if not verbose and (untried := sorted({f.check for f in findings if isinstance(f, Untried)})):
-            advice = "to test that with one machine: `joinery try NODEPOOL`"
-            show([Message.of(f"not fully checked: {', '.join(untried)}", advice=advice, level="note")])
-        click.echo(f"{len(findings)} checks, " + f"{hidden} ok (-v shows them), " * bool(hidden) + f"{failed} failed")
-    if failed:
+        show_findings(findings, verbose=verbose or only_test)
+    if any(finding.level == "fail" for finding in findings):
         raise click.exceptions.Exit(1)
+
+
+def show_findings(findings: Sequence[preflight.Finding], *, verbose: bool) -> None:
+    """Print the findings and their count. Without ``verbose``, only those that need attention are printed in full."""
+    show(_messages(findings if verbose else _without_details(findings)))
+    untried = sorted({finding.check for finding in findings if isinstance(finding, Untried)})
+    if untried and not verbose:
+        advice = "to test that with one machine: `joinery try NODEPOOL`"
+        show([Message.of(f"not fully checked: {', '.join(untried)}", advice=advice, level="note")])
+    levels = Counter(finding.level for finding in findings)
+    hidden = f"{levels['ok']} ok (-v shows them), " if levels["ok"] and not verbose else ""
+    click.echo(f"{len(findings)} checks, {hidden}{levels['fail']} failed")
 
 
 def _run_checks(

@@ -210,7 +210,7 @@ def _read_catalogue(file: str) -> Offered:
 
 @click.group(name="catalog", cls=Group)
 def catalog() -> None:
-    """Save instance types for `joinery plan --catalog`."""
+    """Save instance types for `joinery plan --catalog FILE`."""
 
 
 @catalog.command(name="save")

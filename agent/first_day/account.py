@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 from agent.aws.errors import AwsError, Gone, mapped
 from agent.aws.session import AwsSession
 from agent.first_day.errors import TrialError, describe
+from agent.model.messages import shell
 from agent.preflight import quotas
 
 VCPUS: Final = 6
@@ -80,8 +81,8 @@ def _check_quota(session: AwsSession) -> str:
     if quota - used < VCPUS:
         raise TrialError(
             f"the account's quota is {description}. Ask for more in the Service Quotas console, or run: "
-            f"aws service-quotas request-service-quota-increase --region {session.region} --service-code ec2 "
-            f"--quota-code {code} --desired-value {max(32, used + VCPUS)}"
+            f"`aws service-quotas request-service-quota-increase --region {shell(session.region)} "
+            f"--service-code ec2 --quota-code {shell(code)} --desired-value {shell(str(max(32, used + VCPUS)))}`"
         )
     return description
 

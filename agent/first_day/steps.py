@@ -90,11 +90,11 @@ class Steps:
     def _check(self) -> str:
         # Without the administrator's kubeconfig, it checks the daemon's own credential.
         _show("env -u KUBECONFIG joinery check")
-        return "joinery check finds no failure"
+        return "`joinery check` finds no failure"
 
     def _try_a_node(self) -> str:
         _show(f"joinery try {POOL} --yes")
-        return "joinery try has bought a node, tested it and given it back"
+        return "`joinery try` has bought a node, tested it and given it back"
 
     def _rotate_token(self) -> str:
         before = self._ssm.get(self._token_parameter)

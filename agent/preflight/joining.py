@@ -169,9 +169,8 @@ def check_published_token(site: Site) -> Iterator[Finding]:
         f"{state.published.id} in {policy.parameter}, accepted by the API server, valid for another {minutes} min"
     )
     if reader.due(state):
-        fix = "start the daemon, or run: `joinery token rotate`; if that is denied: " + statements_for(
-            "ssm:PutParameter", site
-        )
+        statements = statements_for("ssm:PutParameter", site)
+        fix = f"start the daemon, or run: `joinery token rotate`; if that is denied: `{statements}`"
         yield Finding("token", "warn", f"{sentence}; it should have been replaced by now", fix)
     else:
         yield Finding("token", "ok", sentence)

@@ -101,14 +101,16 @@ def check_baking_rights(site: Site) -> Iterator[Finding]:
     except NoCredentials:
         raise
     except Denied as error:
-        fix = f"add to this machine's role: {baking_statements(site)}"
+        fix = f"add to this machine's role: `{baking_statements(site)}`"
         yield Finding("baking", "warn", f"no image is baked, so nodes start more slowly: {error}", fix)
         return
     conditions = [(m.meta.name, c) for m in site.classes for c in m.conditions if c.type == BAKED]
     failing = [(name, condition) for name, condition in conditions if condition.reason in WARNINGS]
     for name, condition in failing:
         is_denied = condition.reason == "NotAllowed"
-        fix = f"add to this machine's role: {baking_statements(site)}" if is_denied else f"`joinery bake {shell(name)}`"
+        fix = (
+            f"add to this machine's role: `{baking_statements(site)}`" if is_denied else f"`joinery bake {shell(name)}`"
+        )
         yield Finding("baking", "warn", f"EC2NodeClass {name}: {condition.message}", fix)
     if not failing:
         baked = sum(condition.status == "True" for _, condition in conditions)

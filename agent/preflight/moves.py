@@ -89,7 +89,7 @@ def check_target_groups(site: Site) -> Iterator[Finding]:
             except NoCredentials:
                 raise
             except Denied as error:
-                faults = [(f"cannot be read: {error}", f"add to this machine's role: {allowing(READS, ['*'])}")]
+                faults = [(f"cannot be read: {error}", f"add to this machine's role: `{allowing(READS, ['*'])}`")]
             yield from (Finding(GROUPS, "fail", f"{about} {fault}", fix) for fault, fix in faults)
             if not faults:
                 yield _rights(site, arn, about)
@@ -171,6 +171,6 @@ def _rights(site: Site, arn: str, about: str) -> Finding:
     except AwsError as error:
         return Finding(GROUPS, "unknown", f"{about} suits its nodes; the right to register them is not known: {error}")
     if refused:
-        fix = f"add it to target_group_arns in Terraform, or add to this machine's role: {allowing(WRITES, [arn])}"
+        fix = f"add it to target_group_arns in Terraform, or add to this machine's role: `{allowing(WRITES, [arn])}`"
         return Finding(GROUPS, "fail", f"{about}: {refused[0]} is not allowed", fix)
     return Finding(GROUPS, "ok", f"{about} takes its nodes")

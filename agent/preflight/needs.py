@@ -122,7 +122,7 @@ def _right_to_pull(site: Site, role: str, whose: str) -> Finding:
     found = next(filter(None, map(_ECR_IMAGE.match, images)), None)
     account, region, name = found.groups() if found else (site.account, site.settings.region, "any")
     repository = f"arn:{site.partition}:ecr:{region}:{account}:repository/{name}"
-    fix = f"add to {role} (in Terraform, pull_from_ecr): {allowing(_PULLING, ['*'])}"
+    fix = f"add to {role} (in Terraform, pull_from_ecr): `{allowing(_PULLING, ['*'])}`"
     try:
         refused = [
             a for a in _PULLING if not simulated.is_allowed(site, role, a, "*" if a == _PULLING[0] else repository)

@@ -71,7 +71,7 @@ def _right_to_turn_it_off(site: Site, check: str, turning: list[str]) -> Finding
         )
     if is_allowed:
         return Finding(check, "ok", f"the daemon may turn the source/destination check off for {classes(turning)}")
-    fix = f"add to this machine's role: {statements_for(_MODIFY, site)}"
+    fix = f"add to this machine's role: `{statements_for(_MODIFY, site)}`"
     return Finding(check, "fail", f"{needs}, and {_MODIFY} is not allowed", fix)
 
 

@@ -33,7 +33,7 @@ def check_interruptions(site: Site) -> Iterator[Finding]:
         try:
             ask(site.session, site.clock())
         except Denied as error:
-            fix = f"add to this machine's role: {allowing(error.operation, ['*'])}"
+            fix = f"add to this machine's role: `{allowing(error.operation, ['*'])}`"
             yield Finding(CHECK, "warn", str(error), fix)
 
 

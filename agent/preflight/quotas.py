@@ -43,7 +43,7 @@ def check_quotas(site: Site) -> Iterator[Finding]:
         try:
             quota = vcpus(site.session, code)
         except (Denied, Gone) as error:
-            fix = f"to check it, allow {statements_for(QUOTA, site)}"
+            fix = f"to check it, allow `{statements_for(QUOTA, site)}`"
             yield Finding("quota", "unknown", f"vCPUs of {capacity_type} instances: {error}", fix)
             continue
         yield compare_quota(capacity_type, quota, pools, used[capacity_type])

@@ -85,7 +85,7 @@ def _check_parameter_access(site: Site, check: str, who: str, asked: tuple[str, 
             return Untried(check, "unknown", f"{who}: could not be checked", fix)
         return Finding(check, "unknown", f"{who}: could not be checked: {error}")
     if refused:
-        fix = f"add to {role}: {_statements_to_add(site, action, refused)}"
+        fix = f"add to {role}: `{_statements_to_add(site, action, refused)}`"
         return Finding(check, "fail", f"{who}: {action} is not allowed on {' and '.join(refused)}", fix)
     return Finding(check, "ok", f"{who}: {action} is allowed on {' and '.join(parameters)}")
 

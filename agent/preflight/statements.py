@@ -34,7 +34,7 @@ def fix_for(error: Denied, site: Site) -> str:
         return denial.cure
     if not site.is_daemon:
         return "your own credentials lack that, which says nothing of the daemon's"
-    return f"add to this machine's role: {statements_for(denial.action, site, denial.resource)}"
+    return f"add to this machine's role: `{statements_for(denial.action, site, denial.resource)}`"
 
 
 def statements_for(action: str, site: Site, resource: str = "") -> str:

@@ -239,7 +239,7 @@ def _condition_time(claim: NodeClaim, condition: str) -> datetime | None:
 def _orphaned_instance(machine: Machine, prices: Prices, *, held: bool) -> f.FleetNode:
     """Return the status of an instance without a NodeClaim. ``held`` means that its termination awaits approval."""
     price = _price(prices, machine.instance_type, machine.zone)
-    ends = "joinery sweep --yes terminates it" if held else "otherwise it is terminated soon"
+    ends = "`joinery sweep --yes` terminates it" if held else "otherwise it is terminated soon"
     return f.FleetNode(
         name=machine.id,
         phase="Orphaned",

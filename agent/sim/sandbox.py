@@ -217,7 +217,7 @@ class Sandbox:
             check=False,
         )
         if done.returncode != 0:
-            raise SandboxFailed(f"joinery {' '.join(arguments)}: {done.stderr.strip()}")
+            raise SandboxFailed(f"the command joinery {' '.join(arguments)} failed: {done.stderr.strip()}")
         return done.stdout
 
     def check(self) -> None:

@@ -20,7 +20,7 @@ def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path)
     plan = told(Faults(tmp_path / "faults"), contradictory())
     (fault,) = plan.faults
     (notice,) = (n for n in plan.notices if n.reason.code == "PlanFault")
-    assert notice.reason.message.endswith(f"joinery plan --snapshot {fault.file}")
+    assert notice.reason.message.endswith(f"`joinery plan --snapshot {fault.file}`")
     again = CliRunner().invoke(root, ["plan", "--snapshot", fault.file])
     assert "do not fit" in again.output
 

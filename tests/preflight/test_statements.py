@@ -133,13 +133,13 @@ def denied(message: str, operation: str = "ec2:RunInstances") -> Denied:
 def test_a_denial_that_names_a_resource_gets_the_statement_for_it_alone(site: Site) -> None:
     where = f"arn:aws:ec2:{REGION}:{ACCOUNT}:subnet/subnet-1"
     message = f"User: x is not authorized to perform: ec2:RunInstances on resource: {where} because no policy allows it"
-    [statement] = json.loads(fix_for(denied(message), site).partition(": ")[2])
+    [statement] = json.loads(fix_for(denied(message), site).split("`")[1])
     assert (statement["Sid"], statement["Action"]) == ("LaunchInto", "ec2:RunInstances")
 
 
 def test_a_denial_of_another_action_gets_that_one_s_statement(site: Site) -> None:
     message = f"You are not authorized to perform: iam:PassRole on resource: {NODE_ROLE}"
-    [statement] = json.loads(fix_for(denied(message), site).partition(": ")[2])
+    [statement] = json.loads(fix_for(denied(message), site).split("`")[1])
     assert (statement["Action"], statement["Resource"]) == ("iam:PassRole", NODE_ROLE)
 
 

@@ -200,7 +200,7 @@ def test_a_single_replica_with_data_in_an_empty_dir_is_neither_moved_nor_restart
     team.run("api", "c")
     report = team.report(price=4 * MEDIUM)
 
-    assert report.advice.first.found.kept["a"][1] == "pod shop/db-0 keeps its data in an emptyDir"
+    assert report.advice.first.found.kept["a"][1].startswith("pod shop/db-0 seems to keep data in the emptyDir data;")
     assert report.advice.first.found.nodes == ("b", "c")
     assert workloads_in_empty_dir(team.pods, team.workloads) == {"Deployment": ["shop/db"]}
     containers = dict.fromkeys(team.workloads, FirstContainer("main"))

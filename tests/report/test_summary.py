@@ -85,6 +85,9 @@ def test_a_type_that_no_class_offers_has_its_price_from_the_list_or_counts_as_un
     nodes = (node(fixed, taints=()), node(machine(9), meta=meta("strange"), provider_id=None, taints=()))
     seen, plan, without = drawn(snapshot(nodes=nodes, machines=(fixed,), instance_types={}))
     assert (without.money.per_hour, without.money.unpriced_nodes) == (0, 2)
+    said = status_text.status(without, Screen())
+    assert "not known, since no price was found for 2 nodes" in said
+    assert "/month" not in said
     table = PriceTable(
         "ap-northeast-2", "2026-11", "a list", exact=True, on_demand={InstanceTypeName("t3.large"): 10**8}
     )
@@ -155,7 +158,7 @@ def test_an_instance_without_a_claim_is_a_row_because_it_costs_money() -> None:
     _, _, fleet = drawn(snapshot(machines=(machine(5),)))
     [orphan] = fleet.nodes
     assert (orphan.phase, orphan.price_per_hour) == ("Orphaned", 0.104)
-    assert "joinery adopt keeps it" in orphan.reason
+    assert "`joinery adopt` keeps it" in orphan.reason
     assert fleet.money.per_hour == pytest.approx(0.104)
 
 

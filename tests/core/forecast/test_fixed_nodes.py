@@ -73,13 +73,19 @@ def test_while_ec2_cannot_be_read_it_cannot_tell() -> None:
     assert result.kept["dear"][1].startswith("EC2 cannot be read")
 
 
-def test_a_machine_with_data_stays_and_nobody_is_told_to_delete_it() -> None:
+def test_a_machine_with_data_stays_and_only_a_guess_names_a_way_to_give_it_up() -> None:
     pods = (pod("queue-0", node="queue", owner_kind="StatefulSet", empty_dir="data"), pod("db", node="db"))
     facts = Facts({"queue": LARGE, "db": LARGE}, data={"db": "its disk /dev/sdf outlives the instance"})
     result = replaceable(snapshot(nodes=(fixed("queue"), fixed("db")), pods=pods), facts)
     assert result.kept == {
         "db": (Cause.DATA, "its disk /dev/sdf outlives the instance"),
-        "queue": (Cause.DATA, "pod default/queue-0 keeps its data in an emptyDir"),
+        "queue": (
+            Cause.DATA,
+            (
+                "pod default/queue-0 seems to keep data in the emptyDir data; if that is only a cache, "
+                'annotate its template joinery.sh/disposable: "true"'
+            ),
+        ),
     }
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from agent.cli.installation import show_findings
 from agent.join.facts import address_in_hosts_file
 from agent.kube import paths
 from agent.model import names
@@ -15,7 +16,7 @@ from agent.preflight import Finding, run_checks
 from agent.preflight.joining import _hosts_file_findings
 from agent.preflight.memory_limits import check_memory_limits
 from agent.preflight.scheduling import check_requests
-from agent.preflight.simulated import check_node_roles
+from agent.preflight.simulated import check_node_roles, check_token_rights
 from agent.preflight.site import Site
 from agent.preflight.zone_labels import check_zone_labels
 from tests.preflight.needs.making import Cluster, Running, made
@@ -117,6 +118,28 @@ def test_pods_without_requests_are_named(cluster: Cluster) -> None:
     cluster.run(Running(pod="argocd"))
     [finding] = check_requests(cluster.site())
     assert "kube-system/argocd" in finding.message
+
+
+def test_the_pod_networks_own_pods_need_no_requests(cluster: Cluster) -> None:
+    before = list(check_requests(cluster.site()))
+    for name in ("calico-kube-controllers-5d6c-x7k2p", "cilium-operator-7f9b-q4w8n"):
+        cluster.run(Running(pod=name))
+    assert list(check_requests(cluster.site())) == before
+
+
+def test_rights_that_the_daemon_may_not_ask_about_are_one_note(cluster: Cluster, capsys) -> None:
+    denial = "User: arn:aws:sts::123456789012:assumed-role/control/i-1 is not authorized to perform: "
+    action = "SimulatePrincipalPolicy"
+    cluster.world.server.fault(action, code="AccessDenied", message=f"{denial}iam:{action}", status=403, times=-1)
+    findings = [*check_node_roles(cluster.site()), *check_token_rights(cluster.site())]
+
+    show_findings(findings, verbose=False)
+    said = capsys.readouterr().out
+    assert said.startswith("note: not fully checked: node-role, token-rights\n")
+    assert "unknown" not in said
+
+    show_findings(findings, verbose=True)
+    assert capsys.readouterr().out.count("unknown: ") == 2
 
 
 def test_with_other_credentials_it_judges_the_daemons_rights_or_says_unknown(cluster: Cluster) -> None:
