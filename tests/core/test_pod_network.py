@@ -100,3 +100,12 @@ def test_a_pod_that_needs_a_daemonsets_pod_beside_it_gets_a_node_where_that_will
 def test_such_a_pod_is_not_planned_for_an_old_node_that_lacks_that_pod():
     assert decide(world(own(1), pods=(relay(),), daemonsets=network())).launches
     assert not decide(world(own(1, agent()), pods=(relay(),), daemonsets=network())).launches
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_a_drain_does_not_count_on_an_old_node_whose_network_has_failed(works):
+    old = own(1, small("db-0", owner_kind="StatefulSet"), agent(1, ready=True))
+    deleted = replace(old.claim.meta, deleted_at=NOW, finalizers=(names.TERMINATION_FINALIZER,))
+    other = own(2, agent(2, ready=works), small("web"))
+    plan = decide(world(old._replace(claim=replace(old.claim, meta=deleted)), other, daemonsets=network()))
+    assert len(plan.launches) == (0 if works else 1)

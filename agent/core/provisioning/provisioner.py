@@ -30,7 +30,7 @@ from agent.core.scheduling.daemon_affinity import with_daemon_affinity
 from agent.core.scheduling.input import SchedulingInput, SchedulingResult
 from agent.core.scheduling.offerings import overrides, with_full_zones
 from agent.core.scheduling.pods import displaced, is_expendable, pending
-from agent.core.scheduling.taints import awaits_agent, is_passing
+from agent.core.scheduling.taints import awaits_agent, is_new, is_passing
 from agent.core.scheduling.volume_limits import VolumeLimits
 from agent.core.scheduling.volumes import ANYWHERE, Storage
 from agent.model import names
@@ -71,14 +71,18 @@ def _provision(cluster: ClusterState) -> Provisioned:
     # Who wants room: pending pods, pods of nodes that go, and the placeholders of ProvisioningRequests and headroom.
     requests = active_requests(cluster)
     booked = (pod for request in requests for pod in request.placeholders)
-    pods = [*pending(cluster.snapshot), *displaced(cluster), *booked, *headroom(cluster)]
+    moving = list(displaced(cluster))
+    pods = [*pending(cluster.snapshot), *moving, *booked, *headroom(cluster)]
     taint_notices, taint_counts = undeclared_taints(cluster, pods)
     pool_notices = (*taint_notices, *failed_joins.notices(cluster), *unforeseen.notices(cluster))
     if not pods and all(pool.replicas is None for pool in cluster.snapshot.pools):
         return Provisioned((), SchedulingResult(next_at=next_change(cluster)), pool_notices)
     inputs = scheduling_input(cluster, pods, launch=may_launch(cluster.snapshot))
     # Pods that need a node anyway wait for one whose agents are starting. Only running pods are not moved there.
-    inputs = replace(inputs, closed=_unreachable_nodes(cluster.snapshot))
+    closed = _unreachable_nodes(cluster.snapshot)
+    if moving:  # otherwise each restart of a network's pod would buy the node's headroom again
+        closed |= _nodes_that_lost_their_network(cluster)
+    inputs = replace(inputs, closed=closed)
 
     # What is settled first: room on ready nodes for the requests that need it, the nodes of static pools, and the
     # room that expendable pods use.
@@ -203,6 +207,12 @@ def scheduling_input(
         obstacles=obstacles | blocked_pods(cluster, wanted, retried) | _expendable_refusals(snapshot, wanted),
     )
     return with_bookings(cluster, inputs)
+
+
+def _nodes_that_lost_their_network(cluster: ClusterState) -> set[str]:
+    """Return the nodes without a pod network, except new ones, which are waited for."""
+    broken, snapshot = cluster.once(nodes_with_broken_network), cluster.snapshot
+    return {node.name for node in snapshot.nodes if node.name in broken and not is_new(node, snapshot.now)}
 
 
 def _unreachable_nodes(snapshot: Snapshot) -> frozenset[str]:
