@@ -30,7 +30,9 @@ def nodes_for_jobs(planning: Planning) -> set[ClaimName]:
         pool = candidate.pool.name
         if pool not in is_shared:
             is_shared[pool] = _suits_an_only_replica(cluster, candidate)
-        if is_shared[pool] and not any(_could_run(cluster, pod, candidate) for pod in placeless):
+        if not is_shared[pool] or _lacks_a_daemon(cluster, candidate):
+            continue
+        if not any(_could_run(cluster, pod, candidate) for pod in placeless):
             found.add(candidate.claim.name)
     return found
 
@@ -55,6 +57,14 @@ def _suits_an_only_replica(cluster: ClusterState, candidate: Candidate) -> bool:
         if is_only_replica(cluster, pod) and suits(cluster, pod, candidate.node, candidate.claim.taints):
             return True
     return False
+
+
+def _lacks_a_daemon(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether a DaemonSet should have a pod on the node and has none. The taint could keep that pod out."""
+    node = candidate.node
+    present = {pod.owner_uid for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
+    absent = (daemonset for daemonset in cluster.snapshot.daemonsets if daemonset.meta.uid not in present)
+    return any(suits(cluster, daemonset.template, node, candidate.claim.taints) for daemonset in absent)
 
 
 def _pods_without_place(planning: Planning) -> list[Pod]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import SetFinishing
-from agent.model.kubernetes import Taint, Workload
+from agent.model.kubernetes import DaemonSet, Taint, Workload
 from agent.model.plan import Approvals
 from tests.build import NOW, meta, pod
 from tests.core.rules_disruption_helpers import ANY, OLD, going, own, running, small, world
@@ -51,6 +51,7 @@ OPENED_FOR = {
         "pods": (new("cache-0", owner_uid="cache"),),
         "workloads": {"cache": Workload(meta("cache", created_at=OLD), "StatefulSet", ())},
     },
+    "a new DaemonSet": {"daemonsets": (DaemonSet(meta("logs", uid="logs"), new("logs")),)},
     "a pause": {"approvals": Approvals(paused=True)},
 }
 
