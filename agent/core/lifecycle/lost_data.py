@@ -46,8 +46,8 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
         sentence = (
             f"pod {pod.key} runs on node {pod.node_name}, but its earlier hostPath files are on node {name}; to bring "
             "it back, give its template the nodeSelector "
-            f"{names.HOSTNAME}={home.meta.labels.get(names.HOSTNAME, name)}; if it does not need those files, end "
-            "this warning: `joinery resume`"
+            f"{names.HOSTNAME}={home.meta.labels.get(names.HOSTNAME, name)}; if those files are only a cache, "
+            f'annotate the template {names.DISPOSABLE}: "true"; if the move is intended: `joinery resume`'
         )
         owner = top_owner(cluster.snapshot, pod)
         yield Notice(owner.kind, owner.name, Reason("DataLeftBehind", sentence), owner.namespace, owner.uid)
