@@ -524,6 +524,8 @@ class Workload(LabelSelection, frozen=True, gc=False, omit_defaults=True):
     """Whether a ResourceQuota has refused a ReplicaSet's last pod."""
     claims: tuple[str, ...] = ()
     """The PersistentVolumeClaims that its pod template names."""
+    requests: Resources = ZERO
+    """What a pod would request. It is read only for a Deployment or StatefulSet that is scaled to zero."""
 
 
 class Namespace(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -1,17 +1,19 @@
 """Keeps savings from filling the room beside a local volume whose pod is away. That pod can return to no other node.
 
 No saving plans with such room. But kube-scheduler may still choose it, so while the volume's workload is known to be
-scaled to zero, no saving moves a pod that would fit there. Other claims may be abandoned, and must not stop savings.
+scaled to zero, no saving moves pods that could leave too little of it. Other claims may be abandoned, and must not stop
+savings.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from agent.core.cluster import ClusterState
-from agent.core.scheduling.node_fit import fits
+from agent.core.scheduling.node_fit import fits, room_of
 from agent.core.scheduling.pods import is_active
 from agent.model.kubernetes import Node, Pod, Workload
+from agent.model.resources import Resources
 
 
 class UnusedClaim(NamedTuple):
@@ -35,10 +37,31 @@ def unused_claims(cluster: ClusterState) -> list[UnusedClaim]:
     return unused
 
 
-def claims_of_stopped_workloads(cluster: ClusterState) -> list[UnusedClaim]:
-    """Return the unused claims whose Deployment or StatefulSet is scaled to zero."""
-    stopped = cluster.snapshot.stopped_workloads
-    return [claim for claim in cluster.once(unused_claims) if any(_uses(workload, claim.key) for workload in stopped)]
+def claims_at_risk(cluster: ClusterState, pods: Sequence[Pod]) -> list[UnusedClaim]:
+    """Return a claim for each node to which its stopped workloads could not return if these pods moved there."""
+    at_risk = list[UnusedClaim]()
+    for claim, spare in cluster.once(_spare_room):
+        arriving = Resources.total(pod.requests for pod in pods if fits(cluster, pod, claim.node))
+        if not arriving.fits_in(spare):
+            at_risk.append(claim)
+    return at_risk
+
+
+def _spare_room(cluster: ClusterState) -> list[tuple[UnusedClaim, Resources]]:
+    """Return, for each node with claims of stopped workloads, one such claim and the room that those do not need."""
+    claim_on = dict[str, UnusedClaim]()
+    requests_on = dict[str, dict[str, Resources]]()
+    for claim in cluster.once(unused_claims):
+        for workload in cluster.snapshot.stopped_workloads:
+            if _uses(workload, claim.key):
+                claim_on[claim.node.name] = claim
+                requests_on.setdefault(claim.node.name, {})[workload.meta.uid] = workload.requests
+    spare = list[tuple[UnusedClaim, Resources]]()
+    for node, claim in claim_on.items():
+        needed, room = Resources.total(requests_on[node].values()), room_of(cluster, claim.node)
+        if needed.fits_in(room):  # otherwise the room is taken already, and no hold would bring it back
+            spare.append((claim, room - needed))
+    return spare
 
 
 def _uses(workload: Workload, claim_key: str) -> bool:

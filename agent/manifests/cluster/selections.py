@@ -11,8 +11,10 @@ from agent.manifests import CLUSTER, Document
 from agent.manifests.cluster.filled import encoded, inside_namespace
 from agent.manifests.text import TextError
 from agent.model.kubernetes import LabelSelection, Meta, Service, Workload
+from agent.model.resources import ZERO, Resources
 from agent.wire.objects import LabelSelector, Texts, WireFault, WireMeta
 from agent.wire.reading import reader
+from agent.wire.requests import Container, pod_requests
 from agent.wire.stores import store_port
 
 SELECTING: Final = (
@@ -23,6 +25,7 @@ SELECTING: Final = (
     ("apps/v1", "Deployment", "deployments"),
 )
 """API version, kind and plural of the objects whose selectors count."""
+_HTTP_PORT: Final = 80
 _WEBHOOK_PORT: Final = 443
 _METRICS_PORT: Final = re.compile(r"\b(metrics|servicemonitor)\b")
 
@@ -64,7 +67,9 @@ class _Volume(msgspec.Struct, gc=False, rename="camel"):
     persistent_volume_claim: _ClaimSource | None = None
 
 
-class _PodSpec(msgspec.Struct, gc=False):
+class _PodSpec(msgspec.Struct, gc=False, rename="camel"):
+    containers: tuple[Container, ...] | None = None
+    init_containers: tuple[Container, ...] | None = None
     volumes: tuple[_Volume, ...] | None = None
 
 
@@ -74,6 +79,10 @@ class _Template(msgspec.Struct, gc=False):
     def claims(self) -> tuple[str, ...]:
         sources = (volume.persistent_volume_claim for volume in (self.spec or _PodSpec()).volumes or ())
         return tuple(source.claim_name for source in sources if source is not None and source.claim_name)
+
+    def requests(self) -> Resources:
+        spec = self.spec or _PodSpec()
+        return pod_requests(spec.init_containers or (), spec.containers or (), None, None)
 
 
 class _AppsSpec(msgspec.Struct, gc=False, rename="camel"):
@@ -140,7 +149,8 @@ def _is_named_for_metrics(name: str, ports: tuple[_Port, ...]) -> bool:
     """Return whether all ports of a Service are named for metrics, or the Service is, as those of Kubebuilder are."""
     if name.endswith(("-controller-manager-metrics-service", "kube-state-metrics")):
         return True
-    return bool(ports) and all(_METRICS_PORT.search(port.name or "") for port in ports)
+    # Loki's gateway calls its only port http-metrics, but takes all logs and queries there.
+    return bool(ports) and all(_METRICS_PORT.search(port.name or "") and port.port != _HTTP_PORT for port in ports)
 
 
 def _workload(read: _Apps, kind: str) -> Workload:
@@ -148,6 +158,7 @@ def _workload(read: _Apps, kind: str) -> Workload:
     strategy = spec.strategy or _Strategy()
     surge = (strategy.rolling_update or _RollingUpdate()).max_surge
     conditions = (read.status or _AppsStatus()).conditions or ()
+    template = spec.template or _Template()
     return Workload(
         _identity(read.metadata),
         kind,
@@ -157,7 +168,8 @@ def _workload(read: _Apps, kind: str) -> Workload:
         min_ready_seconds=spec.min_ready_seconds or 0,
         may_surge=strategy.type != "Recreate" and surge not in {0, "0%"},
         is_over_quota=any(c.type == "ReplicaFailure" and "exceeded quota" in (c.message or "") for c in conditions),
-        claims=(spec.template or _Template()).claims(),
+        claims=template.claims(),
+        requests=template.requests() if spec.replicas == 0 and kind != "ReplicaSet" else ZERO,
     )
 
 

@@ -107,6 +107,7 @@ def test_without_the_right_to_patch_pods_no_saving_counts_on_a_hand_over():
         (service({"name": "metrics"}, {"name": "http"}), False),
         (service({"name": "metrics"}, type="NodePort"), False),
         (service({"name": "https"}, name="metrics-server"), False),
+        (service({"name": "http-metrics", "port": 80}, name="loki-gateway"), False),
         (service(), False),
     ],
 )
@@ -181,11 +182,18 @@ def test_a_saving_does_not_plan_with_the_room_of_a_pod_that_is_away():
 
 
 @pytest.mark.parametrize(
-    ("kind", "name", "claim", "is_held"),
-    [("StatefulSet", "db", "", True), ("Deployment", "other", "data-db-0", True), ("Deployment", "db", "", False)],
+    ("kind", "name", "claim", "cpu", "is_held"),
+    [
+        ("StatefulSet", "db", "", "1800m", True),
+        ("Deployment", "other", "data-db-0", "1800m", True),
+        pytest.param("Deployment", "db", "", "1800m", False, id="not its claim"),
+        pytest.param("StatefulSet", "db", "", "100m", False, id="room for both"),
+        pytest.param("StatefulSet", "db", "", "3", False, id="no room anyway"),
+    ],
 )
-def test_no_pod_that_could_take_that_room_moves_while_its_workload_is_scaled_to_zero(kind, name, claim, is_held):
-    template = {"spec": {"volumes": [{"persistentVolumeClaim": {"claimName": claim}}]}}
+def test_no_pod_that_could_take_that_room_moves_while_its_workload_is_scaled_to_zero(kind, name, claim, cpu, is_held):
+    containers = [{"resources": {"requests": {"cpu": cpu}}}]
+    template = {"spec": {"containers": containers, "volumes": [{"persistentVolumeClaim": {"claimName": claim}}]}}
     raw = {"metadata": {"name": name, "namespace": "default"}, "spec": {"replicas": 0, "template": template}}
     stopped = selection_reader("apps/v1", kind)(json.dumps(raw).encode())
     assert going(beside_a_volume(kind="t3.xlarge", stopped_workloads=(stopped,))) == ({} if is_held else GOES)
