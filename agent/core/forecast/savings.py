@@ -30,6 +30,7 @@ Command = tuple[str, ...]
 """The arguments of kubectl."""
 SHARED: Final = "shared"
 OPEN_HOURS: Final = 60
+_HOURS_PER_WEEK: Final = 168
 _CLOSED: Final = '[{schedule: "0 20 * * mon-thu", duration: 12h}, {schedule: "0 20 * * fri", duration: 60h}]'
 """Open from 8 to 20 o'clock on weekdays, which makes ``OPEN_HOURS``."""
 _FAMILY: Final = "karpenter.k8s.aws/instance-family"
@@ -40,7 +41,7 @@ _STEP_BYTES: Final = 16 * MIB
 
 
 class Edit(msgspec.Struct, frozen=True):
-    """A cluster after some changes, and what makes them."""
+    """A cluster after some changes, with the manifests and commands that make those changes."""
 
     snapshot: Snapshot
     facts: Facts
@@ -93,21 +94,27 @@ def with_spot(edit: Edit) -> Edit:
     """
     cluster = ClusterState.of(edit.snapshot)
     editable = _editable_workloads(cluster)
-    stateful = [
-        pod
-        for pod in _pods_that_may_move(cluster, edit.facts)
-        if pod.owner_kind != "ReplicaSet" or pod.claims or has_data_in_empty_dir(pod, edit.snapshot.workloads)
-    ]
-    exposed = [pod for pod in stateful if pod.owner_uid not in editable]
+    stateful = list[Pod]()
+    for pod in _pods_that_may_move(cluster, edit.facts):
+        if pod.owner_kind != "ReplicaSet" or pod.claims or has_data_in_empty_dir(pod, edit.snapshot.workloads):
+            stateful.append(pod)
+    uneditable = [pod for pod in stateful if pod.owner_uid not in editable]
 
     def widened(pool: NodePool) -> tuple[Requirement, ...]:
-        is_barred = any(may_run_in(pod, pool) for pod in exposed)
-        return pool.requirements if is_barred else _allowing(pool.requirements, names.CAPACITY_TYPE, ["spot"])
+        if any(may_run_in(pod, pool) for pod in uneditable):
+            return pool.requirements  # nothing would keep that pod off a spot node
+        return _allowing(pool.requirements, names.CAPACITY_TYPE, ["spot"])
 
     edited = _with_requirements(edit, widened)
-    opened = [new for old, new in zip(edit.snapshot.pools, edited.snapshot.pools, strict=True) if old != new]
-    for pod in {pod.owner_uid: pod for pod in stateful if any(may_run_in(pod, pool) for pool in opened)}.values():
-        terms = tuple((*term, _NO_SPOT) for term in pod.affinity_terms or ((),))
+    spot_pools = [new for old, new in zip(edit.snapshot.pools, edited.snapshot.pools, strict=True) if old != new]
+    pod_by_owner = dict[str, Pod]()
+    for pod in stateful:
+        if any(may_run_in(pod, pool) for pool in spot_pools):
+            pod_by_owner[pod.owner_uid] = pod
+    for pod in pod_by_owner.values():
+        # A node need only match one term, so each term must forbid spot.
+        old_terms = pod.affinity_terms or ((),)
+        terms = tuple((*term, _NO_SPOT) for term in old_terms)
         workload = editable[pod.owner_uid]
         edited = _with_workload(edited, workload, _patch(workload, _affinity(terms)), affinity_terms=terms)
     return edited
@@ -116,14 +123,16 @@ def with_spot(edit: Edit) -> Edit:
 def with_closing_time(edit: Edit) -> Edit:
     """Close the pools at night and on weekends, unless one closes already, or data in an emptyDir would be lost."""
     snapshot = edit.snapshot
-    moving = _pods_that_may_move(ClusterState.of(snapshot), edit.facts)
-    if any(pool.closed for pool in snapshot.pools) or any(has_data_in_empty_dir(p, snapshot.workloads) for p in moving):
+    if any(pool.closed for pool in snapshot.pools):
         return edit
-    commands = {
-        pool.name: ("annotate", "--overwrite", "nodepool", pool.name, f"{names.CLOSED}={_CLOSED}")
-        for pool in snapshot.pools
-    }
-    return replace(edit, facts=replace(edit.facts, open_share=OPEN_HOURS / 168), pool_commands={**commands})
+    moving = _pods_that_may_move(ClusterState.of(snapshot), edit.facts)
+    if any(has_data_in_empty_dir(pod, snapshot.workloads) for pod in moving):
+        return edit
+    commands = dict[str, Command]()
+    for pool in snapshot.pools:
+        commands[pool.name] = ("annotate", "--overwrite", "nodepool", pool.name, f"{names.CLOSED}={_CLOSED}")
+    facts = replace(edit.facts, open_share=OPEN_HOURS / _HOURS_PER_WEEK)
+    return replace(edit, facts=facts, pool_commands=commands)
 
 
 def with_shared_nodes(edit: Edit) -> Edit:
@@ -131,25 +140,49 @@ def with_shared_nodes(edit: Edit) -> Edit:
     cluster = ClusterState.of(edit.snapshot)
     editable = _editable_workloads(cluster)
     nodes = [node for node in edit.snapshot.nodes if _can_be_shared(cluster, node, edit.facts, editable)]
-    pods = [pod for node in nodes for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)]
-    pools = [p for p in edit.snapshot.pools if p.taints and p.replicas is None and any(may_run_in(x, p) for x in pods)]
+    pods = list[Pod]()
+    for node in nodes:
+        pods += filter(is_reschedulable, cluster.pods_on.get(node.name, ()))
+    pools = list[NodePool]()
+    for pool in edit.snapshot.pools:
+        is_static = pool.replicas is not None
+        if pool.taints and not is_static and any(may_run_in(pod, pool) for pod in pods):
+            pools.append(pool)
     if not pools:
         return edit
+
     edited = _with_shared_pool(edit, pools)
-    fixed = {node.name: node for node in nodes if node.name in edit.facts.prices}
-    untainted = tuple(replace(node, taints=()) if node.name in fixed else node for node in edit.snapshot.nodes)
-    commands = [("taint", "node", node.name, *(f"{taint.key}-" for taint in node.taints)) for node in fixed.values()]
-    edited = replace(edited, snapshot=replace(edited.snapshot, nodes=untainted), commands=(*edit.commands, *commands))
-    for pod in {pod.owner_uid: pod for pod in pods if _selects_own_label(pod)}.values():
-        selector = {key: value for key, value in pod.node_selector.items() if not _is_own_label(key)}
-        terms = tuple(tuple(one for one in term if not _is_own_label(one.key)) for term in pod.affinity_terms)
-        terms = terms if all(terms) else ()
-        spec: dict[str, Any] = _affinity(terms) if terms != pod.affinity_terms else {}
-        if selector != pod.node_selector:
-            spec["nodeSelector"] = dict.fromkeys(sorted(pod.node_selector.keys() - selector.keys()))
-        workload = editable[pod.owner_uid]
-        edited = _with_workload(edited, workload, _patch(workload, spec), node_selector=selector, affinity_terms=terms)
+    fixed_nodes = {node.name: node for node in nodes if node.name in edit.facts.prices}
+    edited = _without_taints(edited, fixed_nodes)
+    pod_by_owner = {pod.owner_uid: pod for pod in pods if _selects_custom_label(pod)}
+    for owner, pod in pod_by_owner.items():
+        edited = _without_custom_selectors(edited, editable[owner], pod)
     return edited
+
+
+def _without_taints(edit: Edit, tainted: Mapping[names.NodeName, Node]) -> Edit:
+    """Remove all taints from these nodes."""
+    commands = list(edit.commands)
+    for node in tainted.values():
+        removals = [f"{taint.key}-" for taint in node.taints]
+        commands.append(("taint", "node", node.name, *removals))
+    nodes = tuple(replace(node, taints=()) if node.name in tainted else node for node in edit.snapshot.nodes)
+    return replace(edit, snapshot=replace(edit.snapshot, nodes=nodes), commands=tuple(commands))
+
+
+def _without_custom_selectors(edit: Edit, workload: Workload, pod: Pod) -> Edit:
+    """Remove the custom labels from a workload's node selector and node affinity. ``pod`` is one of its pods."""
+    selector = {key: value for key, value in pod.node_selector.items() if not _is_custom_label(key)}
+    terms = tuple(map(_without_custom_labels, pod.affinity_terms))
+    if not all(terms):
+        terms = ()  # an emptied term is meant to allow every node, but Kubernetes would match none with it
+    spec = dict[str, Any]()
+    if terms != pod.affinity_terms:
+        spec |= _affinity(terms)
+    if selector != pod.node_selector:
+        removed_keys = sorted(pod.node_selector.keys() - selector.keys())
+        spec["nodeSelector"] = dict.fromkeys(removed_keys)  # in a merge patch, null removes a key
+    return _with_workload(edit, workload, _patch(workload, spec), node_selector=selector, affinity_terms=terms)
 
 
 def with_declared_needs(edit: Edit, nodes: Collection[str], containers: Mapping[str, FirstContainer]) -> Edit:
@@ -167,37 +200,45 @@ def with_declared_needs(edit: Edit, nodes: Collection[str], containers: Mapping[
 def _with_requests(
     edit: Edit, cluster: ClusterState, pods: list[Pod], containers: Mapping[str, FirstContainer]
 ) -> Edit:
-    """Let the pods that request no memory, or far too little, request what they use or are assumed to."""
-    editable, usage = _editable_workloads(cluster), edit.facts.measured.pods
-    lacking = defaultdict[str, list[Pod]](list)
+    """Raise the memory requests that are missing or far too low to what the pods use, or are assumed to use."""
+    editable = _editable_workloads(cluster)
+    usage = edit.facts.measured.pods
+    by_owner = defaultdict[str, list[Pod]](list)
     for pod in (*without_memory_request(pods), *above_request(pods, usage)):
         if pod.owner_uid in editable and editable[pod.owner_uid].meta.uid in containers:
-            lacking[pod.owner_uid].append(pod)
-    for owner, some in lacking.items():
+            by_owner[pod.owner_uid].append(pod)
+    for owner, replicas in by_owner.items():
         workload = editable[owner]
-        container, requests = containers[workload.meta.uid], some[0].requests
-        used = max(_rounded_up(usage[pod.key].memory_bytes) if pod.key in usage else ASSUMED_BYTES for pod in some)
+        container = containers[workload.meta.uid]
+        requests = replicas[0].requests
+        # Replicas share one template, so it must suit the one that uses most.
+        used = max(_rounded_up(usage[pod.key].memory_bytes) if pod.key in usage else ASSUMED_BYTES for pod in replicas)
+        # Use is known only for the whole pod, so the first container gets all that is missing.
         wanted = container.request + used - requests.memory_bytes
-        wanted = min(wanted, container.limit or wanted)
+        if container.limit:
+            wanted = min(wanted, container.limit)  # Kubernetes refuses a request above the limit
+        if wanted <= container.request:
+            continue
         command = ("set", "resources", *_named(workload), "-c", container.name, f"--requests=memory={wanted // MIB}Mi")
-        if wanted > container.request:
-            edit = _with_workload(edit, workload, command, requests=requests + Resources(0, wanted - container.request))
+        increase = Resources(memory_bytes=wanted - container.request)
+        edit = _with_workload(edit, workload, command, requests=requests + increase)
     return edit
 
 
 def _with_spreads(edit: Edit, cluster: ClusterState, nodes: Collection[str]) -> Edit:
-    """Require that the replicas which these nodes help to keep in two zones, or on two nodes, stay so."""
-    editable, has_zones = _editable_workloads(cluster), False
+    """Add a spread constraint to each workload on these nodes whose replicas are apart without a rule that says so."""
+    editable = _editable_workloads(cluster)
+    has_zones = False
     for key, replicas in spread_workloads(cluster):
         pod = replicas[0]
         workload = editable.get(pod.owner_uid)
-        required = {one.topology_key for one in pod.anti_affinity} | {
-            one.topology_key for one in pod.spread if one.hard
-        }
-        if workload is None or key in required or not any(one.node_name in nodes for one in replicas):
+        required_keys = {term.topology_key for term in pod.anti_affinity}
+        required_keys |= {constraint.topology_key for constraint in pod.spread if constraint.hard}
+        if workload is None or key in required_keys or not any(replica.node_name in nodes for replica in replicas):
             continue
+        # This skew forbids only that all replicas are in one domain. An even spread could need more nodes.
         spread = TopologySpread(key, len(replicas) - 1, workload.selector, min_domains=2, honor_taints=True)
-        written = {
+        manifest = {
             "topologyKey": key,
             "maxSkew": spread.max_skew,
             "minDomains": spread.min_domains,
@@ -206,9 +247,9 @@ def _with_spreads(edit: Edit, cluster: ClusterState, nodes: Collection[str]) -> 
             "labelSelector": {"matchExpressions": _expressions(workload.selector)},
         }
         if workload.kind == "Deployment":  # or the old pods of a rollout would count too
-            written["matchLabelKeys"] = [names.POD_TEMPLATE_HASH]
-        command = _patch(workload, {"topologySpreadConstraints": [written]}, "strategic")
-        others = (one for one in pod.spread if one.topology_key != key)
+            manifest["matchLabelKeys"] = [names.POD_TEMPLATE_HASH]
+        command = _patch(workload, {"topologySpreadConstraints": [manifest]}, "strategic")
+        others = (constraint for constraint in pod.spread if constraint.topology_key != key)
         edit = _with_workload(edit, workload, command, spread=(*others, spread))
         has_zones |= key == names.ZONE
     return _with_zone_labels(edit) if has_zones else edit
@@ -228,52 +269,71 @@ def _with_zone_labels(edit: Edit) -> Edit:
 
 
 def _with_reserves(edit: Edit, cluster: ClusterState, nodes: Collection[str]) -> Edit:
-    """Raise each class's reserve to what the nodes that it would replace use beyond their pods."""
+    """Raise each class's reserve of memory to what the nodes that it would replace use beyond their pods."""
     snapshot = edit.snapshot
+    needed = _needed_reserves(edit, cluster, nodes)
+    types_by_class = dict(snapshot.instance_types)
+    commands = list[Command]()
+    for node_class in snapshot.classes:
+        types = types_by_class.get(node_class.name, ())
+        if not types or node_class.kubelet.expressions:
+            continue
+        # One setting serves all types of the class, so it must be enough for the type that reserves least.
+        least_reserve = min(kind.overhead.memory_bytes for kind in types)
+        missing = _rounded_up(needed[node_class.name] - least_reserve)
+        if missing <= 0:
+            continue
+        increase = Resources(memory_bytes=missing)
+        types_by_class[node_class.name] = tuple(replace(kind, overhead=kind.overhead + increase) for kind in types)
+        reserve = node_class.kubelet.system_reserved.memory_bytes + missing
+        body = _json({"spec": {"kubelet": {"systemReserved": {"memory": f"{reserve // MIB}Mi"}}}})
+        commands.append(("patch", "ec2nodeclass", node_class.name, "--type", "merge", "-p", body))
+    snapshot = replace(snapshot, instance_types=types_by_class)
+    return replace(edit, snapshot=snapshot, commands=(*commands, *edit.commands))
+
+
+def _needed_reserves(edit: Edit, cluster: ClusterState, nodes: Collection[str]) -> defaultdict[ClassName, int]:
+    """Return, by class, the largest overhead in bytes among those of the ``nodes`` whose pods the class may get."""
     needed = defaultdict[ClassName, int](int)
-    for node in (node for node in snapshot.nodes if node.name in nodes):
+    for node in edit.snapshot.nodes:
+        if node.name not in nodes:
+            continue
         pods = cluster.pods_on.get(node.name, ())
+        # A new node gets room for the requests of its DaemonSets anyway.
         requested = sum(pod.requests.memory_bytes for pod in pods if pod.is_daemon)
         overhead = edit.facts.measured.overhead_of(cluster, node.name) - requested
-        for pool in snapshot.pools:
+        for pool in edit.snapshot.pools:
             if any(may_run_in(pod, pool) for pod in pods if is_reschedulable(pod)):
                 needed[pool.node_class] = max(needed[pool.node_class], overhead)
-    types, commands = dict(snapshot.instance_types), list[Command]()
-    for node_class in snapshot.classes:
-        own = types.get(node_class.name, ())
-        more = _rounded_up(needed[node_class.name] - min((one.overhead.memory_bytes for one in own), default=0))
-        if own and more > 0 and not node_class.kubelet.expressions:
-            types[node_class.name] = tuple(replace(one, overhead=one.overhead + Resources(0, more)) for one in own)
-            reserve = {"memory": f"{(node_class.kubelet.system_reserved.memory_bytes + more) // MIB}Mi"}
-            body = _json({"spec": {"kubelet": {"systemReserved": reserve}}})
-            commands.append(("patch", "ec2nodeclass", node_class.name, "--type", "merge", "-p", body))
-    return replace(edit, snapshot=replace(snapshot, instance_types=types), commands=(*commands, *edit.commands))
+    return needed
 
 
 def _with_shared_pool(edit: Edit, pools: list[NodePool]) -> Edit:
-    """Add a pool without taints that is tried first. It is like the largest of these, and may grow as they all may."""
+    """Add a pool without taints that is tried first. It copies the largest of ``pools``, and sums their CPU limits."""
     if any(pool.name == SHARED for pool in edit.snapshot.pools):
         return edit
-    model = max(pools, key=lambda pool: (pool.limits.get("cpu", 0), pool.name))
-    limits = {"cpu": sum(pool.limits["cpu"] for pool in pools)} if all("cpu" in pool.limits for pool in pools) else {}
+    largest = max(pools, key=lambda pool: (pool.limits.get("cpu", 0), pool.name))
+    limits = dict[str, int]()
+    if all("cpu" in pool.limits for pool in pools):
+        limits["cpu"] = sum(pool.limits["cpu"] for pool in pools)
     weight = min(_MOST_WEIGHT, max(pool.weight for pool in edit.snapshot.pools) + 1)
     shared = NodePool(
         Meta(SHARED),
-        model.node_class,
+        largest.node_class,
         weight,
-        startup_taints=model.startup_taints,
-        requirements=tuple(one for one in model.requirements if not _is_own_label(one.key)),
+        startup_taints=largest.startup_taints,
+        requirements=_without_custom_labels(largest.requirements),
         limits=limits,
         consolidate_after_seconds=600,
-        conditions=model.conditions,
+        conditions=largest.conditions,
     )
     template: dict[str, Any] = {
-        "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": str(model.node_class)},
+        "nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": str(largest.node_class)},
         "requirements": _expressions(shared.requirements),
         "expireAfter": "Never",
     }
-    if model.startup_taints:
-        template["startupTaints"] = msgspec.to_builtins(list(model.startup_taints))
+    if largest.startup_taints:
+        template["startupTaints"] = msgspec.to_builtins(list(largest.startup_taints))
     spec = {"weight": weight, "template": {"spec": template}, "disruption": {"consolidateAfter": "10m"}}
     if limits:
         spec["limits"] = {"cpu": format_amount("cpu", limits["cpu"])}
@@ -284,57 +344,75 @@ def _with_shared_pool(edit: Edit, pools: list[NodePool]) -> Edit:
 
 def _can_be_shared(cluster: ClusterState, node: Node, facts: Facts, editable: Collection[str]) -> bool:
     """Return whether a node is tainted, and nothing but its labels ties its pods to it: no data, device or port."""
-    if not node.taints or any("kubernetes.io/" in taint.key or "karpenter.sh/" in taint.key for taint in node.taints):
+    if not node.taints:
         return False
+    if any("kubernetes.io/" in taint.key or "karpenter.sh/" in taint.key for taint in node.taints):
+        return False  # such a taint tells the node's role or state, and sets it aside for no workload
     if node.name in facts.prices and why_no_candidate(cluster, node, facts):
         return False
     for pod in filter(is_reschedulable, cluster.pods_on.get(node.name, ())):
         is_tied = pod.host_ports or pod.claims or pod.requests.extended or pod.device_claims
-        if is_tied or (_selects_own_label(pod) and pod.owner_uid not in editable):
+        if is_tied or (_selects_custom_label(pod) and pod.owner_uid not in editable):
             return False
     return True
 
 
-def _selects_own_label(pod: Pod) -> bool:
-    return any(map(_is_own_label, (*pod.node_selector, *(one.key for term in pod.affinity_terms for one in term))))
+def _selects_custom_label(pod: Pod) -> bool:
+    """Return whether the pod's node selector or node affinity names a custom label."""
+    keys = list(pod.node_selector)
+    for term in pod.affinity_terms:
+        keys += [requirement.key for requirement in term]
+    return any(map(_is_custom_label, keys))
 
 
-def _is_own_label(key: str) -> bool:
+def _without_custom_labels(requirements: Iterable[Requirement]) -> tuple[Requirement, ...]:
+    return tuple(requirement for requirement in requirements if not _is_custom_label(requirement.key))
+
+
+def _is_custom_label(key: str) -> bool:
     """Return whether a label is one that people give to nodes, unlike their zone or architecture."""
     return normalized(key) not in DECIDED or key == names.NODEPOOL
 
 
 def _pods_that_may_move(cluster: ClusterState, facts: Facts) -> Iterable[Pod]:
+    """Yield the reschedulable pods, except those on fixed nodes that have to stay."""
     for node in cluster.snapshot.nodes:
         if node.name not in facts.prices or not why_no_candidate(cluster, node, facts):
             yield from filter(is_reschedulable, cluster.pods_on.get(node.name, ()))
 
 
 def _editable_workloads(cluster: ClusterState) -> dict[str, Workload]:
-    """Return the Deployments and StatefulSets that can be edited, by the UID of their pods' owner.
-
-    An operator would undo an edit of its workload, and the restart after an edit would lose the data of an emptyDir.
-    """
+    """Return the Deployments and StatefulSets that can be edited, by the UID of their pods' owner."""
     workloads = cluster.snapshot.workloads
-    owners = (topmost_owner(pod, workloads) for pod in cluster.bound if has_data_in_empty_dir(pod, workloads))
-    losing = {one.meta.uid for one in owners if one is not None}
-    topmost = {uid: workloads.get(one.owner_uid, one) for uid, one in workloads.items()}
-    return {
-        uid: one
-        for uid, one in topmost.items()
-        if one.kind != "ReplicaSet" and not one.owner_uid and one.meta.uid not in losing
-    }
+    with_data = set[str]()
+    for pod in cluster.bound:
+        if has_data_in_empty_dir(pod, workloads):
+            owner = topmost_owner(pod, workloads)
+            if owner is not None:
+                with_data.add(owner.meta.uid)
+
+    editable = dict[str, Workload]()
+    for uid, controller in workloads.items():
+        workload = workloads.get(controller.owner_uid, controller)
+        if workload.kind == "ReplicaSet":
+            continue  # an edit would not reach its running pods
+        if workload.owner_uid:
+            continue  # its operator would undo the edit
+        if workload.meta.uid in with_data:
+            continue  # the restart after an edit would lose the data of its emptyDir
+        editable[uid] = workload
+    return editable
 
 
 def _with_workload(edit: Edit, workload: Workload, command: Command, **fields: Any) -> Edit:  # noqa: ANN401 - those of a Pod
     """Add a command that changes a workload, and give its pods the fields that they then have."""
     uid = workload.meta.uid
-    owners = {uid, *(key for key, one in edit.snapshot.workloads.items() if one.owner_uid == uid)}
+    # A Deployment owns its pods through its ReplicaSets.
+    owners = {uid} | {child_uid for child_uid, child in edit.snapshot.workloads.items() if child.owner_uid == uid}
     pods = tuple(replace(pod, **fields) if pod.owner_uid in owners else pod for pod in edit.snapshot.pods)
-    commands = tuple(dict.fromkeys((*edit.commands, command)))
-    return replace(
-        edit, snapshot=replace(edit.snapshot, pods=pods), commands=commands, workloads=edit.workloads | {uid}
-    )
+    snapshot = replace(edit.snapshot, pods=pods)
+    commands = tuple(dict.fromkeys((*edit.commands, command)))  # two ReplicaSets may lead to the same command
+    return replace(edit, snapshot=snapshot, commands=commands, workloads=edit.workloads | {uid})
 
 
 def _with_requirements(edit: Edit, widened: Callable[[NodePool], tuple[Requirement, ...]]) -> Edit:
@@ -346,18 +424,25 @@ def _with_requirements(edit: Edit, widened: Callable[[NodePool], tuple[Requireme
         if requirements != pool.requirements:
             body = _json({"spec": {"template": {"spec": {"requirements": _expressions(requirements)}}}})
             commands[pool.name] = ("patch", "nodepool", pool.name, "--type", "merge", "-p", body)
-    return (
-        replace(edit, snapshot=replace(edit.snapshot, pools=tuple(pools)), pool_commands=commands) if commands else edit
-    )
+    if not commands:
+        return edit
+    return replace(edit, snapshot=replace(edit.snapshot, pools=tuple(pools)), pool_commands=commands)
 
 
 def _with_siblings(snapshot: Snapshot, pool: NodePool, *, to_graviton: bool) -> tuple[Requirement, ...]:
     """Return a pool's requirements with the siblings of the families or types that they name."""
-    types = {str(one.name) for one in snapshot.instance_types.get(pool.node_class, ())}
+    types = {str(kind.name) for kind in snapshot.instance_types.get(pool.node_class, ())}
+    families = {name.partition(".")[0] for name in types}
     requirements = pool.requirements
-    for key, offered in ((names.INSTANCE_TYPE, types), (_FAMILY, {name.partition(".")[0] for name in types})):
-        own = [value for one in pool.requirements if one.key == key and one.operator == "In" for value in one.values]
-        siblings = [other for other in offered if any(_is_sibling(one, other, to_graviton) for one in own)]
+    for key, offered in ((names.INSTANCE_TYPE, types), (_FAMILY, families)):
+        allowed = list[str]()
+        for requirement in pool.requirements:
+            if requirement.key == key and requirement.operator == "In":
+                allowed += requirement.values
+        siblings = list[str]()
+        for other in offered:
+            if any(_is_sibling(name, other, to_graviton) for name in allowed):
+                siblings.append(other)
         requirements = _allowing(requirements, key, siblings)
     return requirements
 
@@ -367,41 +452,54 @@ def _is_sibling(name: str, other: str, to_graviton: bool) -> bool:
     old, new = _TYPE_NAME.fullmatch(name), _TYPE_NAME.fullmatch(other)
     if old is None or new is None or (old["category"], old["rest"]) != (new["category"], new["rest"]):
         return False
-    is_graviton = old["cpu"] == "g"
-    has_wanted_cpu = new["cpu"] == "g" and not is_graviton if to_graviton else (new["cpu"] == "g") == is_graviton
-    return has_wanted_cpu and int(new["generation"]) >= int(old["generation"])
+    if int(new["generation"]) < int(old["generation"]):
+        return False
+    was_graviton = old["cpu"] == "g"
+    is_graviton = new["cpu"] == "g"
+    if to_graviton:
+        return is_graviton and not was_graviton
+    return is_graviton == was_graviton  # another architecture needs other images
 
 
 def _allowing(requirements: Iterable[Requirement], key: str, values: Collection[str]) -> tuple[Requirement, ...]:
-    """Return the requirements with more values in each that lists the allowed values of this label."""
-    return tuple(
-        replace(one, values=(*one.values, *sorted(set(values) - set(one.values))))
-        if (one.key, one.operator) == (key, "In")
-        else one
-        for one in requirements
-    )
+    """Return the requirements with ``values`` added to each "In" requirement of the label ``key``."""
+    widened = list[Requirement]()
+    for requirement in requirements:
+        if requirement.key == key and requirement.operator == "In":
+            new_values = sorted(set(values) - set(requirement.values))
+            widened.append(replace(requirement, values=(*requirement.values, *new_values)))
+        else:
+            widened.append(requirement)
+    return tuple(widened)
 
 
 def _affinity(terms: Iterable[Iterable[Requirement]]) -> dict[str, Any]:
     """Return the patch of a pod's spec that sets its required node affinity, or removes it if there are no terms."""
-    written = [{"matchExpressions": _expressions(term)} for term in terms]
-    required = {"nodeSelectorTerms": written} if written else None
+    selector_terms = [{"matchExpressions": _expressions(term)} for term in terms]
+    required = {"nodeSelectorTerms": selector_terms} if selector_terms else None
     return {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}}
 
 
 def _expressions(requirements: Iterable[Requirement]) -> list[dict[str, Any]]:
-    written = list[dict[str, Any]]()
-    for one in requirements:
-        optional = {"values": list(one.values), "minValues": one.min_values}
-        written.append({"key": one.key, "operator": one.operator} | {k: v for k, v in optional.items() if v})
-    return written
+    """Return the requirements as a manifest spells them."""
+    expressions = list[dict[str, Any]]()
+    for requirement in requirements:
+        expression: dict[str, Any] = {"key": requirement.key, "operator": requirement.operator}
+        if requirement.values:
+            expression["values"] = list(requirement.values)
+        if requirement.min_values:
+            expression["minValues"] = requirement.min_values
+        expressions.append(expression)
+    return expressions
 
 
 def _patch(workload: Workload, spec: Mapping[str, Any], kind: str = "merge") -> Command:
+    """Return the command that patches the spec of a workload's pods."""
     return ("patch", *_named(workload), "--type", kind, "-p", _json({"spec": {"template": {"spec": spec}}}))
 
 
 def _named(workload: Workload) -> Command:
+    """Return the arguments by which kubectl finds the workload."""
     return (workload.kind.lower(), workload.meta.name, "-n", workload.meta.namespace)
 
 
@@ -410,4 +508,5 @@ def _json(body: object) -> str:
 
 
 def _rounded_up(size_bytes: int) -> int:
+    """Round a size up to a multiple of ``_STEP_BYTES``."""
     return -(-size_bytes // _STEP_BYTES) * _STEP_BYTES
