@@ -12,8 +12,11 @@ from agent.preflight.site import Site
 
 def check_memory_limits(site: Site) -> Iterator[Finding]:
     """Name a container whose memory limit exceeds the machine that it runs on."""
-    nodes = {node.name: node.capacity.memory_bytes for node in map(wire.node, raw_items(site.api, paths.nodes()))}
+    nodes = map(wire.node, raw_items(site.api, paths.nodes()))
+    memory_by_node = {node.name: node.capacity.memory_bytes for node in nodes}
     pods = [pod.model for pod in site.pods if not pod.model.goes_with_node]
-    if above := limit_above_machine(pods, {pod.key: nodes.get(pod.node_name, 0) for pod in pods if pod.node_name}):
+    memory_by_pod: dict[str, int] = {pod.key: memory_by_node.get(pod.node_name, 0) for pod in pods if pod.node_name}
+    problem = limit_above_machine(pods, memory_by_pod)
+    if problem:
         fix = "nodes are chosen by requests, so raise its request or lower its limit"
-        yield Finding("limits", "warn", above, fix)
+        yield Finding("limits", "warn", problem, fix)

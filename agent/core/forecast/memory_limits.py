@@ -14,7 +14,11 @@ def machine_memory(snapshot: Snapshot, placements: Iterable[Placement], launches
     machines: dict[object, int] = {claim.name: claim.capacity.memory_bytes for claim in snapshot.claims}
     machines |= {node.name: node.capacity.memory_bytes for node in snapshot.nodes}
     machines |= {launch.id: launch.capacity.memory_bytes for launch in launches}
-    return {one.pod: machines.get(one.node or one.claim or one.launch, 0) for one in placements}
+    by_pod = dict[str, int]()
+    for placement in placements:
+        machine = placement.node or placement.claim or placement.launch
+        by_pod[placement.pod] = machines.get(machine, 0)
+    return by_pod
 
 
 def limit_above_machine(pods: Iterable[Pod], memory_bytes: Mapping[str, int]) -> str:
@@ -22,13 +26,19 @@ def limit_above_machine(pods: Iterable[Pod], memory_bytes: Mapping[str, int]) ->
 
     ``memory_bytes`` has the memory of each pod's machine.
     """
-    found = list[tuple[int, str]]()
+    clauses = list[tuple[int, str]]()
     for pod in pods:
+        if pod.memory_limit is None:
+            continue
+        container, limit = pod.memory_limit
         machine = memory_bytes.get(pod.key, 0)
-        if pod.memory_limit is not None and 0 < machine < pod.memory_limit[1]:
-            container, limit = pod.memory_limit
+        if 0 < machine < limit:
+            headroom = machine - limit  # negative, so the least is the worst
             sizes = f"{format_rounded(MEMORY, limit)}, and its machine has {format_rounded(MEMORY, machine)}"
-            found.append((machine - limit, f"container {container} of pod {pod.key} has a memory limit of {sizes}"))
-    if not found:
+            clauses.append((headroom, f"container {container} of pod {pod.key} has a memory limit of {sizes}"))
+    if not clauses:
         return ""
-    return min(found)[1] + f" ({len(found) - 1} more like it)" * (len(found) > 1)
+    _, clause = min(clauses)
+    if len(clauses) > 1:
+        clause += f" ({len(clauses) - 1} more like it)"
+    return clause

@@ -38,16 +38,22 @@ class Measured(msgspec.Struct, frozen=True):
 
     def memory_of(self, pod: Pod) -> int:
         """Return the bytes that a pod uses, or else requests, or else is assumed to use."""
-        if (used := self.pods.get(pod.key)) is not None:
+        used = self.pods.get(pod.key)
+        if used is not None:
             return used.memory_bytes
-        return pod.requests.memory_bytes or (0 if pod.goes_with_node else ASSUMED_BYTES)
+        if pod.requests.memory_bytes or pod.goes_with_node:
+            return pod.requests.memory_bytes
+        return ASSUMED_BYTES
 
     def overhead_of(self, cluster: ClusterState, node: str) -> int:
         """Return the bytes that a node needs for its system, its DaemonSets and the eviction threshold."""
         pods = [pod for pod in cluster.pods_on.get(names.NodeName(node), ()) if not pod.is_finished]
-        own = sum(self.memory_of(pod) for pod in pods if pod.goes_with_node)
-        others = sum(self.memory_of(pod) for pod in pods if not pod.goes_with_node)
-        return max(_SYSTEM_BYTES + own, self.nodes.get(node, 0) + EVICTION_BYTES - others)
+        daemon_bytes = sum(self.memory_of(pod) for pod in pods if pod.goes_with_node)
+        workload_bytes = sum(self.memory_of(pod) for pod in pods if not pod.goes_with_node)
+        # The node may have no metrics, so the usual size of a system is the least that counts.
+        assumed = _SYSTEM_BYTES + daemon_bytes
+        measured = self.nodes.get(node, 0) - workload_bytes + EVICTION_BYTES
+        return max(assumed, measured)
 
 
 @dataclass
@@ -62,7 +68,12 @@ class _Target:
 
     @property
     def is_overfull(self) -> bool:
+        """Whether its pods use or request more memory than it has."""
         return self.unused_bytes < 0 or self.unrequested.memory_bytes < 0
+
+    def domain(self, topology_key: str) -> str:
+        """Return the node's zone for the zone's key, else its name."""
+        return self.zone if topology_key == names.ZONE else self.node.name
 
 
 def zone_of(snapshot: Snapshot, node: Node) -> str:
@@ -73,22 +84,27 @@ def zone_of(snapshot: Snapshot, node: Node) -> str:
 
 def certain_zone(launch: Launch) -> str:
     """Return a launch's zone, or "" if EC2 may choose among several."""
-    return launch.zone if all(one.zone == launch.zone for one in launch.candidates) else ""
+    return launch.zone if all(candidate.zone == launch.zone for candidate in launch.candidates) else ""
 
 
 def spread_workloads(cluster: ClusterState) -> list[tuple[str, list[Pod]]]:
-    """Return the replicas of each workload that is on several nodes, after the widest topology key that they span."""
+    """Return a topology key and the replicas of each workload that runs on several nodes.
+
+    The key is that of the zone if the replicas are in several zones, else that of the host name.
+    """
     replicas = defaultdict[str, list[Pod]](list)
     for pod in cluster.bound:
         if pod.owner_uid and pod.owner_kind in {"ReplicaSet", "StatefulSet"} and is_active(pod):
             replicas[pod.owner_uid].append(pod)
     zones = {node.name: zone_of(cluster.snapshot, node) for node in cluster.snapshot.nodes}
-    found = list[tuple[str, list[Pod]]]()
+    workloads = list[tuple[str, list[Pod]]]()
     for pods in replicas.values():
-        if len(nodes := zones.keys() & {pod.node_name for pod in pods}) > 1:
-            spans_zones = len({zones[node] for node in nodes} - {""}) > 1
-            found.append((names.ZONE if spans_zones else names.HOSTNAME, pods))
-    return found
+        nodes = zones.keys() & {pod.node_name for pod in pods}
+        if len(nodes) > 1:
+            known_zones = {zones[node] for node in nodes} - {""}
+            topology_key = names.ZONE if len(known_zones) > 1 else names.HOSTNAME
+            workloads.append((topology_key, pods))
+    return workloads
 
 
 def why_unsafe(cluster: ClusterState, going: Collection[str], ahead: Outlook, measured: Measured) -> str:
@@ -112,41 +128,59 @@ class _Fleet:
         self._targets: dict[object, _Target] = {
             node.name: self._existing(node) for node in cluster.snapshot.nodes if node.name not in going
         }
+        """By the name of a node, or the ID of a launch."""
         moving = {pod.key: pod for pod in cluster.bound if pod.node_name in going and is_reschedulable(pod)}
         for launch in ahead.launches:
-            self._targets[launch.id] = self._launched(launch, [moving[key] for key in launch.pods if key in moving])
+            pods = [moving[key] for key in launch.pods if key in moving]
+            self._targets[launch.id] = self._launched(launch, pods)
         self._places = dict[str, tuple[Pod, _Target]]()
+        """Each moving pod with its new node, by the pod's key."""
         for placement in ahead.placements:
-            if (target := self._targets.get(placement.node or placement.launch)) is not None:
+            target = self._targets.get(placement.node or placement.launch)
+            if target is not None:
                 self._place(moving[placement.pod], target)
 
     def relieve_overfull(self) -> Pod | None:
-        """Move pods off the nodes that lack memory. Return a pod of a node for which that is not enough, or None."""
-        for pod, target in sorted(self._places.values(), key=lambda place: -self._measured.memory_of(place[0])):
+        """Move pods off the nodes that lack memory. Return a pod whose node still lacks memory then, or None."""
+        largest_first = sorted(self._places.values(), key=lambda place: -self._measured.memory_of(place[0]))
+        for pod, target in largest_first:
             if target.is_overfull:
                 self._move(pod, self._targets.values())
-        return next((pod for pod, target in self._places.values() if target.is_overfull), None)
+        for pod, target in self._places.values():
+            if target.is_overfull:
+                return pod
+        return None
 
     def keep_apart(self, key: str, replicas: list[Pod]) -> bool:
-        """Move replicas until they are in two domains of the topology key. Return whether they are."""
-
-        def domain(target: _Target) -> str:
-            return target.zone if key == names.ZONE else target.node.name
-
-        def domains(pods: Iterable[Pod]) -> set[str]:
-            places = (self._places[p.key][1] if p.key in self._places else self._targets.get(p.node_name) for p in pods)
-            return {domain(target) for target in places if target is not None} - {""}
-
+        """Move replicas until they are in two domains of the topology key. Return False if that fails."""
         moving = [pod for pod in replicas if pod.key in self._places]
+        if not moving:
+            return True  # the removal changes nothing for this workload
         for pod in moving:
-            if len(domains(replicas)) > 1:
-                break
-            taken = {"", *domains(other for other in replicas if other is not pod)}
-            if domain(self._places[pod.key][1]) in taken:
-                self._move(pod, (target for target in self._targets.values() if domain(target) not in taken))
-        return not moving or len(domains(replicas)) > 1
+            if len(self._domains_of(replicas, key)) > 1:
+                return True
+            others = (other for other in replicas if other is not pod)
+            # An unknown zone may turn out to be that of the other replicas, so it counts as taken.
+            taken = self._domains_of(others, key) | {""}
+            _, planned = self._places[pod.key]
+            if planned.domain(key) in taken:
+                elsewhere = (target for target in self._targets.values() if target.domain(key) not in taken)
+                self._move(pod, elsewhere)
+        return len(self._domains_of(replicas, key)) > 1
+
+    def _domains_of(self, pods: Iterable[Pod], topology_key: str) -> set[str]:
+        """Return the known domains in which these pods run after the move."""
+        domains = set[str]()
+        for pod in pods:
+            if pod.key in self._places:
+                _, target = self._places[pod.key]
+                domains.add(target.domain(topology_key))
+            elif pod.node_name in self._targets:
+                domains.add(self._targets[pod.node_name].domain(topology_key))
+        return domains - {""}
 
     def _existing(self, node: Node) -> _Target:
+        """Return a remaining node as a target, with the room that its present pods leave."""
         pods = [pod for pod in self._cluster.pods_on.get(node.name, ()) if not pod.is_finished]
         used = sum(self._measured.memory_of(pod) for pod in pods if not pod.goes_with_node)
         used += self._measured.overhead_of(self._cluster, node.name)
@@ -154,12 +188,16 @@ class _Fleet:
         return _Target(node, zone_of(self._cluster.snapshot, node), unrequested, _memory_bytes(node) - used)
 
     def _launched(self, launch: Launch, pods: list[Pod]) -> _Target:
-        """Return a launch without its pods. It needs as much for itself as the nodes that they come from."""
+        """Return a launch as a target that runs only its DaemonSets so far. ``pods`` are planned for it."""
         zone = certain_zone(launch)
-        labels = {
-            one.key: one.values[0] for one in launch.draft.requirements if one.operator == "In" and len(one.values) == 1
-        }
-        labels |= launch.draft.labels | ({names.ZONE: zone} if zone else {})
+        labels = dict[str, str]()
+        for requirement in launch.draft.requirements:
+            # A label is certain only if EC2 has no choice of its value.
+            if requirement.operator == "In" and len(requirement.values) == 1:
+                labels[requirement.key] = requirement.values[0]
+        labels |= launch.draft.labels
+        if zone:
+            labels[names.ZONE] = zone
         node = Node(
             Meta(f"launch {launch.id}", labels=labels),
             taints=launch.draft.taints,
@@ -168,10 +206,13 @@ class _Fleet:
             ready="True",
         )
         daemons = launch.draft.requests - Resources.total(pod.requests for pod in pods)
-        overheads = (self._measured.overhead_of(self._cluster, name) for name in {pod.node_name or "" for pod in pods})
-        return _Target(node, zone, _for_pods(node) - daemons, _memory_bytes(node) - max(overheads, default=0))
+        # A new node cannot be measured, so the nodes that its pods come from stand in for it.
+        old_nodes = {pod.node_name or "" for pod in pods}
+        overhead = max((self._measured.overhead_of(self._cluster, name) for name in old_nodes), default=0)
+        return _Target(node, zone, _for_pods(node) - daemons, _memory_bytes(node) - overhead)
 
     def _place(self, pod: Pod, target: _Target) -> None:
+        """Put the pod on the target, and give its room back to the target that had it before."""
         used = self._measured.memory_of(pod)
         if pod.key in self._places:
             _, old = self._places[pod.key]
@@ -182,12 +223,15 @@ class _Fleet:
         self._places[pod.key] = (pod, target)
 
     def _move(self, pod: Pod, targets: Iterable[_Target]) -> None:
-        """Move the pod to the emptiest of these nodes that can run it. One whose place depends on others stays."""
+        """Move the pod to the emptiest of these nodes that can run it. It stays if none can."""
         if pod.affinity or pod.anti_affinity or pod.host_ports or any(spread.hard for spread in pod.spread):
-            return
+            return  # its place depends on other pods, which ``suits`` does not check
         used = self._measured.memory_of(pod)
-        roomy = [one for one in targets if used <= one.unused_bytes and pod.requests.fits_in(one.unrequested)]
-        for target in sorted(roomy, key=lambda one: -one.unused_bytes):
+        with_room = list[_Target]()
+        for target in targets:
+            if used <= target.unused_bytes and pod.requests.fits_in(target.unrequested):
+                with_room.append(target)
+        for target in sorted(with_room, key=lambda target: -target.unused_bytes):
             if target.node.ready == "True" and not target.node.unschedulable and suits(self._cluster, pod, target.node):
                 self._place(pod, target)
                 return

@@ -1,5 +1,6 @@
 """Finds the workloads that a move harms: StatefulSets with one replica, and those whose data is in an emptyDir."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 from agent.core.scheduling.pods import is_active
@@ -9,19 +10,28 @@ from agent.model.kubernetes import Pod, Workload
 
 def single_stateful_sets(pods: Iterable[Pod], workloads: Mapping[str, Workload]) -> list[str]:
     """Return ``namespace/name`` of the StatefulSets whose only replica is among these pods, sorted."""
-    owners = (workloads.get(pod.owner_uid) for pod in pods if pod.owner_kind == "StatefulSet" and is_active(pod))
-    return sorted({f"{one.meta.namespace}/{one.meta.name}" for one in owners if one is not None and one.replicas == 1})
+    singles = set[str]()
+    for pod in pods:
+        if pod.owner_kind == "StatefulSet" and is_active(pod):
+            owner = workloads.get(pod.owner_uid)
+            if owner is not None and owner.replicas == 1:
+                singles.add(f"{owner.meta.namespace}/{owner.meta.name}")
+    return sorted(singles)
 
 
 def workloads_in_empty_dir(pods: Iterable[Pod], workloads: Mapping[str, Workload]) -> dict[str, list[str]]:
     """Return, by kind, ``namespace/name`` of the workloads that lose data when one of these pods moves, sorted."""
-    found = dict[str, set[str]]()
+    by_kind = defaultdict[str, set[str]](set)
     for pod in pods:
-        if has_data_in_empty_dir(pod, workloads):
-            top = topmost_owner(pod, workloads)
-            name = f"{pod.meta.namespace}/{top.meta.name}" if top is not None else pod.key.rpartition("-")[0]
-            found.setdefault(top.kind if top is not None else pod.owner_kind, set()).add(name)
-    return {kind: sorted(found[kind]) for kind in sorted(found)}
+        if not has_data_in_empty_dir(pod, workloads):
+            continue
+        owner = topmost_owner(pod, workloads)
+        if owner is not None:
+            by_kind[owner.kind].add(f"{pod.meta.namespace}/{owner.meta.name}")
+        else:
+            # A controller names its pods after itself, with a suffix.
+            by_kind[pod.owner_kind].add(pod.key.rpartition("-")[0])
+    return {kind: sorted(by_kind[kind]) for kind in sorted(by_kind)}
 
 
 def has_data_in_empty_dir(pod: Pod, workloads: Mapping[str, Workload]) -> bool:
@@ -31,8 +41,8 @@ def has_data_in_empty_dir(pod: Pod, workloads: Mapping[str, Workload]) -> bool:
     """
     if not pod.empty_dir or not is_active(pod) or pod.meta.annotations.get(names.DISPOSABLE) == "true":
         return False
-    top = topmost_owner(pod, workloads)
-    return pod.owner_kind == "StatefulSet" or top is None or top.replicas <= 1
+    owner = topmost_owner(pod, workloads)
+    return pod.owner_kind == "StatefulSet" or owner is None or owner.replicas <= 1
 
 
 def topmost_owner(pod: Pod, workloads: Mapping[str, Workload]) -> Workload | None:
