@@ -20,7 +20,7 @@ from agent.cli.question import say
 from agent.cli.undaemoned import read_cluster, say_without_daemon
 from agent.core.decide import decide
 from agent.model.messages import wrapped
-from agent.model.plan import Snapshot
+from agent.model.plan import Plan, Snapshot
 from agent.report import advice_text, cost_text, only_replicas, saved
 from agent.report.advice import FIRST, Step, advice
 from agent.report.advice_text import WIDTH, Report
@@ -66,19 +66,23 @@ def print_cost(sources: Sources, output: str, step: str | None, *, is_verbose: b
         more = advice_text.document(report) | only_replicas.document(kept)
         click.echo(cost_text.document(fleet, fresh_packing(snapshot, plan), more))
     else:
-        width = min(terminal_width() or WIDTH, WIDTH)
-        if preview is None:
-            has_advice = bool(advised.first.found.nodes or advised.further or kept.nodes)
-            packing = fresh_packing(snapshot, plan)
-            if kept.nodes:  # they get a paragraph of their own
-                packing = msgspec.structs.replace(packing, kept_by="")
-            text = cost_text.now(fleet, packing, is_brief=has_advice and not is_verbose)
-            click.echo("".join("\n".join(wrapped(line, width)) + "\n" for line in text.splitlines()))
-        if kept.nodes:
-            click.echo(
-                "\n".join(advice_text.laid_out([only_replicas.lines(kept, is_verbose=is_verbose)], width)) + "\n"
-            )
-        click.echo("\n".join(advice_text.screen(report, width, is_verbose=is_verbose)))
+        _print_screen(report, plan, kept, is_verbose=is_verbose)
+
+
+def _print_screen(report: Report, plan: Plan, kept: only_replicas.Kept, *, is_verbose: bool) -> None:
+    """Print the present cost, the nodes that single replicas keep, and the advice."""
+    width = min(terminal_width() or WIDTH, WIDTH)
+    if not report.is_preview:
+        has_advice = bool(report.advice.first.found.nodes or report.advice.further or kept.nodes)
+        packing = fresh_packing(report.snapshot, plan)
+        if kept.nodes:  # they get a paragraph of their own
+            packing = msgspec.structs.replace(packing, kept_by="")
+        text = cost_text.now(report.fleet, packing, is_brief=has_advice and not is_verbose)
+        click.echo("".join("\n".join(wrapped(line, width)) + "\n" for line in text.splitlines()))
+    if kept.nodes:
+        paragraph = only_replicas.lines(kept, is_verbose=is_verbose)
+        click.echo("\n".join(advice_text.laid_out([paragraph], width)) + "\n")
+    click.echo("\n".join(advice_text.screen(report, width, is_verbose=is_verbose)))
 
 
 def _chosen_step(report: Report, name: str) -> Step:
@@ -86,7 +90,8 @@ def _chosen_step(report: Report, name: str) -> Step:
     steps = {step.name: step for step in (report.advice.first, *report.advice.further) if step.saving > 0}
     if name not in steps:
         others = f"these would: {', '.join(steps)}" if steps else "nor would any other"
-        raise click.ClickException(f"the step {name} would save nothing{' more' * (name != FIRST)}; {others}")
+        nothing = "nothing" if name == FIRST else "nothing more"
+        raise click.ClickException(f"the step {name} would save {nothing}; {others}")
     return steps[name]
 
 
@@ -111,23 +116,23 @@ def _current_snapshot(sources: Sources) -> tuple[Snapshot, Preview | None]:
     read EC2, fixed nodes are looked up from here.
     """
     address, settings, kubeconfig, region = sources
-    why = ""
+    daemon_error = ""
     try:
         snapshot = saved.decode(ask_own_daemon("/api/v1/snapshot", settings, kubeconfig, address))
     except (Unanswered, saved.Unreadable) as error:
-        why = str(error)
-        snapshot = read_cluster(settings, kubeconfig, why=why).snapshot
-    if not why and address is not None:
+        daemon_error = str(error)
+        snapshot = read_cluster(settings, kubeconfig, why=daemon_error).snapshot
+    if not daemon_error and address is not None:
         return snapshot, None
     if not snapshot.pools and not snapshot.claims:
-        if why and (address or Path(settings).is_file()):
-            say([f"{why}; reading the cluster instead"])
-        if why and not Path(settings).is_file():
+        if daemon_error and (address or Path(settings).is_file()):
+            say([f"{daemon_error}; reading the cluster instead"])
+        if daemon_error and not Path(settings).is_file():
             snapshot = with_new_settings(snapshot, kubeconfig)
         preview = with_imported_pools(snapshot, settings, kubeconfig, region)
         return preview.snapshot, preview
-    if why:
-        say_without_daemon(why)
+    if daemon_error:
+        say_without_daemon(daemon_error)
     elif snapshot.machines is not None:
         return snapshot, None
     return with_fixed_instances(snapshot, settings, kubeconfig), None

@@ -37,7 +37,7 @@ _IMAGE_DISK: Final = {"Size": 8}
 
 
 class Known(msgspec.Struct, frozen=True):
-    """What was read."""
+    """What `joinery cost` knows of the workers beyond the snapshot."""
 
     facts: Facts
     extras: Mapping[str, Extras] | None = None
@@ -58,36 +58,53 @@ def read_known(
             session = _aws_session(stack, snapshot, settings, kubeconfig)
             machines = preview.machines if preview is not None else _machines(snapshot, api, session)
             classes = preview.classes if preview is not None else items(api, paths.node_classes())
-            data = {one.worker.node: clause for one in machines if (clause := data_of(one))}
+            data = _data_by_node(machines)
             facts = Facts(prices, data, _measured(api), traffic=own_traffic(snapshot, prices, api, session))
             containers = _first_containers(api)
     except KubeError as error:
         say([f"what the workers hold and use is not known: {error}"])
         return known_from(snapshot, prices)
-    if not all("ImageId" in one.instance for one in machines) or (preview is not None and not machines):
+
+    # Disks and addresses count for all nodes or for none, or else old and new nodes could not be compared.
+    are_described_by_ec2 = all("ImageId" in machine.instance for machine in machines)
+    if not are_described_by_ec2 or (preview is not None and not machines):
         return Known(facts, None, containers)
     region = snapshot.cluster.region
-    by_node = {one.worker.node: extras(region, own_disks(one).values(), _addresses(one)) for one in machines}
-    is_public = any(map(_addresses, machines))
-    specs = {one["metadata"]["name"]: parse_node_class(one).spec for one in classes}
+    by_node = dict[str, Extras]()
+    for machine in machines:
+        by_node[machine.worker.node] = extras(region, own_disks(machine).values(), _count_addresses(machine))
+    is_public = any(map(_count_addresses, machines))
+    specs = {manifest["metadata"]["name"]: parse_node_class(manifest).spec for manifest in classes}
     by_class = {name: _class_extras(region, spec, is_public) for name, spec in specs.items() if spec is not None}
-    if any(claim.node_class not in by_class for claim in snapshot.claims):
-        return Known(facts, None, containers)
-    by_node |= {claim.node_name or claim.name: by_class[claim.node_class] for claim in snapshot.claims}
+    for claim in snapshot.claims:
+        if claim.node_class not in by_class:
+            return Known(facts, None, containers)
+        by_node[claim.node_name or claim.name] = by_class[claim.node_class]
     facts = msgspec.structs.replace(
         facts,
-        node_extras={name: one.total for name, one in by_node.items()},
-        class_extras={name: one.total for name, one in by_class.items()},
+        node_extras={name: price.total for name, price in by_node.items()},
+        class_extras={name: price.total for name, price in by_class.items()},
     )
     return Known(facts, by_node, containers)
 
 
 def known_from(snapshot: Snapshot, prices: Mapping[str, int]) -> Known:
-    """Return what the snapshot alone tells. Any volume then counts as data, on a node that is set aside by a taint."""
+    """Return what the snapshot alone tells. On a tainted node, any PersistentVolumeClaim then counts as data."""
     tainted = {node.name for node in snapshot.nodes if node.taints}
-    holding = (pod for pod in snapshot.pods if pod.claims and pod.node_name in tainted and is_reschedulable(pod))
-    data = {str(pod.node_name): f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}" for pod in holding}
+    data = dict[str, str]()
+    for pod in snapshot.pods:
+        if pod.claims and pod.node_name in tainted and is_reschedulable(pod):
+            data[str(pod.node_name)] = f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}"
     return Known(Facts(prices, data, traffic=own_traffic(snapshot, prices)))
+
+
+def _data_by_node(machines: Sequence[FixedMachine]) -> dict[str, str]:
+    """Return a clause that names the data of each machine that has some."""
+    clauses = dict[str, str]()
+    for machine in machines:
+        if clause := data_of(machine):
+            clauses[machine.worker.node] = clause
+    return clauses
 
 
 def _aws_session(stack: ExitStack, snapshot: Snapshot, settings: str, kubeconfig: str | None) -> AwsSession | None:
@@ -105,58 +122,71 @@ def _machines(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> S
     by_nodes = described_by_nodes(api, snapshot.fixed_instances)
     if by_nodes and session is not None:
         with suppress(AwsError):
-            described = {one.worker.node: one for one in read_machines(api, session, ()).workers}
-            return [described.get(one.worker.node, one) for one in by_nodes]
+            described = {machine.worker.node: machine for machine in read_machines(api, session, ()).workers}
+            return [described.get(machine.worker.node, machine) for machine in by_nodes]
     return by_nodes
 
 
 def _measured(api: KubeApi) -> Measured:
     """Return what the metrics API has. A note says so if it is there, but cannot be read."""
-    found = Measured()
+    measured = Measured()
     try:
-        found = Measured(read_usage(api))
-        found = Measured(found.pods, read_node_memory(api))
+        measured = Measured(read_usage(api))
+        measured = Measured(measured.pods, read_node_memory(api))
     except NotFound:
         pass
     except KubeError as error:
-        say([f"what {'nodes' if found.pods else 'pods and nodes'} use is not known: {error}"])
-    return found
+        say([f"what {'nodes' if measured.pods else 'pods and nodes'} use is not known: {error}"])
+    return measured
 
 
 def _first_containers(api: KubeApi) -> dict[str, FirstContainer]:
     """Return the first container of each Deployment and StatefulSet, by the workload's UID."""
-    found = dict[str, FirstContainer]()
+    by_workload = dict[str, FirstContainer]()
     for plural in ("deployments", "statefulsets"):
         for workload in _listed(api, paths.path_of("apps/v1", plural)):
-            template = ((workload.get("spec") or {}).get("template") or {}).get("spec") or {}
-            for container in (template.get("containers") or ())[:1]:
-                resources = container.get("resources") or {}
-                request, limit = ((resources.get(part) or {}).get("memory", 0) for part in ("requests", "limits"))
-                amounts = parse_amount(str(request or limit)), parse_amount(str(limit))
-                found[workload["metadata"]["uid"]] = FirstContainer(container["name"], *amounts)
-    return found
+            template = (workload.get("spec") or {}).get("template") or {}
+            containers = (template.get("spec") or {}).get("containers")
+            if containers:
+                by_workload[workload["metadata"]["uid"]] = _parse_container(containers[0])
+    return by_workload
+
+
+def _parse_container(container: Mapping[str, Any]) -> FirstContainer:
+    """Return a container's name, memory request and memory limit."""
+    resources = container.get("resources") or {}
+    limit = (resources.get("limits") or {}).get("memory", 0)
+    # Kubernetes takes the limit for a request that is missing.
+    request = (resources.get("requests") or {}).get("memory") or limit
+    return FirstContainer(container["name"], parse_amount(str(request)), parse_amount(str(limit)))
 
 
 def _listed(api: KubeApi, path: str) -> list[Manifest]:
-    """Return the objects at a path, or none without the right to. No edit is then proposed for them."""
+    """Return the objects at a path, or none if they cannot be read. No edit is then proposed for them."""
     with suppress(KubeError):
         return items(api, path)
     return []
 
 
-def _addresses(machine: FixedMachine) -> int:
+def _count_addresses(machine: FixedMachine) -> int:
     """Return how many public IPv4 addresses an instance has."""
-    interfaces = machine.instance.get("NetworkInterfaces", ())
-    private = [address for one in interfaces for address in one.get("PrivateIpAddresses", ())]
-    public = {(one.get("Association") or {}).get("PublicIp") for one in (*interfaces, *private)}
-    return len({*public, machine.instance.get("PublicIpAddress")} - {None, ""})
+    # EC2 may list the same address for the instance, for an interface, and for a private address of that.
+    addresses = {machine.instance.get("PublicIpAddress")}
+    for interface in machine.instance.get("NetworkInterfaces", ()):
+        for holder in (interface, *interface.get("PrivateIpAddresses", ())):
+            association = holder.get("Association") or {}
+            addresses.add(association.get("PublicIp"))
+    return len(addresses - {None, ""})
 
 
 def _class_extras(region: str, spec: EC2NodeClassSpec, is_public: bool) -> Extras:
     """Return the extras of a class's nodes. If it leaves their address to the subnet, ``is_public`` decides."""
     volumes: list[dict[str, Any]] = []
-    for ebs in (mapping.ebs for mapping in spec.block_device_mappings if mapping.ebs is not None):
-        size = parse_amount(str(ebs.volume_size)) >> 30 if ebs.volume_size else _IMAGE_DISK["Size"]
-        volumes.append({"Size": size, "VolumeType": ebs.volume_type, "Iops": ebs.iops, "Throughput": ebs.throughput})
+    for mapping in spec.block_device_mappings:
+        ebs = mapping.ebs
+        if ebs is None:
+            continue
+        gib = parse_amount(str(ebs.volume_size)) >> 30 if ebs.volume_size else _IMAGE_DISK["Size"]
+        volumes.append({"Size": gib, "VolumeType": ebs.volume_type, "Iops": ebs.iops, "Throughput": ebs.throughput})
     has_address = is_public if spec.associate_public_ip_address is None else spec.associate_public_ip_address
     return extras(region, volumes or [_IMAGE_DISK], has_address)

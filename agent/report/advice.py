@@ -17,6 +17,8 @@ from agent.core.forecast import savings
 from agent.core.forecast.fixed_nodes import Cause, Facts, Replaceable, replaceable
 from agent.core.forecast.savings import Edit, FirstContainer
 from agent.core.scheduling.requirements import Requirements, type_labels
+from agent.model.ec2 import InstanceType
+from agent.model.kubernetes import NodePool
 from agent.model.plan import Snapshot
 from agent.report.fleet import HOURS_PER_MONTH
 from agent.report.fresh import without_launched_nodes
@@ -83,24 +85,31 @@ def advice(
     """
     worth_edits = max(_LEAST_GAIN, _WORTH_EDITS * facts.bill_of(facts.prices))
     plain = Edit(snapshot, facts)
-    kept_from_saving, kept_from_closing = (_kept_nodes(snapshot, method) for method in (Underutilized(), Closed()))
-    own_costs = {kept: _own_cost(plain, kept) for kept in {kept_from_saving, kept_from_closing}}
+    kept_from_saving = _kept_nodes(snapshot, Underutilized())
+    kept_from_closing = _kept_nodes(snapshot, Closed())
+    # Each cost takes a whole decision, so it is worked out only once if both sets are the same.
+    costs_now = {kept: _own_cost(plain, kept) for kept in {kept_from_saving, kept_from_closing}}
 
     def worked_out(name: str, edit: Edit, known: Sequence[str] | None = None) -> tuple[Step, Step | None]:
-        """Return the step, and the same with declared needs if those gain enough."""
+        """Return the step, and the same step with declared needs, or None for that if it gains too little.
+
+        ``known`` has the fixed nodes that can go after the first step.
+        """
         edit = _with_usable_types(edit)
         kept = kept_from_closing if name == CLOSE else kept_from_saving
-        own_now = own_costs[kept]
-        own_then = own_now if name == FIRST else _own_cost(edit, kept)
-        own_saving = own_now - own_then if own_now is not None and own_then is not None else 0
-        step = Step(name, edit, replaceable(edit.snapshot, edit.facts, lambda: on_progress(name), known), own_saving)
-        if not (risky := step.found.kept_for(Cause.RISK)):
+        own_saving = 0 if name == FIRST else _own_saving(edit, kept, costs_now[kept])
+        outcome = replaceable(edit.snapshot, edit.facts, lambda: on_progress(name), known)
+        step = Step(name, edit, outcome, own_saving)
+
+        # Requests and spread constraints help only the nodes that stay for memory or replicas.
+        risky_nodes = step.found.kept_for(Cause.RISK)
+        if not risky_nodes:
             return step, None
-        edit = savings.with_declared_needs(edit, {*risky, *step.found.nodes}, containers)
+        edit = savings.with_declared_needs(edit, {*risky_nodes, *step.found.nodes}, containers)
         if edit.commands == step.edit.commands:
-            return step, None
-        found = replaceable(edit.snapshot, edit.facts, lambda: on_progress(name), known and step.found.nodes)
-        declared = Step(name, edit, found, own_saving, declares=True)
+            return step, None  # there was nothing to declare
+        outcome = replaceable(edit.snapshot, edit.facts, lambda: on_progress(name), known and step.found.nodes)
+        declared = Step(name, edit, outcome, own_saving, declares=True)
         return step, declared if declared.saving >= step.saving + worth_edits else None
 
     first, declared = worked_out(FIRST, plain)
@@ -109,10 +118,12 @@ def advice(
         first = declared
     elif declared is not None:
         further.append(replace(declared, name=DECLARE))
-    for name, edited in EDITS.items():
-        if (edit := edited(plain)) is plain:
-            continue
+    for name, apply_edit in EDITS.items():
+        edit = apply_edit(plain)
+        if edit is plain:
+            continue  # the step changes nothing in this cluster
         step, with_needs = worked_out(name, edit, first.found.nodes)
+        # The step must add to what declared needs save alone, or it would be credited with their saving.
         if with_needs is not None and with_needs.saving >= (declared or first).saving + _LEAST_GAIN:
             step = with_needs
         if step.saving >= first.saving + _LEAST_GAIN:
@@ -122,24 +133,42 @@ def advice(
 
 def _kept_nodes(snapshot: Snapshot, method: Method) -> frozenset[str]:
     """Return Joinery's nodes that this method does not disrupt until somebody changes a pod or a pool."""
-    cluster, kept = ClusterState.of(snapshot), set[str]()
-    for claim in snapshot.claims if len(snapshot.claims) <= MOST_OWN_NODES else ():
+    if len(snapshot.claims) > MOST_OWN_NODES:
+        return frozenset()
+    cluster = ClusterState.of(snapshot)
+    kept = set[str]()
+    for claim in snapshot.claims:
         node, pool = cluster.node_of(claim), cluster.pool_of(claim)
         if node is None or pool is None:
             continue
         candidate = as_candidate(cluster, claim, node, pool)
-        is_held = any(not (one.passes or one.kind in _PASSING) for one in holds(cluster, candidate, method.reason))
-        always = (one for one in pool.budgets if one.schedule is None)
-        budgets = {one.nodes for one in always if not one.reasons or method.reason in one.reasons}
-        if is_held or budgets & {"0", "0%"} or method.why_not(cluster, candidate):
+        all_holds_end = all(hold.passes or hold.kind in _PASSING for hold in holds(cluster, candidate, method.reason))
+        if not all_holds_end or _is_always_forbidden(pool, method) or method.why_not(cluster, candidate):
             kept.add(node.name)
     return frozenset(kept)
+
+
+def _is_always_forbidden(pool: NodePool, method: Method) -> bool:
+    """Return whether one of the pool's budgets forbids this method at all times."""
+    for budget in pool.budgets:
+        applies = not budget.reasons or method.reason in budget.reasons
+        if applies and budget.schedule is None and budget.nodes in {"0", "0%"}:
+            return True
+    return False
+
+
+def _own_saving(edit: Edit, kept: frozenset[str], cost_now: int | None) -> int:
+    """Return what the edit saves on Joinery's nodes, or 0 if their cost before or after it is not known."""
+    cost_then = _own_cost(edit, kept)
+    if cost_now is None or cost_then is None:
+        return 0
+    return cost_now - cost_then
 
 
 def _own_cost(edit: Edit, kept: frozenset[str]) -> int | None:
     """Return what the pods on Joinery's nodes, but for the ``kept`` ones, would cost on new nodes.
 
-    Returns None if that cannot be compared.
+    Returns None if Joinery has no nodes or too many, or if a pod would get no node.
     """
     snapshot = edit.snapshot
     if not 0 < len(snapshot.claims) <= MOST_OWN_NODES:
@@ -158,9 +187,13 @@ def _with_usable_types(edit: Edit) -> Edit:
     for name, types in snapshot.instance_types.items():
         wanted = {pool.requirements for pool in snapshot.pools if pool.node_class == name}
         allowed = [Requirements.of(requirements) for requirements in wanted]
-        usable[name] = tuple(
-            kind
-            for kind in types
-            if any(all(own.intersects(one.get(key)) for key, own in type_labels(kind.requirements)) for one in allowed)
-        )
+        usable[name] = tuple(kind for kind in types if _meets_any(kind, allowed))
     return replace(edit, snapshot=replace(snapshot, instance_types=usable))
+
+
+def _meets_any(kind: InstanceType, pool_requirements: Sequence[Requirements]) -> bool:
+    """Return whether the instance type meets the requirements of at least one pool."""
+    for requirements in pool_requirements:
+        if all(values.intersects(requirements.get(key)) for key, values in type_labels(kind.requirements)):
+            return True
+    return False

@@ -12,7 +12,7 @@ from agent.core.cluster import ClusterState
 from agent.core.disruption.assumed_memory import ASSUMED_BYTES
 from agent.core.forecast.fixed_nodes import Cause
 from agent.core.forecast.safe_places import MIB, certain_zone, zone_of
-from agent.core.forecast.savings import OPEN_HOURS
+from agent.core.forecast.savings import OPEN_HOURS, Command
 from agent.core.forecast.unrequested import above_request, request_no_memory, use_more_memory, without_memory_request
 from agent.core.lifecycle import hand_over
 from agent.core.provisioning.pool_fit import may_run_in
@@ -104,8 +104,8 @@ class Report(msgspec.Struct, frozen=True):
         bill = {"machines": sum(node.price_per_hour or 0 for node in self.workers)}
         if self.extras is not None:
             extras = [self.extras.get(node.name, Extras()) for node in self.workers]
-            bill["disks"] = dollars(sum(one.disks for one in extras))
-            bill["addresses"] = dollars(sum(one.addresses for one in extras))
+            bill["disks"] = dollars(sum(extra.disks for extra in extras))
+            bill["addresses"] = dollars(sum(extra.addresses for extra in extras))
         return bill
 
     @property
@@ -130,11 +130,15 @@ def laid_out(paragraphs: Sequence[Sequence[str]], width: int) -> list[str]:
     """Return the lines of these paragraphs, wrapped but for commands, with an empty line between paragraphs."""
     lines = list[str]()
     for paragraph in filter(None, paragraphs):
-        lines += [""] * bool(lines)
+        if lines:
+            lines.append("")
         for line in paragraph:
-            indent = line[: len(line) - len(line.lstrip())]
-            is_command = line.lstrip().startswith(("joinery ", "kubectl "))
-            lines += [line] if is_command else wrapped(line.lstrip(), width, indent, indent * 2)
+            text = line.lstrip()
+            if text.startswith(("joinery ", "kubectl ")):
+                lines.append(line)  # a wrapped command could not be pasted
+            else:
+                indent = line.removesuffix(text)
+                lines += wrapped(text, width, indent, indent * 2)
     return lines
 
 
@@ -144,19 +148,24 @@ def monthly(per_hour: float) -> str:
 
 
 def _bill(report: Report) -> Iterator[str]:
+    """Yield the paragraph on what the workers cost now."""
     fleet, bill = report.fleet, report.bill
     priced = [node for node in report.workers if node.price_per_hour is not None]
     if priced:
         where = f" in {fleet.region}" if fleet.region else ""
-        parts = ", ".join(f"{name} {monthly(price)}" for name, price in bill.items() if price)
-        parts = f": {parts}" if report.extras is not None else ", without disks and addresses, which are not known"
+        if report.extras is None:
+            parts = ", without disks and addresses, which are not known"
+        else:
+            parts = ": " + ", ".join(f"{name} {monthly(price)}" for name, price in bill.items() if price)
         verb = "costs" if len(priced) == 1 else "cost"
         yield f"{count(len(priced), 'worker')}{where} {verb} {monthly(sum(bill.values()))} a month{parts}."
-        whose = f" of {fleet.money.prices_of}" if fleet.money.prices_of else ""
-        if not whose and report.extras is not None and fleet.region not in REGION_FACTORS:
-            whose = ", for disks those of us-east-1"
-        idle = sum(node.idle_per_hour for node in priced) / (bill["machines"] or 1)
-        yield f"These are list prices{whose}. Pods request {percent(1 - idle)} of what the machines offer."
+        source = ""
+        if fleet.money.prices_of:
+            source = f" of {fleet.money.prices_of}"
+        elif report.extras is not None and fleet.region not in REGION_FACTORS:
+            source = ", for disks those of us-east-1"
+        idle_share = sum(node.idle_per_hour for node in priced) / (bill["machines"] or 1)
+        yield f"These are list prices{source}. Pods request {percent(1 - idle_share)} of what the machines offer."
     if unpriced := len(report.workers) - len(priced):
         yield (
             f"The price of {count(unpriced, 'worker')} is not known. That takes AWS credentials that may read EC2, or "
@@ -167,20 +176,21 @@ def _bill(report: Report) -> Iterator[str]:
 
 
 def _first(report: Report, width: int, is_verbose: bool) -> Iterator[str]:
+    """Yield the paragraph on the first step: its saving, its nodes, and what to know before they go."""
     step = report.advice.first
-    found = step.found
-    if not found.nodes:
-        if any(cause in _STAYING for cause, _ in found.kept.values()):
+    outcome = step.found
+    if not outcome.nodes:
+        if any(cause in _STAYING for cause, _ in outcome.kept.values()):
             yield "No fixed worker can safely go for a saving as things are."
     else:
-        saved = dollars(step.saving)
+        saving = dollars(step.saving)
         condition = f"with {_edits(step)}" if step.declares else "without changing a workload"
-        about = "about " * bool(report.assumed)
-        yield f"Save {about}{monthly(saved)} a month ({percent(saved / sum(report.bill.values()))}) {condition}:"
-        instead = counted_launches(found.launches)
-        verb = "replaces" if len(found.launches) == 1 else "replace"
-        lead = f"  {instead} {verb} " if instead else "  the other workers take the pods of "
-        yield lead + _listed(found.nodes, width - len(lead) - len(" and 10 more"))
+        about = "about " if report.assumed else ""
+        yield f"Save {about}{monthly(saving)} a month ({percent(saving / sum(report.bill.values()))}) {condition}:"
+        new_nodes = counted_launches(outcome.launches)
+        verb = "replaces" if len(outcome.launches) == 1 else "replace"
+        lead = f"  {new_nodes} {verb} " if new_nodes else "  the other workers take the pods of "
+        yield lead + _listed(outcome.nodes, width - len(lead) - len(" and 10 more"))
         yield _what_remains(report, step)
     if report.assumed:
         yield (
@@ -190,80 +200,109 @@ def _first(report: Report, width: int, is_verbose: bool) -> Iterator[str]:
     if report.cautions:
         shown = report.cautions if is_verbose else report.cautions[:_MOST_CAUTIONS]
         more = len(report.cautions) - len(shown)
-        yield "Before they go" + (f" (-v shows {more} more):" if more else ":")
-        yield from (f"  {caution}" for caution in shown)
+        yield f"Before they go (-v shows {more} more):" if more else "Before they go:"
+        for caution in shown:
+            yield f"  {caution}"
 
 
 def _edits(step: Step) -> str:
+    """Return a phrase for the step's edits. Declared needs that edit no workload can only be a class's reserve."""
     workloads = len(step.edit.workloads)
     return f"edits to {count(workloads, 'workload')}" if workloads else "a larger reserve of memory"
 
 
 def _what_remains(report: Report, step: Step) -> str:
-    snapshot, found = report.snapshot, step.found
-    staying = {node.name for node in report.workers} - set(found.nodes)
+    """Return sentences on how many workers remain after the step, and on the single replicas that it interrupts."""
+    snapshot = report.snapshot
+    staying = {node.name for node in report.workers} - set(step.found.nodes)
     zones = {zone_of(snapshot, node) for node in snapshot.nodes if node.name in staying}
-    zones = (zones | set(map(certain_zone, found.launches))) - {""}
-    left = len(staying) + len(found.launches)
-    text = count(left, "worker") + f" in {len(zones)} zones" * (len(zones) > 1)
-    text += " remains." if left == 1 else " remain."
-    moving = (pod for pod in snapshot.pods if pod.node_name in found.nodes and is_reschedulable(pod))
-    cluster = ClusterState.of(snapshot)
-    owners = {pod.owner_uid for pod in moving if not hand_over.is_possible(cluster, pod)} & snapshot.workloads.keys()
-    if single := sum(snapshot.workloads[owner].replicas == 1 for owner in owners):
-        text += f" {count(single, 'single replica')} may be down while {'it moves' if single == 1 else 'they move'}."
+    zones.update(map(certain_zone, step.found.launches))
+    zones.discard("")  # an unknown zone may be one of the others
+    workers = len(staying) + len(step.found.launches)
+    text = count(workers, "worker")
+    if len(zones) > 1:
+        text += f" in {len(zones)} zones"
+    text += " remains." if workers == 1 else " remain."
+    singles = _count_interrupted_singles(snapshot, step.found.nodes)
+    if singles:
+        they_move = "it moves" if singles == 1 else "they move"
+        text += f" {count(singles, 'single replica')} may be down while {they_move}."
     return text
 
 
+def _count_interrupted_singles(snapshot: Snapshot, nodes: Sequence[str]) -> int:
+    """Return how many single replicas on these nodes must stop before their successors start."""
+    cluster = ClusterState.of(snapshot)
+    owners = set[str]()
+    for pod in snapshot.pods:
+        if pod.node_name in nodes and is_reschedulable(pod) and not hand_over.is_possible(cluster, pod):
+            owners.add(pod.owner_uid)
+    return sum(snapshot.workloads[owner].replicas == 1 for owner in owners if owner in snapshot.workloads)
+
+
 def _further(report: Report) -> Iterator[str]:
+    """Yield the table of further steps, with what each saves beyond the first."""
     first, further = report.advice.first, report.advice.further
     if not further:
         return
-    yield f"Each of these steps alone would save this much{' more' * bool(first.found.nodes)}. They do not add up."
-    rows = [(monthly(dollars(one.saving - first.saving)), one.name, _what(report, one), _asks(one)) for one in further]
-    yield from (f"  {row}" for row in aligned(rows))
+    more = " more" if first.found.nodes else ""
+    yield f"Each of these steps alone would save this much{more}. They do not add up."
+    rows = list[tuple[str, ...]]()
+    for step in further:
+        gain = monthly(dollars(step.saving - first.saving))
+        rows.append((gain, step.name, _what(report, step), _asks(step)))
+    for row in aligned(rows):
+        yield f"  {row}"
     if kept := report.advice.kept:
         yield f"No cheaper node is counted for {count(len(kept), 'node')} that Joinery may not replace. To see why:"
         yield f"  joinery explain node/{shell(min(kept))}"
 
 
 def _what(report: Report, step: Step) -> str:
+    """Return a few words on what the step changes."""
     if step.name == "share" and step.found.nodes:
-        now = len(report.workers)
-        return f"{now} workers become {now - len(step.found.nodes) + len(step.found.launches)}"
+        workers = len(report.workers)
+        return f"{workers} workers become {workers - len(step.found.nodes) + len(step.found.launches)}"
     if step.name in {"families", "graviton"} and step.found.launches:
-        before = {launch.instance_type.partition(".")[0] for launch in report.advice.first.found.launches}
-        before |= {node.instance_type.partition(".")[0] for node in report.workers}
-        new = sorted({launch.instance_type.partition(".")[0] for launch in step.found.launches} - before)
-        return _WHAT[step.name] + f" ({', '.join(new[:2])})" * bool(new)
+        old_families = {launch.instance_type.partition(".")[0] for launch in report.advice.first.found.launches}
+        old_families |= {node.instance_type.partition(".")[0] for node in report.workers}
+        new = sorted({launch.instance_type.partition(".")[0] for launch in step.found.launches} - old_families)
+        if new:
+            return f"{_WHAT[step.name]} ({', '.join(new[:2])})"
     return _WHAT[step.name]
 
 
 def _asks(step: Step) -> str:
-    edits = _edits(step) if step.edit.workloads or step.declares else ""
-    return "; ".join(filter(None, (_ASKS[step.name], edits)))
+    """Return a few words on what the user must do or accept for the step."""
+    if step.edit.workloads or step.declares:
+        return f"{_ASKS[step.name]}; {_edits(step)}"
+    return _ASKS[step.name]
 
 
 def _details(report: Report) -> Iterator[list[str]]:
+    """Yield the paragraphs that -v adds: the nodes that go, doubtful memory requests, and the nodes that stay."""
     step = report.advice.first
-    found = step.found
-    if found.nodes:
+    outcome = step.found
+    if outcome.nodes:
         yield [
-            f"Fixed nodes that can go: {', '.join(found.nodes)}",
-            *comparison(report.fleet, found.nodes, found.launches),
+            f"Fixed nodes that can go: {', '.join(outcome.nodes)}",
+            *comparison(report.fleet, outcome.nodes, outcome.launches),
             "These are the machines alone. Joinery does not see what else runs on them.",
-            *(f"{note}." for note in burstable_notes(report.snapshot, found.launches)),
+            *(f"{note}." for note in burstable_notes(report.snapshot, outcome.launches)),
         ]
     usage = step.edit.facts.measured.pods
     pods = [pod for pod in report.snapshot.pods if pod.node_name is not None]
     unsized = [pod.key for pod in without_memory_request(pods)]
     larger = [pod.key for pod in above_request(pods, usage)]
-    yield [
-        *([f"{request_no_memory(unsized)}, so memory that is in use may count as idle."] if unsized else []),
-        *([f"{use_more_memory(larger)}."] if larger else []),
-    ]
+    memory_notes = list[str]()
+    if unsized:
+        memory_notes.append(f"{request_no_memory(unsized)}, so memory that is in use may count as idle.")
+    if larger:
+        memory_notes.append(f"{use_more_memory(larger)}.")
+    yield memory_notes
+
     by_reason = defaultdict[str, list[str]](list)
-    for node, (cause, why) in found.kept.items():
+    for node, (cause, why) in outcome.kept.items():
         if cause is not Cause.UNKNOWN:
             by_reason[why].append(node)
     if by_reason:
@@ -271,16 +310,20 @@ def _details(report: Report) -> Iterator[list[str]]:
 
 
 def _ending(report: Report, is_verbose: bool) -> Iterator[str]:
+    """Yield the last paragraph: why fixed workers stay, and the command to run next."""
     first, further = report.advice.first, report.advice.further
     causes = Counter(cause for cause, _ in first.found.kept.values())
-    if not is_verbose and (parts := [f"{causes[cause]} {text}" for cause, text in _STAYING.items() if causes[cause]]):
-        yield f"Fixed workers that stay: {', '.join(parts)}."
+    staying = [f"{causes[cause]} {text}" for cause, text in _STAYING.items() if causes[cause]]
+    details = ""
+    if staying and not is_verbose:  # with -v, ``_details`` has named each of them
+        yield f"Fixed workers that stay: {', '.join(staying)}."
+        details = " -v shows why."
     unknown = defaultdict[str, list[str]](list)
     for node in first.found.kept_for(Cause.UNKNOWN):
-        unknown[first.found.kept[node][1]].append(node)
+        _, why = first.found.kept[node]
+        unknown[why].append(node)
     for why, nodes in unknown.items():
         yield f"Cannot tell whether these can go: {_listed(nodes, WIDTH // 2)}: {why}."
-    details = " -v shows why." * (not is_verbose and any(causes[cause] for cause in _STAYING))
     if first.found.nodes or further:
         yield f"Nothing was changed.{details} To read the commands of a step:"
         mildest = FIRST if first.found.nodes else min((step.name for step in further), key=STEPS.index)
@@ -294,28 +337,50 @@ def _listed(nodes: Sequence[str], most_characters: int) -> str:
     shown = len(nodes)
     while shown > 1 and len(", ".join(nodes[:shown])) > most_characters:
         shown -= 1
-    return ", ".join(nodes[:shown]) + f" and {len(nodes) - shown} more" * (shown < len(nodes))
+    text = ", ".join(nodes[:shown])
+    if shown < len(nodes):
+        text += f" and {len(nodes) - shown} more"
+    return text
 
 
 def commands(report: Report, step: Step) -> list[str]:
     """Return the shell commands that take a step, from the cluster as it is."""
-    edit, found = step.edit, step.found
-    buying = sorted({launch.draft.pool for launch in found.launches})
-    used = {*buying, *(claim.pool for claim in report.snapshot.claims)}
+    lines = list[str]()
+    if report.is_preview:
+        lines.append(_IMPORT)
+    for manifest in step.edit.manifests:
+        lines.append(f"kubectl apply -f - <<'END'\n{dumped(manifest)}END")
+
+    buying_pools = sorted({launch.draft.pool for launch in step.found.launches})
+    used_pools = {claim.pool for claim in report.snapshot.claims}.union(buying_pools)
     if step.name == CLOSE:  # or the pods would move to an open pool at closing time
-        used |= _pools_that_may_get_pods(step)
-    lines = [_IMPORT] * report.is_preview
-    lines += [f"kubectl apply -f - <<'END'\n{dumped(manifest)}END" for manifest in edit.manifests]
-    kubectl = [*(command for pool, command in edit.pool_commands.items() if pool in used), *edit.commands]
-    edited = (one for uid, one in report.snapshot.workloads.items() if uid in edit.workloads)
-    kubectl += sorted(
-        ("rollout", "status", one.kind.lower(), one.meta.name, "-n", one.meta.namespace) for one in edited
-    )
-    if buying and (lines or kubectl):
-        kubectl.append(("wait", "--for=condition=Ready", "--timeout=2m", "nodepool", *buying))
-    # kubectl fails if a taint is gone already, which must not stop a second run of the script.
-    lines += [shlex.join(("kubectl", *command)) + " || true" * (command[0] == "taint") for command in kubectl]
-    return lines + [f"joinery replace {shlex.join(found.nodes)}"] * bool(found.nodes)
+        used_pools |= _pools_that_may_get_pods(step)
+    kubectl = [command for pool, command in step.edit.pool_commands.items() if pool in used_pools]
+    kubectl += step.edit.commands
+    # `joinery replace` plans with the pods and pools that it finds, so the edits must have taken effect.
+    kubectl += _waits_for_rollouts(report.snapshot, step)
+    if buying_pools and (lines or kubectl):
+        kubectl.append(("wait", "--for=condition=Ready", "--timeout=2m", "nodepool", *buying_pools))
+    for command in kubectl:
+        line = shlex.join(("kubectl", *command))
+        if command[0] == "taint":
+            # kubectl fails if a taint is gone already, which must not stop a second run of the script.
+            line += " || true"
+        lines.append(line)
+
+    if step.found.nodes:
+        lines.append(f"joinery replace {shlex.join(step.found.nodes)}")
+    return lines
+
+
+def _waits_for_rollouts(snapshot: Snapshot, step: Step) -> list[Command]:
+    """Return the commands that wait until the step's edited workloads have restarted, sorted."""
+    waits = list[Command]()
+    for uid, workload in snapshot.workloads.items():
+        if uid in step.edit.workloads:
+            meta = workload.meta
+            waits.append(("rollout", "status", workload.kind.lower(), meta.name, "-n", meta.namespace))
+    return sorted(waits)
 
 
 def _pools_that_may_get_pods(step: Step) -> set[names.PoolName]:
@@ -328,15 +393,17 @@ def _pools_that_may_get_pods(step: Step) -> set[names.PoolName]:
 
 def script(report: Report, step: Step) -> list[str]:
     """Return a step's commands as a shell script, with what somebody must know before running it."""
-    found = step.found
-    comments = [f"This saves {'about ' * bool(report.assumed)}{monthly(dollars(step.saving))} a month."]
-    if found.nodes:
-        instead = counted_launches(found.launches) or "no new node"
-        comments[0] += f" {count(len(found.nodes), 'fixed worker')} can go, for {instead}."
+    outcome = step.found
+    about = "about " if report.assumed else ""
+    comments = [f"This saves {about}{monthly(dollars(step.saving))} a month."]
+    if outcome.nodes:
+        new_nodes = counted_launches(outcome.launches) or "no new node"
+        comments[0] += f" {count(len(outcome.nodes), 'fixed worker')} can go, for {new_nodes}."
         comments.append(_what_remains(report, step))
     if report.is_preview:
         comments.append("First install Joinery, and give it its rights: docs/from-fixed-machines.md.")
-    comments += [_BEFORE[step.name]] if step.name in _BEFORE else []
+    if step.name in _BEFORE:
+        comments.append(_BEFORE[step.name])
     if step.edit.workloads:
         comments.append("An edit restarts a workload. If Helm or a GitOps tool owns it, make the edit there instead.")
     if step.declares:
@@ -351,29 +418,31 @@ def script(report: Report, step: Step) -> list[str]:
             "nothing keeps it from replacing them."
         )
     comments += [f"Before the machines go: {caution}." for caution in report.cautions]
-    if found.nodes:
+    if outcome.nodes:
         comments.append("The last command empties the workers, and prints how to give their machines back.")
     comments.append("Keep this script. If it stops halfway, run it again: a new one may lack what is left to do.")
-    lines = [line for comment in comments for line in wrapped(comment, WIDTH, "# ", "#   ")]
+    lines = list[str]()
+    for comment in comments:
+        lines += wrapped(comment, WIDTH, "# ", "#   ")
     return [*lines, "set -e", *commands(report, step)]
 
 
 def document(report: Report) -> Json:
     """Return the fields that the advice adds to the JSON of `joinery cost`."""
     first = report.advice.first
-    found = first.found
-    going = without_memory_request(pod for pod in report.snapshot.pods if pod.node_name in found.nodes)
+    outcome = first.found
+    going = without_memory_request(pod for pod in report.snapshot.pods if pod.node_name in outcome.nodes)
     bill = {f"{name}PerHour": report.bill.get(name) for name in ("machines", "disks", "addresses")}
     return {
         "workers": {"nodes": len(report.workers), **bill},
         "fixedNodes": {
-            "canGo": found.nodes,
-            "perHour": dollars(found.price),
+            "canGo": outcome.nodes,
+            "perHour": dollars(outcome.price),
             "instead": _launches(first),
-            "savingPerHour": dollars(found.saving),
-            "keptBy": {node: why for node, (_, why) in found.kept.items()},
-            "keptFor": {node: cause for node, (cause, _) in found.kept.items()},
-            "cannotTell": found.kept_for(Cause.UNKNOWN),
+            "savingPerHour": dollars(outcome.saving),
+            "keptBy": {node: why for node, (_, why) in outcome.kept.items()},
+            "keptFor": {node: cause for node, (cause, _) in outcome.kept.items()},
+            "cannotTell": outcome.kept_for(Cause.UNKNOWN),
             "countedByUse": [pod.key for pod in going if pod.key in first.edit.facts.measured.pods],
             "countedByAssumption": report.assumed,
             "cautions": report.cautions,
@@ -395,6 +464,10 @@ def document(report: Report) -> Json:
 
 def _launches(step: Step) -> list[Json]:
     return [
-        {"instanceType": one.instance_type, "capacityType": one.capacity_type, "price": dollars(one.price_nano_usd)}
-        for one in step.found.launches
+        {
+            "instanceType": launch.instance_type,
+            "capacityType": launch.capacity_type,
+            "price": dollars(launch.price_nano_usd),
+        }
+        for launch in step.found.launches
     ]
