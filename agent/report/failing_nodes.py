@@ -3,7 +3,6 @@
 from collections import defaultdict
 from collections.abc import Iterator
 from datetime import timedelta
-from itertools import groupby
 from typing import Final
 
 from agent.core import health
@@ -65,20 +64,20 @@ def _hanging_nodes(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
 
     A node that its data keeps has a warning of its own. So has one that never became ready, or whose drain hangs.
     """
-    told = {notice.name for notice in plan.notices if notice.reason.code == "NodeKept"}
+    kept_nodes = {notice.name for notice in plan.notices if notice.reason.code == "NodeKept"}
     by_pool = defaultdict[str, list[tuple[Node, list[Pod]]]](list)
     for node in cluster.snapshot.nodes:
-        if node.ready == "True" or node.ready_since is None or node.name in told:
+        if node.ready == "True" or node.ready_since is None or node.name in kept_nodes:
             continue
         claim, lasted = cluster.claim_of(node.name), cluster.snapshot.now - node.ready_since
         if claim is None or (claim.is_true("Initialized") and claim.meta.deleted_at is None):
             stuck = [pod for pod in cluster.pods_on.get(node.name, ()) if _is_stuck(cluster, pod, lasted)]
-            by_pool[pool_of(cluster, node.name) or node.name] += [(node, stuck)] if stuck else []
-    for pool, found in sorted(by_pool.items()):
-        if found:
-            node, stuck = min(found, key=lambda one: one[0].name)
-            title = f"pods are stuck on {and_others(node.name, len(found) - 1)}"
-            yield node_trouble(cluster, node.name, title, _hang_and_advice(cluster, node, stuck), f"not ready/{pool}")
+            if stuck:
+                by_pool[pool_of(cluster, node.name) or node.name].append((node, stuck))
+    for pool, hanging in sorted(by_pool.items()):
+        node, stuck = min(hanging, key=lambda entry: entry[0].name)
+        title = f"pods are stuck on {and_others(node.name, len(hanging) - 1)}"
+        yield node_trouble(cluster, node.name, title, _hang_and_advice(cluster, node, stuck), f"not ready/{pool}")
 
 
 def _is_stuck(cluster: ClusterState, pod: Pod, unready_for: timedelta) -> bool:
@@ -94,10 +93,13 @@ def _is_stuck(cluster: ClusterState, pod: Pod, unready_for: timedelta) -> bool:
 
 
 def _hang_and_advice(cluster: ClusterState, node: Node, stuck: list[Pod]) -> str:
+    """Return clauses on how long the node has hung, which pods are stuck there, and how to free them."""
     snapshot, claim = cluster.snapshot, cluster.claim_of(node.name)
     lasted = duration((snapshot.now - (node.ready_since or snapshot.now)).total_seconds())
     first = min(stuck, key=lambda pod: (not pod.claims, pod.key))
-    pods = f"pod {first.key}" + (f" and {len(stuck) - 1} more" if len(stuck) > 1 else "")
+    pods = f"pod {first.key}"
+    if len(stuck) > 1:
+        pods += f" and {len(stuck) - 1} more"
     why = "its kubelet does not report" if node.ready == "Unknown" else "its kubelet reports a fault"
     clauses = [f"the node has not been ready for {lasted} ({why}), and {pods} cannot start elsewhere meanwhile"]
     if instance := cluster.instance_of(node.name):
@@ -120,24 +122,26 @@ def _hang_and_advice(cluster: ClusterState, node: Node, stuck: list[Pod]) -> str
 def _repeated_evictions(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
     """Yield one trouble if kubelets have again evicted pods on the same node, or pods of the same workload."""
     now = cluster.snapshot.now
-    series = defaultdict[str, list[KubeletEviction]](list)
-    for one in sorted(plan.memory.kubelet_evictions.values(), key=lambda one: (one.at, one.pod)):
-        series[one.node].append(one)
-        series[one.workload].append(one)
-    repeated = [
-        found
-        for found in series.values()
-        if now - found[-1].at < EVICTIONS_WITHIN and found[-1].at - found[0].at >= ONE_SHORTAGE
-    ]
-    if not repeated:
+    by_node_or_workload = defaultdict[str, list[KubeletEviction]](list)
+    for eviction in sorted(plan.memory.kubelet_evictions.values(), key=lambda eviction: (eviction.at, eviction.pod)):
+        by_node_or_workload[eviction.node].append(eviction)
+        by_node_or_workload[eviction.workload].append(eviction)
+    evictions = set[KubeletEviction]()
+    for series in by_node_or_workload.values():
+        is_recent = now - series[-1].at < EVICTIONS_WITHIN
+        is_repeated = series[-1].at - series[0].at >= ONE_SHORTAGE
+        if is_recent and is_repeated:
+            evictions.update(series)
+    if not evictions:
         return
-    evictions = {one for found in repeated for one in found}
-    last = max(evictions, key=lambda one: (one.at, one.pod))
-    title = f"pods are evicted again and again on {and_others(last.node, len({one.node for one in evictions}) - 1)}"
+
+    last = max(evictions, key=lambda eviction: (eviction.at, eviction.pod))
+    nodes = {eviction.node for eviction in evictions}
+    title = f"pods are evicted again and again on {and_others(last.node, len(nodes) - 1)}"
     cure = "give the pods memory requests that match their use"
     if "memory" not in last.message.lower():
         cure = "give the nodes a larger disk (blockDeviceMappings of the EC2NodeClass), or limit what the pods write"
-    since = clock(min(one.at for one in evictions), now)
+    since = clock(min(eviction.at for eviction in evictions), now)
     rest = (
         f"kubelets have evicted {count(len(evictions), 'pod')} since {since} UTC, last {last.pod} with "
         f"{quoted(last.message)}; {cure}; to see those that are left: "
@@ -150,19 +154,23 @@ def _daemonsets_without_room(cluster: ClusterState) -> Iterator[Trouble]:
     """Yield a trouble for each DaemonSet whose pods find no room on Joinery's nodes, as when it is newer than they."""
     snapshot = cluster.snapshot
     waiting = [pod for pod in cluster.unbound if pod.is_daemon and pod.unschedulable and _has_waited(cluster, pod)]
-    nodes = {node.name: node for node in snapshot.nodes} if waiting else {}
-    lacking = list[tuple[str, str, Pod]]()
+    if not waiting:
+        return
+    nodes: dict[str, Node] = {node.name: node for node in snapshot.nodes}
+    by_daemonset = defaultdict[str, list[tuple[str, Pod]]](list)
     for pod in waiting:
-        node = nodes.get(names.NodeName(named_value(next(iter(pod.affinity_terms), ()), names.HOSTNAME) or ""))
-        claim = cluster.claim_of(node.name) if node is not None else None
-        if node is None or claim is None or claim.is_leaving or node.ready != "True":
+        # A DaemonSet ties each pod to its node by a node affinity.
+        first_term = next(iter(pod.affinity_terms), ())
+        node = nodes.get(named_value(first_term, names.HOSTNAME) or "")
+        if node is None or node.ready != "True":
             continue
-        if not pod.requests.fits_in(room_of(cluster, node)):
-            lacking.append((pod.owner_uid, node.name, pod))
-    for _, found in groupby(sorted(lacking, key=lambda one: one[:2]), key=lambda one: one[0]):
-        (_, name, pod), *others = found
+        claim = cluster.claim_of(node.name)
+        if claim is not None and not claim.is_leaving and not pod.requests.fits_in(room_of(cluster, node)):
+            by_daemonset[pod.owner_uid].append((node.name, pod))
+    for _, full_nodes in sorted(by_daemonset.items()):
+        name, pod = min(full_nodes, key=lambda entry: entry[0])
         daemonset, namespace = daemonset_name(cluster, pod), pod.meta.namespace
-        title = f"DaemonSet {namespace}/{daemonset} has no room on {and_others(name, len(others))}"
+        title = f"DaemonSet {namespace}/{daemonset} has no room on {and_others(name, len(full_nodes) - 1)}"
         rest = (
             f"the scheduler says of {pod.key}: {quoted(pod.unschedulable_message)}; new nodes get room for it, but "
             "full ones are not replaced for it; give it a priorityClassName above that of other pods, which then make "
@@ -172,6 +180,7 @@ def _daemonsets_without_room(cluster: ClusterState) -> Iterator[Trouble]:
 
 
 def _has_waited(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether a pod that is neither deleted nor expendable has been pending for ``ROOM_WITHIN``."""
     created, now = pod.meta.created_at, cluster.snapshot.now
     is_wanted = pod.meta.deleted_at is None and not is_expendable(cluster.snapshot, pod)
     return is_wanted and created is not None and now - created >= ROOM_WITHIN

@@ -44,11 +44,13 @@ class FailingWorkload(NamedTuple):
 def refused_pods(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, Reason]:
     """Return the pending pods of failing templates, each with the reason. A pod that has a node may still be moved."""
     failing = cluster.once(_failing_workloads)
+    if not failing:
+        return {}
     refused = dict[PodKey, Reason]()
-    for pod in pods if failing else ():
-        found = failing.get(_template_of(cluster, pod))
-        if found is not None and pod.node_name is None and revision_of(pod) not in found.sound:
-            refused[pod.key] = found.reason
+    for pod in pods:
+        workload = failing.get(_template_of(cluster, pod))
+        if workload is not None and pod.node_name is None and revision_of(pod) not in workload.sound:
+            refused[pod.key] = workload.reason
     return refused
 
 
@@ -106,6 +108,7 @@ def _is_on_own_node(cluster: ClusterState, pod: Pod) -> bool:
 
 
 def _reason(owner: TopOwner, by_node: dict[str, Pod], now: datetime) -> Reason:
+    """Return why the workload gets no more nodes. ``by_node`` has one failing pod of each node."""
     _, pod = min(by_node.items())
     brief = f"pods of {owner} fail to start on {len(by_node)} nodes that were bought for it"
     jobs = ", and delete the Jobs that cannot start" if pod.owner_kind == "Job" else ""
