@@ -28,12 +28,13 @@ def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
         bound.append(pod if is_kept else _with_memory(pod))
     daemonsets = inputs.daemonsets
     if not keeps_daemons:
-        daemonsets = tuple(replace(one, template=_with_memory(one.template)) for one in daemonsets)
+        daemonsets = tuple(replace(daemonset, template=_with_memory(daemonset.template)) for daemonset in daemonsets)
     pods = tuple(pod if pod.key in placed else _with_memory(pod) for pod in inputs.pods)
     return replace(inputs, pods=pods, bound=tuple(bound), daemonsets=daemonsets)
 
 
 def _with_memory(pod: Pod) -> Pod:
+    """Return the pod with a request of ``ASSUMED_BYTES``, unless it requests memory or is a placeholder."""
     if pod.requests.memory_bytes or pod.placeholder_for is not None:
         return pod
     return replace(pod, requests=pod.requests + Resources(memory_bytes=ASSUMED_BYTES))

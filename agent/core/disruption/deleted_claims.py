@@ -49,7 +49,9 @@ def hold_of_deleted(cluster: ClusterState, claim: NodeClaim) -> Hold | None:
     if machine is None:
         # A plan from files knows no instances, nor does a daemon that cannot read EC2.
         return None if is_surely_absent(cluster, claim) else lasting_hold(cluster, node)
-    return lasting_hold(cluster, node, is_dead=machine.state != "running") if machine.alive else None
+    if not machine.alive:
+        return None
+    return lasting_hold(cluster, node, is_dead=machine.state != "running")
 
 
 def kept_although_deleted(cluster: ClusterState) -> dict[str, Blocked]:
@@ -104,15 +106,18 @@ def return_to_pool(cluster: ClusterState, claim: NodeClaim) -> Step | None:
         # It is written down first, so that the drain does not go on if its pod can be spared again.
         reason = Reason("DisruptionBlocked", f"node {node.name} stays after all: {why}")
         return Step((StampClaim(reason, target(claim.meta), {names.UNDO: CALLED_OFF}),))
-    if not is_undone and claim.pool_uid in {"", pool.meta.uid}:
+    is_pool_recreated = claim.pool_uid not in {"", pool.meta.uid}
+    if not (is_undone or is_pool_recreated):
         return None
     why = f"its NodeClaim is annotated {names.UNDO}" if is_undone else f"NodePool {pool.name} exists again"
     reason = Reason("Adopted", f"node {node.name} stays, because {why}")
     successor = cluster.once(_adopting_claims).get(machine.id)
     if successor is not None:
-        # A claim without a UID is still being created.
-        return Step((_hand_over_node(claim, node, reason, reopens=is_undone),) if successor.uid else ())
-    if not can_undo(cluster, claim) or not (is_undone or (node.name in cluster.kept and not node.is_disrupted)):
+        if not successor.uid:
+            return Step(())  # the new claim is still being created
+        return Step((_hand_over_node(claim, node, reason, reopens=is_undone),))
+    is_kept = node.name in cluster.kept and not node.is_disrupted
+    if not can_undo(cluster, claim) or not (is_undone or is_kept):
         return None
     # Its record of data, its target groups and a person's protections carry over.
     notes = {key: text for key, text in claim.meta.annotations.items() if key not in _OF_ONE_CLAIM}

@@ -37,14 +37,14 @@ AVERAGE_OVER: Final = timedelta(days=3)
 
 
 def waste_by_pool(cluster: ClusterState) -> dict[PoolName, Waste]:
-    """Return the next value of ``Memory.waste``."""
-    known = cluster.snapshot.memory.waste
-    found = dict[PoolName, Waste]()
+    """Return each pool's record for ``Memory.waste``, measured again if it is ``MEASURE_EVERY`` old."""
+    records = dict[PoolName, Waste]()
     for pool in filter(_wants_savings, cluster.snapshot.pools):
-        before = known.get(pool.name)
-        is_due = before is None or cluster.snapshot.now - before.measured_at >= MEASURE_EVERY
-        found[pool.name] = before if before is not None and not is_due else _measure(cluster, pool, before)
-    return found
+        record = cluster.snapshot.memory.waste.get(pool.name)
+        if record is None or cluster.snapshot.now - record.measured_at >= MEASURE_EVERY:
+            record = _measure(cluster, pool, record)
+        records[pool.name] = record
+    return records
 
 
 def kept_nodes(cluster: ClusterState, waste: Waste) -> list[tuple[Candidate, Hold]]:
@@ -58,7 +58,7 @@ def kept_nodes(cluster: ClusterState, waste: Waste) -> list[tuple[Candidate, Hol
 
 
 def requested_share(cluster: ClusterState, node: Node) -> float:
-    """Return the share that the node's pods request of the resource of which they request most."""
+    """Return the requested share of the node's fullest resource."""
     requested = node.allocatable - room_of(cluster, node)
     return max((requested.amount(name) / amount for name, amount in node.allocatable.items() if amount), default=1.0)
 
@@ -86,11 +86,14 @@ def _measure(cluster: ClusterState, pool: NodePool, before: Waste | None) -> Was
     elif _is_over(cluster, before) and not (before.is_told and total >= LARGE):
         record = Waste(now, since=now, per_hour=total, large_at=now)
     else:
-        weight = min((now - before.measured_at) / min(now - before.since, AVERAGE_OVER), 1.0)
+        # In the running average, the present waste stands for the time since the last measurement.
+        period = min(now - before.since, AVERAGE_OVER)
+        weight = min((now - before.measured_at) / period, 1.0)
         record = replace(before, measured_at=now, per_hour=round(before.per_hour * (1 - weight) + total * weight))
 
     # A warning outlasts a somewhat smaller waste, so that it does not come and go at the threshold.
-    if total >= (LARGE // 2 if record.is_told else LARGE):
+    threshold = LARGE // 2 if record.is_told else LARGE
+    if total >= threshold:
         worst_first = sorted(wasted, key=lambda candidate: -wasted[candidate])
         record = replace(record, large_at=now, nodes=tuple(candidate.node.name for candidate in worst_first))
         if record.per_hour >= LARGE and now - record.since >= KEPT_TOO_LONG:
@@ -121,18 +124,20 @@ def _waste_by_node(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Ca
     room = Resources.total(room_of(cluster, candidate.node) for candidate in in_use)
     remaining = len(in_use)
     wasted = dict[Candidate, int]()
-    for candidate in sorted(in_use, key=lambda one: (-one.price, requested_share(cluster, one.node))):
+    dearest_first = sorted(in_use, key=lambda candidate: (-candidate.price, requested_share(cluster, candidate.node)))
+    # Each saving uses up some of the pool's free ``room``, so that no two count on the same.
+    for candidate in dearest_first:
         if requested_share(cluster, candidate.node) > MOST_USED or _lasting_hold(cluster, candidate) is None:
             continue
-        own_room = room_of(cluster, candidate.node)
+        node_room = room_of(cluster, candidate.node)
         moving = Resources.total(pod.requests for pod in candidate.pods)
-        if remaining > FEWEST_NODES and moving.fits_in(room - own_room):
+        if remaining > FEWEST_NODES and moving.fits_in(room - node_room):
             wasted[candidate] = candidate.price
-            room -= own_room + moving
+            room -= node_room + moving
             remaining -= 1
-        elif own_room.fits_in(room) and (saving := candidate.price - _price_of_smallest(cluster, candidate)) > 0:
+        elif node_room.fits_in(room) and (saving := candidate.price - _price_of_smallest(cluster, candidate)) > 0:
             wasted[candidate] = saving
-            room -= own_room
+            room -= node_room
     return wasted
 
 
@@ -174,11 +179,11 @@ def _offerings(cluster: ClusterState, name: PoolName, capacity_type: str) -> lis
     pool = cluster.pool[name]
     required = Requirements.of(pool.requirements)
     allowed_names = required.get(names.INSTANCE_TYPE)
-    found = list[tuple[int, Resources]]()
+    priced_sizes = list[tuple[int, Resources]]()
     for kind in cluster.snapshot.instance_types.get(pool.node_class, ()):
         if not allowed_names.allows(kind.name) or not type_labels(kind.requirements).overlaps(required):
             continue
-        prices = [one.price_nano_usd for one in kind.offerings if one.capacity_type == capacity_type]
+        prices = [offering.price_nano_usd for offering in kind.offerings if offering.capacity_type == capacity_type]
         if prices:
-            found.append((min(prices), kind.allocatable))
-    return sorted(found, key=lambda one: one[0])
+            priced_sizes.append((min(prices), kind.allocatable))
+    return sorted(priced_sizes, key=lambda entry: entry[0])

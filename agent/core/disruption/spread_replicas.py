@@ -24,18 +24,21 @@ SPREAD_OUTWEIGHS: Final = 0.2
 
 
 def nodes_to_avoid(cluster: ClusterState, candidates: Iterable[Candidate]) -> dict[PodKey, Node]:
-    """Return the node with the other replicas for one pod on each candidate, if their workload has just two nodes."""
+    """Return, by pod, the node that it must not move to, because all other replicas of its workload are there.
+
+    Only workloads on exactly two nodes count. One pod of each per candidate is enough to keep a second node.
+    """
     avoided = dict[PodKey, Node]()
     for candidate in candidates:
         for pods in _serving_by_workload(cluster, [candidate]):
-            others = cluster.once(_nodes_of_workload, pods[0].owner_uid)
-            if len(others) == 2 and candidate.node.name in others:  # noqa: PLR2004
-                avoided[pods[0].key] = next(node for name, node in others.items() if name != candidate.node.name)
+            nodes = cluster.once(_nodes_of_workload, pods[0].owner_uid)
+            if len(nodes) == 2 and candidate.node.name in nodes:  # noqa: PLR2004
+                avoided[pods[0].key] = next(node for name, node in nodes.items() if name != candidate.node.name)
     return avoided
 
 
 def kept_apart(cluster: ClusterState, going: Iterable[Candidate], pods: Iterable[Pod]) -> tuple[Pod, ...]:
-    """Return the ``pods``, of which those on the ``going`` nodes may not go to their ``nodes_to_avoid``."""
+    """Return the ``pods``, with those on the ``going`` nodes barred from their ``nodes_to_avoid``."""
     avoided = nodes_to_avoid(cluster, going)
     return tuple(avoiding(pod, avoided[pod.key]) if pod.key in avoided else pod for pod in pods)
 
@@ -92,14 +95,14 @@ def _share(free: Resources, size: Resources) -> float:
 
 def _serving_by_workload(cluster: ClusterState, candidates: Iterable[Candidate]) -> Iterator[list[Pod]]:
     """Yield the serving pods of each workload on these nodes. Nodes of pools that allow downtime are left out."""
-    found = dict[str, list[Pod]]()
+    by_workload = dict[str, list[Pod]]()
     for candidate in candidates:
         if candidate.pool.allows_downtime:
             continue
         for pod in candidate.pods:
             if is_serving(cluster, pod):
-                found.setdefault(workload_of(cluster, pod.owner_uid), []).append(pod)
-    yield from found.values()
+                by_workload.setdefault(workload_of(cluster, pod.owner_uid), []).append(pod)
+    yield from by_workload.values()
 
 
 def _nodes_of_workload(cluster: ClusterState, owner_uid: str) -> dict[str, Node]:

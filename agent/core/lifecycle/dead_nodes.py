@@ -47,4 +47,5 @@ def _can_run_elsewhere(cluster: ClusterState, node: Node, pod: Pod) -> bool:
     created = pod.meta.created_at
     if created is not None and node.ready_since is not None and created >= node.ready_since:
         return False  # it tolerates a dead node, so its successor might come back too
+    # A pod that lists its hosts by name may have no other. A complement allows all hosts but some.
     return any(wanted.get(names.HOSTNAME).complement for wanted in alternatives(pod))

@@ -21,18 +21,18 @@ class Leftovers(NamedTuple):
 
 def foreign_machines(snapshot: Snapshot) -> dict[str, list[Machine]]:
     """Return, by their cluster's UID, Joinery's live instances that have this cluster's name and another UID."""
-    known = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}
-    found = dict[str, list[Machine]]()
+    known_uids = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}
+    by_cluster = dict[str, list[Machine]]()
     for machine in snapshot.machines or ():
         uid = machine.tags.get(names.TAG_CLUSTER_UID, "")
-        if uid not in known and machine.alive and machine.is_ours(snapshot.cluster.name, uid):
-            found.setdefault(uid, []).append(machine)
-    return found
+        if uid not in known_uids and machine.alive and machine.is_ours(snapshot.cluster.name, uid):
+            by_cluster.setdefault(uid, []).append(machine)
+    return by_cluster
 
 
 def leftovers(snapshot: Snapshot) -> list[Leftovers]:
     """Describe the instances of each other cluster of this name, with their price and the command that ends them."""
-    found = list[Leftovers]()
+    descriptions = list[Leftovers]()
     for uid, machines in sorted(foreign_machines(snapshot).items()):
         problem = (
             f"EC2 has {count(len(machines), 'instance')} that Joinery launched for an earlier or another cluster named "
@@ -44,8 +44,8 @@ def leftovers(snapshot: Snapshot) -> list[Leftovers]:
             "instances and their disks: "
             f"`aws ec2 terminate-instances --region {shell(snapshot.cluster.region)} --instance-ids {shell(*ids)}`"
         )
-        found.append(Leftovers(problem, remedy))
-    return found
+        descriptions.append(Leftovers(problem, remedy))
+    return descriptions
 
 
 def notices(snapshot: Snapshot) -> tuple[Notice, ...]:

@@ -150,8 +150,8 @@ def _wait_for_successor(cluster: ClusterState, drain: Drain, replicas: Replicas)
 
 def _single_replicas_by_old_node(cluster: ClusterState) -> dict[str, list[str]]:
     """Return the UIDs of the controllers whose only ready pod was moved, by the node that it has left."""
-    found = dict[str, list[str]]()
+    owners_by_node = dict[str, list[str]]()
     for owner, served in cluster.snapshot.stored.served.items():
         if served.node:
-            found.setdefault(served.node, []).append(owner)
-    return found
+            owners_by_node.setdefault(served.node, []).append(owner)
+    return owners_by_node

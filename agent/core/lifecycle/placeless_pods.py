@@ -21,19 +21,19 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
     draining = {drain.node.name for drain in drains}
     unhurried = [drain for drain in drains if not drain.departure.is_hurried]
     away = _count_placeless_replicas(cluster, drains)
-    found = set[NodeName]()
+    nodes = set[NodeName]()
     for drain in unhurried:
-        has_to = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
-        if has_to and _budgets_allow(cluster, drain, away):
-            found.add(drain.node.name)
-    if found:
-        return found
+        must_go = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
+        if must_go and _budgets_allow(cluster, drain, away):
+            nodes.add(drain.node.name)
+    if nodes:
+        return nodes
 
     # Nodes that were ordered to go may fill the cap together. One then makes room, while the replicas of others serve.
     ending = {drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline}
     for drain in unhurried:
-        has_to = drain.departure.is_ordered and _frees_cap(cluster, drain, ending)
-        if has_to and _budgets_allow(cluster, drain, _count_placeless_replicas(cluster, [drain])):
+        must_go = drain.departure.is_ordered and _frees_cap(cluster, drain, ending)
+        if must_go and _budgets_allow(cluster, drain, _count_placeless_replicas(cluster, [drain])):
             return {drain.node.name}
     return set()
 

@@ -3,10 +3,11 @@
 That is launch backoffs, orphaned instances that await a decision, offerings at risk, and recent moves of pods.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.core import backoffs
 from agent.core.cluster import ClusterState
@@ -16,6 +17,7 @@ from agent.core.lifecycle.failed_joins import with_failed_joins
 from agent.core.lifecycle.lost_data import with_lost_data
 from agent.core.lifecycle.unforeseen import with_unforeseen_daemonsets
 from agent.model.actions import Action, DeleteClaim, WriteHolds
+from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Plan, Snapshot, StoredState
 from agent.model.reasons import Reason
 
@@ -40,10 +42,10 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
     snapshot = backoffs.with_backoffs(cluster.snapshot, current)
     refused = {backoff.pod for backoff in backoffs.of_kind(current, backoffs.BackoffKind.SCHEDULER_REFUSES).values()}
     if not refused:
-        return msgspec.structs.replace(cluster, snapshot=snapshot)
+        return replace(cluster, snapshot=snapshot)
     # kube-scheduler did not follow our nomination, so it keeps no node.
-    pods = tuple(msgspec.structs.replace(p, nominated_node=None) if p.key in refused else p for p in snapshot.pods)
-    return cluster.reindexed(msgspec.structs.replace(snapshot, pods=pods))
+    pods = tuple(replace(pod, nominated_node=None) if pod.key in refused else pod for pod in snapshot.pods)
+    return cluster.reindexed(replace(snapshot, pods=pods))
 
 
 def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterState:
@@ -52,18 +54,19 @@ def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterS
     Only launched claims are marked. The plan then puts no pods on them, and their launch backoff applies at once.
     """
     snapshot = cluster.snapshot
-    replace = msgspec.structs.replace
     deleted = {action.claim.name for action in actions if isinstance(action, DeleteClaim)}
     if not deleted:
         return cluster
-    claims = tuple(
-        replace(claim, meta=replace(claim.meta, deleted_at=snapshot.now))
-        if claim.name in deleted and claim.provider_id is not None
-        else claim
-        for claim in snapshot.claims
-    )
-    undeleted = frozenset(c.name for c in snapshot.claims if c.name in deleted and not c.is_leaving)
-    return with_backoffs(replace(cluster, undeleted=undeleted).reindexed(replace(snapshot, claims=claims)))
+    claims = list[NodeClaim]()
+    for claim in snapshot.claims:
+        if claim.name in deleted and claim.provider_id is not None:
+            claims.append(replace(claim, meta=replace(claim.meta, deleted_at=snapshot.now)))
+        else:
+            claims.append(claim)
+    # The API server may still refuse these deletions.
+    undeleted = frozenset(claim.name for claim in snapshot.claims if claim.name in deleted and not claim.is_leaving)
+    snapshot = replace(snapshot, claims=tuple(claims))
+    return with_backoffs(replace(cluster, undeleted=undeleted).reindexed(snapshot))
 
 
 def is_unwritten(snapshot: Snapshot, wanted: StoredState) -> bool:
@@ -72,9 +75,13 @@ def is_unwritten(snapshot: Snapshot, wanted: StoredState) -> bool:
     These instances await an operator's decision, and a crash would lose the unwritten list. Launches wait for only one
     attempt to write it, so that a missing permission cannot keep pods pending.
     """
-    new = {*wanted.instances} - {*snapshot.stored.instances}
-    tried = snapshot.memory.holds is not None and new <= {*snapshot.memory.holds.instances}
-    return bool(new) and (not tried or OBJECT in snapshot.busy)
+    new_orphans = set(wanted.instances) - set(snapshot.stored.instances)
+    if not new_orphans:
+        return False
+    last_attempt = snapshot.memory.holds
+    if last_attempt is None or not new_orphans.issubset(last_attempt.instances):
+        return True  # no write has included them yet
+    return OBJECT in snapshot.busy
 
 
 def unwritten(stored: StoredState, wanted: StoredState) -> StoredState | None:
@@ -82,11 +89,14 @@ def unwritten(stored: StoredState, wanted: StoredState) -> StoredState | None:
 
     The mere removal of an expired entry, such as a backoff, is not worth a write.
     """
-    new = not wanted.backoffs.items() <= stored.backoffs.items()
-    new |= not {*wanted.at_risk} <= {*stored.at_risk}
-    new |= any(stored.moved.get(owner) != period for owner, period in wanted.moved.items())
-    new |= not wanted.served.items() <= stored.served.items()
-    return wanted if new or wanted.instances != stored.instances else None
+    is_stored = (
+        wanted.instances == stored.instances
+        and wanted.backoffs.items() <= stored.backoffs.items()
+        and set(wanted.at_risk) <= set(stored.at_risk)
+        and all(stored.moved.get(owner) == period for owner, period in wanted.moved.items())
+        and wanted.served.items() <= stored.served.items()
+    )
+    return None if is_stored else wanted
 
 
 def write(plan: Plan) -> tuple[WriteHolds, ...]:
@@ -97,12 +107,17 @@ def write(plan: Plan) -> tuple[WriteHolds, ...]:
     if plan.memory.holds is None:
         return ()
     why = Reason("StatusChanged", "what waits for a time or for a decision has changed")
-    backoffs = msgspec.json.encode(plan.holds.backoffs).decode() if plan.holds.backoffs else ""
-    risks = msgspec.json.encode(plan.holds.at_risk).decode() if plan.holds.at_risk else ""
-    moved = msgspec.json.encode(plan.holds.moved).decode() if plan.holds.moved else ""
-    served = msgspec.json.encode(plan.holds.served).decode() if plan.holds.served else ""
+    backoffs = _encoded(plan.holds.backoffs)
+    risks = _encoded(plan.holds.at_risk)
+    moved = _encoded(plan.holds.moved)
+    served = _encoded(plan.holds.served)
     return (WriteHolds(why, plan.holds.instances, backoffs, risks, moved, served),)
 
 
+def _encoded(entries: Collection[object]) -> str:
+    """Return the entries as JSON, or "" if there are none."""
+    return msgspec.json.encode(entries).decode() if entries else ""
+
+
 def _with_state(snapshot: Snapshot, holds: StoredState) -> Snapshot:
-    return msgspec.structs.replace(snapshot, approvals=msgspec.structs.replace(snapshot.approvals, holds=holds))
+    return replace(snapshot, approvals=replace(snapshot.approvals, holds=holds))

@@ -66,11 +66,11 @@ def _change_of(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, Tar
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
     """Return a warning for each target group of a class that cannot be read."""
     groups = cluster.snapshot.target_groups or {}
-    found = list[Notice]()
+    warnings = list[Notice]()
     for node_class in cluster.snapshot.classes:
         for arn in node_class.target_groups:
             if arn in groups and groups[arn].fault:
                 sentence = f"target group {group_name(arn)} cannot be read: {groups[arn].fault}"
                 reason = Reason("TargetGroupUnreadable", sentence)
-                found.append(Notice("EC2NodeClass", node_class.name, reason, uid=node_class.meta.uid))
-    return tuple(found)
+                warnings.append(Notice("EC2NodeClass", node_class.name, reason, uid=node_class.meta.uid))
+    return tuple(warnings)
