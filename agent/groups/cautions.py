@@ -160,7 +160,7 @@ def _named_addresses(
 
 
 def _key(manifest: Manifest) -> str:
-    return f"{manifest['metadata']['namespace']}/{manifest['metadata']['name']}"
+    return f"{manifest['metadata'].get('namespace', 'default')}/{manifest['metadata']['name']}"
 
 
 def _first_of(some: Sequence[str]) -> str:

@@ -109,7 +109,7 @@ def test_the_first_step_keeps_the_machine_with_an_elastic_ip_address(cluster: Cl
 
     assert found["canGo"] == ["b"]
     assert elastic["PublicIp"] in found["keptBy"]["a"]
-    assert re.search(r"addresses .* move that traffic first", cost(tmp_path, "--region", REGION).stdout)
+    assert re.search(r"addresses .* redirect their traffic", cost(tmp_path, "--region", REGION).stdout)
 
 
 def test_the_first_step_moves_no_application_beside_etcd(cluster: Cluster, tmp_path: Path) -> None:

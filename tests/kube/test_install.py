@@ -319,7 +319,7 @@ def test_uninstall_refuses_while_instances_stand_and_says_what_to_do_first(serve
     server.requests.clear()
 
     with pytest.raises(
-        InstallError, match=r"1 NodeClaims .*default-abc.* kubectl delete nodepools\.karpenter\.sh --all"
+        InstallError, match=r"1 NodeClaims .*default-abc.*`kubectl delete nodepools\.karpenter\.sh --all"
     ):
         uninstall(api)
 
@@ -332,18 +332,18 @@ def test_uninstall_says_how_to_use_an_emptied_node_again(server: InstallServer, 
     server.store("/api/v1/nodes/old", {"metadata": {"name": "old", "labels": {names.REPLACE: names.DRAINED}}})
     server.store("/api/v1/nodes/other", {"metadata": {"name": "other"}})
 
-    with pytest.raises(InstallError, match=r"have room .* joinery replace --undo old\. .* kubectl delete nodepools"):
+    with pytest.raises(InstallError, match=r"have room .*`joinery replace --undo old`\. .*`kubectl delete nodepools"):
         uninstall(api)
 
     del server.objects[path]
-    assert uninstall(api)[-1].endswith("joinery replace --undo old")
+    assert uninstall(api)[-1].endswith("joinery replace --undo old`")
 
 
 def test_uninstall_refuses_while_a_daemon_runs(server: InstallServer, api: KubeApi) -> None:
     install(api, all_objects())
     lease(server, "joinery-system/joinery", "cp0", datetime.now(UTC))
 
-    with pytest.raises(InstallError, match=r"a Joinery daemon is running: cp0 .* systemctl disable --now joinery"):
+    with pytest.raises(InstallError, match=r"a Joinery daemon is running: cp0 .*`systemctl disable --now joinery"):
         uninstall(api)
 
 
