@@ -16,6 +16,7 @@ from agent.aws.errors import (
     GROUP_ELSEWHERE,
     GROUP_FULL,
     QUOTAS,
+    RESTRICTIONS,
     SPOT_ROLE_MISSING,
     SUBNET_FULL,
     AwsError,
@@ -343,7 +344,8 @@ def after_failed_offerings(
     refused: dict[Override, CapacityError] = {}
     for one in errors:
         pause = _pause_capacity_type(request, one.error, now, until)
-        if not one.instance_type:
+        # EC2 may name a cause that concerns the whole account for only one offering.
+        if not one.instance_type or (len(errors) == 1 and (one.kind is Throttled or one.code in RESTRICTIONS)):
             return after_failed_request(request, one.error, now, until)
         refused |= {
             o: _narrow_to_offering(pause, o, until) for o in request.overrides if one.concerns(o, request.capacity_type)

@@ -20,6 +20,18 @@ from agent.sim.reservations import BLOCK, INTERRUPTIBLE, MARKET
 OK = 200
 _CODES = {"Unsupported": "InvalidFleetConfiguration"}
 """Maps an error code of RunInstances to the one that CreateFleet uses instead."""
+_NAMED_ONCE = {
+    "AuthFailure.ServiceLinkedRoleCreationNotPermitted",
+    "Blocked",
+    "InternalError",
+    "MaxFleetCountExceeded",
+    "MaxSpotInstanceCountExceeded",
+    "RequestLimitExceeded",
+    "UnauthorizedOperation",
+    "VcpuLimitExceeded",
+}
+"""Causes that do not lie in one offering. EC2 is known to name throttling only once; for the others it is assumed."""
+_SEE_OTHER_ERROR = ("UnfulfillableCapacity", "Not launched; review errors of the other overrides.")
 _DATA = "LaunchTemplateData."
 _MARKETS = {BLOCK: BLOCK, "reserved-capacity": INTERRUPTIBLE}
 """The market type that the launch template must have, by the fleet's capacity type."""
@@ -105,10 +117,11 @@ class Fleets:
     def _launch_first(self, call: Call, ranked: list[Form], data: Form, kind: str) -> tuple[Answer, tuple[str, ...]]:
         """Try the overrides in order until one launches. Returns the CreateFleet answer and the launched IDs.
 
-        The answer lists an error for each override that failed.
+        The answer lists an error for each override that failed, but a cause in ``_NAMED_ONCE`` only for the first.
         """
         fleet_id = f"fleet-{uuid.uuid4()}"
         errors: list[ET.Element] = []
+        named = set[str]()
         for override in ranked:
             form = _run_instances_form(call, data, override, kind)
             answer, launched = self._launches.run(call, form)
@@ -118,7 +131,10 @@ class Fleets:
                 return _fleet_answer(fleet_id, errors, _instance_item(override, kind, form, launched)), launched
             code = first_text(answer, "Code") or "InternalError"
             code = _CODES.get(code, code)
-            errors.append(_error_item(override, kind, code, first_text(answer, "Message")))
+            error = _SEE_OTHER_ERROR if code in named else (code, first_text(answer, "Message"))
+            errors.append(_error_item(override, kind, *error))
+            if code in _NAMED_ONCE:
+                named.add(code)
         return _fleet_answer(fleet_id, errors), ()
 
     def _price_order(self, override: Form, kind: str) -> tuple[int, str, str]:

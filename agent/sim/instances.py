@@ -1,6 +1,6 @@
 """Simulates instance states over time.
 
-Moto shows every change at once. Here instances stay hidden, pending or shutting down for a while.
+Moto shows every change at once. Here instances stay hidden, pending, stopping or shutting down for a while.
 """
 
 import base64
@@ -17,10 +17,13 @@ from agent.sim import models
 from agent.sim.query import Answer, Call, Form, document, element, local_name, numbered
 
 PENDING, RUNNING, SHUTTING_DOWN, TERMINATED = ("pending", 0), ("running", 16), ("shutting-down", 32), ("terminated", 48)
+STOPPING, STOPPED = ("stopping", 64), ("stopped", 80)
 OK = 200
 CHECKS = ("instance", "system")
 CHECK_FILTERS = {f"{check}-status.status": check for check in CHECKS}
 """Filters of DescribeInstanceStatus that moto does not have."""
+_ABSENT_AFTER_END = {"subnetId", "vpcId", "privateIpAddress", "ipAddress", "ipv6Address", "sourceDestCheck"}
+_EMPTY_AFTER_END = {"privateDnsName", "dnsName", "groupSet", "networkInterfaceSet", "blockDeviceMapping"}
 
 
 class Delays(msgspec.Struct):
@@ -29,6 +32,7 @@ class Delays(msgspec.Struct):
     hidden: float = 0.0
     """How long a new instance is missing from all answers."""
     pending: float = 0.2
+    stopping: float = 0.2
     shutting_down: float = 0.2
     forgotten: float = 3600.0
     """How long a terminated instance still appears in answers."""
@@ -49,6 +53,7 @@ class Instances:
         self._region = region
         self.delays = Delays()
         self._launched_at: dict[str, float] = {}
+        self._stopped_at: dict[str, float] = {}
         self._terminated_at: dict[str, float] = {}
         self.impaired: dict[str, dict[str, datetime]] = {}
         """By instance ID: the status checks that the instance fails, each with the time since when."""
@@ -62,6 +67,10 @@ class Instances:
             state = instance._state.name  # noqa: SLF001 - moto has no other way to set it
             if state in {"running", "pending"}:
                 _set_state(instance, PENDING if now - born < self.delays.pending else RUNNING)
+                self._stopped_at.pop(instance.id, None)
+            elif state in {"stopping", "stopped"}:
+                since = self._stopped_at.setdefault(instance.id, now)
+                _set_state(instance, STOPPING if now - since < self.delays.stopping else STOPPED)
             elif state in {"shutting-down", "terminated"}:
                 self._advance_termination(instance, now)
 
@@ -121,6 +130,7 @@ class Instances:
             backend.terminate_instances([instance_id])
             default = "Server.SpotInstanceTermination" if do == "interrupt" else "Client.UserInitiatedShutdown"
             _set_reason(backend.get_instance(instance_id), wanted.get("reason", default))
+        self.tick()
 
     def console(self, call: Call) -> Answer | None:
         """Answer GetConsoleOutput if the instance's output was set through ``by_hand``; else return None."""
@@ -157,6 +167,7 @@ class Instances:
         """Reset the delays and forget everything recorded about instances."""
         self.delays = Delays()
         self._launched_at.clear()
+        self._stopped_at.clear()
         self._terminated_at.clear()
         self.impaired.clear()
         self._consoles.clear()
@@ -183,6 +194,20 @@ class Instances:
             instance.ec2_backend.get_subnet(instance.subnet_id).del_subnet_ip(addresses.pop())
         for card in instance.nics.values():
             instance.ec2_backend.enis.pop(card.id, None)
+
+
+def without_released_networks(answer: Answer) -> Answer:
+    """Return a DescribeInstances answer in which terminated instances have no network and no disks, as in EC2."""
+    root = ET.fromstring(answer.body)  # noqa: S314 - moto's own XML
+    for item in root.findall(".//{*}instancesSet/{*}item"):
+        if item.findtext("{*}instanceState/{*}name") != "terminated":
+            continue
+        for field in list(item):
+            if local_name(field) in _ABSENT_AFTER_END:
+                item.remove(field)
+            elif local_name(field) in _EMPTY_AFTER_END:
+                field.clear()
+    return Answer(OK, ET.tostring(root, encoding="utf-8"), answer.content_type)
 
 
 def _show_failed(item: ET.Element, check: str, since: datetime) -> None:

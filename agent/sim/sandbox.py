@@ -51,7 +51,7 @@ UNTAINTED: Final = frozenset({"worker-ai", "worker-storage"})
 IMAGE: Final = "ami-0000000000ubu2404"
 QUEUE: Final = f"{CLUSTER}-interruptions"
 """The interruption queue, named as Terraform names it."""
-EC2_DELAYS: Final = {"pending": 1.0, "shutting_down": 0.5, "template": 0.3, "message": 0.5}
+EC2_DELAYS: Final = {"pending": 1.0, "stopping": 0.5, "shutting_down": 0.5, "template": 0.3, "message": 0.5}
 
 
 class FixedMachine(msgspec.Struct, frozen=True):

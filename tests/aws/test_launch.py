@@ -8,7 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.fleet import FleetAnswer, FleetError, client_token, fleet_answer, fleet_request, offerings_to_leave_out
+from agent.aws.fleet import (
+    FleetAnswer,
+    FleetError,
+    after_failed_offerings,
+    client_token,
+    fleet_answer,
+    fleet_request,
+    offerings_to_leave_out,
+)
 from agent.aws.templates import template_content
 from agent.model.ec2 import CapacityType, LaunchRequest
 from agent.model.names import ClaimUid, ClassName
@@ -409,3 +417,21 @@ def test_every_type_of_the_region_is_known_where_it_is_launched(world: World) ->
     answer = world.ec2.create_fleet(world.request(world.override("t3a.large", ZONE_A)), world.token())
     assert answer.instance is not None
     assert answer.instance.zone.startswith(REGION)
+
+
+@pytest.mark.parametrize("code", ["RequestLimitExceeded", "VcpuLimitExceeded"])
+def test_a_fleet_names_a_shared_cause_once_and_only_that_is_believed(world: World, code: str) -> None:
+    world.server.ask("/_capacity", {"*/*/*": code})
+    request = world.request(*(world.override(name) for name in ("t3.medium", "t3.large", "m5.large")))
+    result = world.session.once().create_fleet(**fleet_request(request, world.token("a")))
+    assert [one["ErrorCode"] for one in result["Errors"]] == [code, "UnfulfillableCapacity", "UnfulfillableCapacity"]
+    assert [one.code for one in fleet_answer(request, result).errors] == [code]
+
+
+@pytest.mark.parametrize("code", ["RequestLimitExceeded", "Blocked"])
+def test_a_lasting_cause_that_is_named_once_pauses_all_but_the_cheapest_offering(world: World, code: str) -> None:
+    world.server.ask("/_capacity", {"*/*/*": code})
+    request = world.request(world.override("t3.medium"), world.override("t3.large"))
+    answer = world.ec2.create_fleet(request, world.token("a"))
+    [pause] = after_failed_offerings(request, answer.errors, NOW, NOW)
+    assert (pause.instance_type, pause.spared) == ("", ("t3.medium", ZONE_A))

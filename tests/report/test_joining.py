@@ -78,6 +78,15 @@ def test_without_a_failure_the_excerpt_ends_before_the_shutdown(shutdown: str) -
     assert told.sentence.startswith("it shut down in phase user-script")
 
 
+def test_a_long_line_is_wrapped_only_for_a_terminal() -> None:
+    told = read(SCRIPT + FAILED)
+    assert told.excerpt(None, 1) == [f"  {FAILED}"]
+    assert told.excerpt(50, 1) == [
+        "  joinery: phase=failed at=user-script status=100",
+        "      reason=the script has failed",
+    ]
+
+
 def test_last_words_amid_the_shutdown_are_kept() -> None:
     told = read(f"{UNITS}setup.sh: no space left\n{SHUTDOWNS['whole']}")
     assert told.lines == ("setup.sh: no space left",)

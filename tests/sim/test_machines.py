@@ -149,6 +149,7 @@ def test_a_machine_whose_time_is_over_powers_itself_off(hasty: Rig) -> None:
     assert hasty.nodes() == []
     said = hasty.aws.session.client("ec2").get_console_output(InstanceId=name)["Output"]
     assert "phase=failed at=token status=1 reason=no bootstrap token" in said
+    assert said.endswith("reboot: Power down\r\n")
 
 
 def test_a_ca_that_is_not_pinned_keeps_it_out_before_the_token_is_shown(rig: Rig) -> None:

@@ -269,7 +269,7 @@ def test_a_mistyped_action_by_hand_is_refused_and_leaves_the_instance_running(wo
 
 
 def test_instances_can_be_ended_stopped_and_impaired_by_hand(world: World) -> None:
-    world.server.ask("/_delays", {"pending": 0, "shutting_down": 0})
+    world.server.ask("/_delays", {"pending": 0, "stopping": 0, "shutting_down": 0})
     stopped, failed, impaired = run(world), run(world), run(world)
     ec2 = world.session.client("ec2")
     world.server.ask("/_instances", {"id": stopped, "do": "stop"})
@@ -288,3 +288,24 @@ def test_a_reset_leaves_nothing(world: World) -> None:
     world.server.fault("DescribeInstances", code="InternalError", times=-1)
     world.server.ask("/_reset", {})
     assert world.session.client("ec2").describe_instances()["Reservations"] == []
+
+
+@pytest.mark.parametrize("do", ["stop", "poweroff"])
+def test_an_instance_is_stopping_before_it_is_stopped(world: World, do: str) -> None:
+    world.server.ask("/_delays", {"stopping": 60})
+    instance = run(world, InstanceInitiatedShutdownBehavior="stop")
+    world.server.ask("/_instances", {"id": instance, "do": do})
+    assert described(world, instance)["State"] == {"Name": "stopping", "Code": 64}
+    world.server.ask("/_delays", {"stopping": 0})
+    assert described(world, instance)["State"] == {"Name": "stopped", "Code": 80}
+    assert described(world, instance)["SubnetId"] == world.subnets[ZONE_A]
+
+
+def test_a_terminated_instance_has_no_network_and_is_still_listed(world: World) -> None:
+    world.server.ask("/_delays", {"shutting_down": 0})
+    instance = world.launch()
+    world.server.ask("/_instances", {"id": instance, "do": "terminate"})
+    found = described(world, instance)
+    assert not {"SubnetId", "VpcId", "PrivateIpAddress", "PublicIpAddress"} & found.keys()
+    assert (found["PrivateDnsName"], found["NetworkInterfaces"], found["SecurityGroups"]) == ("", [], [])
+    assert [(one.id, one.state, one.subnet_id) for one in world.ec2.machines()] == [(instance, "terminated", "")]

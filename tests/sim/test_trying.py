@@ -12,6 +12,7 @@ from agent.kube import paths
 from agent.kube.kinds import items
 from agent.model import names
 from agent.sim.examples import example
+from agent.sim.machines.boot import Boot, BootFailed, Pauses
 from agent.sim.sandbox import Sandbox, apply, claims
 from tests.real.cluster.processes import wait_until
 from tests.sim.rig import brisk_sandbox
@@ -131,7 +132,7 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
     ("code", "remedy"),
     [
         ("MaxFleetCountExceeded", "Ask AWS Support"),
-        ("PendingVerification", "ask AWS Support"),
+        ("Blocked", "Ask AWS Support"),
         ("UnauthorizedOperation", "\n      joinery import node --iam shell >iam.sh\n"),
     ],
 )
@@ -141,3 +142,18 @@ def test_a_refusal_that_no_other_machine_avoids_gets_its_remedy(
     sandbox.ec2.fault("CreateFleet", code=code, status=400, times=-1)
     said = trying(sandbox, tmp_path, POOL, "--yes", "--timeout", "request=5s").fails_at("request")
     assert remedy in said.partition("What to do:")[2]
+
+
+def test_a_failed_script_is_shown_without_the_shutdown_that_follows(
+    sandbox: Sandbox, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(boot: Boot) -> Pauses:
+        yield from boot._enter_phase("user-script")
+        boot.say("log: mount: /data: no such device")
+        raise BootFailed("the user's script ended with status 32")
+
+    monkeypatch.setattr(Boot, "run", fail)
+    said = trying(sandbox, tmp_path, POOL, "--yes").fails_at("join")
+    assert "  joinery: log: mount: /data: no such device\n  joinery: phase=failed" in said
+    assert "Stopped" not in said
+    assert_nothing_is_left(sandbox)

@@ -101,9 +101,13 @@ class Boot:
         return "".join(self._lines)
 
     def say(self, line: str) -> None:
-        """Write a line to the machine's console output in EC2."""
-        self._lines.append(f"joinery: {line}\n")
-        # If EC2 does not answer, this line is sent along with the next one.
+        """Write a line of the script to the machine's console."""
+        self.write_console(f"joinery: {line}\n")
+
+    def write_console(self, text: str) -> None:
+        """Add text to the machine's console output in EC2."""
+        self._lines.append(text)
+        # If EC2 does not answer, this text is sent along with the next one.
         with suppress(OSError):
             self._world.ec2.by_hand("console", self._machine.id, text=self.console)
 

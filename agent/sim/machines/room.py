@@ -15,6 +15,14 @@ from agent.sim.machines.script import builder_phases
 from agent.sim.machines.world import World
 
 JOIN_SECONDS: Final = 10.0
+_SHUTDOWN: Final = (
+    "".join(
+        f"         Stopping unit-{number}.service...\r\n[\x1b[0;32m  OK  \x1b[0m] Stopped unit-{number}.service.\r\n"
+        for number in range(75)
+    )
+    + "[   90.000000] reboot: Power down\r\n"
+)
+"""The console output of a poweroff, about as long as a real machine's."""
 
 
 class Machine:
@@ -57,7 +65,7 @@ class Machine:
             yield from self.boot.run()
         except BootFailed as failed:
             self._report(failed)
-            yield from self._tell_ec2("poweroff")
+            yield from self._power_off()
         if self.boot.joined is not None:
             yield from self.runs(self.instance, self.boot.joined, self._world).run()
 
@@ -68,18 +76,19 @@ class Machine:
         except BootFailed as failed:
             self._report(failed)
         else:
-            yield from self._tell_ec2("poweroff")
+            yield from self._power_off()
 
     def _report(self, failed: BootFailed) -> None:
         """Record why the script gave up, and write it to the console."""
         self.failure = str(failed)
         self.boot.say(f"phase=failed at={self.boot.phase} status=1 reason={failed}")
 
-    def _tell_ec2(self, action: str) -> Pauses:
-        """Apply an action to the instance, retrying until EC2 answers."""
+    def _power_off(self) -> Pauses:
+        """Print the shutdown and power the instance off, retrying until EC2 answers."""
+        self.boot.write_console(_SHUTDOWN)
         while True:
             try:
-                self._world.ec2.by_hand(action, self.instance.id)
+                self._world.ec2.by_hand("poweroff", self.instance.id)
             except OSError:
                 yield self._world.pace.retry
             else:
