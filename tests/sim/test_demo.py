@@ -49,7 +49,7 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         "7 of 7 scan workers run, on 3 new nodes",
         "4 pods are left, scattered over nodes for $0.3640 an hour",
         "for $0.2080 an hour instead of $0.3640",
-        "joinery: phase=user-script",
+        "4. it ran the script of its EC2NodeClass",
         "a month, busy or idle",
         "ok  0 instances of Joinery's are left",
     ):
@@ -59,6 +59,7 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
     small_nodes_go = "fit on the remaining nodes, which saves" in said and "they run on one node" in said
     largest_is_replaced = "replaced by 1 new node for $0.0520/h" in said and "they run on 3 nodes" in said
     assert small_nodes_go or largest_is_replaced, said
+    assert "phase=" not in said
     assert "NOT SO" not in said
     assert "\x1b" not in said, "piped output is plain"
 

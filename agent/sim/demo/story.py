@@ -26,6 +26,14 @@ _GIB: Final = 1024
 _WIDTH: Final = 100
 _NAMED: Final = 5
 """How many nodes of each instance type are listed by name; the rest are only counted."""
+_JOIN_STEPS: Final = {
+    "begin": "it started from user data that holds no secret",
+    "system": "it prepared its system for Kubernetes",
+    "certificate": "it read the token from SSM and asked for a certificate, which joinery approved",
+    "user-script": "it ran the script of its EC2NodeClass",
+    "joined": "it became a node of the cluster",
+}
+"""The demo's words for the main phases of a machine's script, in their order."""
 
 Event = dict[str, Any]
 _LAST: Final = 3
@@ -175,15 +183,14 @@ class Story:
         self._terminal.say("drained, terminated, forgotten: the cluster is as it was", "good")
 
     def _show_console(self) -> None:
-        """Print the console output of the first launched instance, to show how it joined."""
-        entry = next(iter(self._bill.entries.values()))
+        """Tell how the first launched instance joined, from the phases on its console."""
+        instance = next(iter(self._bill.entries.values())).instance.id
+        console = self._sandbox.console(instance).split()
+        steps = (words for phase, words in _JOIN_STEPS.items() if f"phase={phase}" in console)
         self._terminal.line()
-        self._terminal.note(
-            f"How one joined: the console of {entry.instance.id}, as EC2 shows it. Its user data holds no secret;"
-        )
-        self._terminal.note("it reads the token from SSM when it boots, and joinery approves its certificate.")
-        for line in self._sandbox.console(entry.instance.id).splitlines():
-            self._terminal.note(f"  {line}")
+        self._terminal.note(f"How {instance} joined, according to its console:")
+        for number, words in enumerate(steps, 1):
+            self._terminal.note(f"  {number}. {words}")
         self._terminal.line()
 
     def _show_bill(self) -> None:
