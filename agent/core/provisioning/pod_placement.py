@@ -223,6 +223,7 @@ class PodPlacement(msgspec.Struct):
         """
         group, rules, left = self.groups[number], self.rules(number, level), self.waiting[number]
         candidates = self._candidate_domains(number, level, domains, new)
+        # The first pod of a group with affinity to itself need not meet that affinity, or none could ever start.
         waived = rules.waived() if candidates else frozenset[int]()
         if waived:
             self._start_affinity_group(number, level, candidates, domains, new)
@@ -239,7 +240,8 @@ class PodPlacement(msgspec.Struct):
                 self._put(number, level, node, self._take_waiting(number, count))
             else:
                 self._assign_to_new_nodes(self._new_pods_in(number, level, domain, domains, new), count)
-            waived = waived and rules.waived()
+            if waived:
+                waived = rules.waived()
 
     def _candidate_domains(self, number: int, level: int, domains: Domains, new: Sequence[NewPods]) -> list[_Domain]:
         """Return the domains in which a pod of the group could get an existing or a new node.
