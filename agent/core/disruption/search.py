@@ -26,6 +26,8 @@ from agent.model.resources import Resources
 
 ALONE: Final = 10
 """This many nodes are tried one by one if no set of nodes can be removed. Each try takes as long as a decision."""
+LITTLE_USED: Final = 0.75
+"""The next smaller node has half the size. One that is fuller than this would have to give away too many pods."""
 
 
 class Replace(Protocol):
@@ -100,7 +102,9 @@ class Search(Consolidation):
         savings = {c: self._best_possible_saving(c) for c in self.candidates}
         promising = [c for c, saving in savings.items() if not self.savings.too_little((c,), saving)]
         promising.sort(key=lambda c: (c.job_rank, -savings[c], c.disturbance))
-        for candidate in promising[:ALONE]:
+        shrinkable = [c for c, saving in savings.items() if saving <= 0 and self._might_shrink(c)]
+        shrinkable.sort(key=lambda c: (self.used(c), c.disturbance))
+        for candidate in [*promising, *shrinkable][:ALONE]:
             found = self._replace((candidate,), launch=True, closed=self._inputs.closed)
             if isinstance(found, str):
                 self._objections[candidate.claim.name] = found
@@ -109,6 +113,12 @@ class Search(Consolidation):
             else:
                 return (candidate,), found
         return None
+
+    def _might_shrink(self, candidate: Candidate) -> bool:
+        """Return whether a cheaper node might do if other nodes took some of the pods. No Job restarts for that."""
+        if len(candidate.pods) <= 1 or candidate.job_rank > -inf or self.used(candidate) > LITTLE_USED:
+            return False
+        return not self.savings.too_little((candidate,), candidate.price - self.least(candidate))
 
     def _best_possible_saving(self, candidate: Candidate) -> float:
         """Return the most that removing this node alone could save, in nano-dollars per hour.

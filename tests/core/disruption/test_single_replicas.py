@@ -157,6 +157,15 @@ def test_a_refused_saving_does_not_hide_the_next_best():
     assert removed(*nodes) == ({"workers-3": "Underutilized"}, 0)
 
 
+def test_a_node_shrinks_if_another_takes_what_the_smaller_one_cannot_hold():
+    """Otherwise its single replicas would come of age there, and keep the large node for good."""
+    pods = [running(name, cpu="700m", memory="1Gi", owner_uid=name) for name in "abc"]
+    pools = (replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.large", "t3.xlarge")),)),)
+    for taken, expected in (("1", GOES), ("1800m", {})):
+        other = own(2, running("other", cpu=taken), annotations=STAYS)
+        assert going(decide(world(own(1, *pods, kind="t3.xlarge"), other, pools=pools))) == expected
+
+
 def test_no_server_is_moved_to_a_node_that_only_a_job_keeps_large():
     runner = running("runner", cpu="2", restart_policy="Never", started_at=NOW - timedelta(minutes=5))
     first = own(1, small("a"), kind="t3.medium")
