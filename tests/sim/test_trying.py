@@ -123,7 +123,7 @@ def test_when_the_daemon_dies_the_command_terminates_the_instance_itself(sandbox
     assert not sandbox.ec2.alive()
     again = trying(sandbox, tmp_path, POOL, "--yes")
     assert again.end() == 1
-    assert "systemctl start joinery. Nothing was bought" in again.said
+    assert "systemctl start joinery`. Nothing was bought" in again.said
     sandbox.start_daemon()
     assert_nothing_is_left(sandbox)
 
