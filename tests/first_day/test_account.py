@@ -15,7 +15,7 @@ def test_running_instances_count_against_the_quota(world):
     assert make_offer(world.session).instance_type == "t3.medium"
     world.launch()
 
-    with pytest.raises(TrialError, match=r"6 on-demand vCPUs, of which 2 are in use.*--desired-value 32$"):
+    with pytest.raises(TrialError, match=r"6 on-demand vCPUs, of which 2 are in use.*--desired-value 32`$"):
         make_offer(world.session)
 
 
