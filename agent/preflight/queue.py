@@ -48,7 +48,7 @@ def _check_queue(site: Site, name: str) -> Finding:
     except AwsError as error:
         fix = "correct interruptionQueue, or create the queue: interruption_queue = true in Terraform"
         if isinstance(error, Denied):
-            fix = f"add to this machine's role: {_queue_statement(site, name)}"
+            fix = f"add to this machine's role: `{_queue_statement(site, name)}`"
         elif not isinstance(error, Gone):
             fix = "interruptionQueue must be the name or URL of a queue in the cluster's region"
         return Finding(CHECK, "fail", f"the queue {name} cannot be read: {error}", fix)

@@ -35,7 +35,7 @@ def test_the_version_that_the_group_uses_counts():
         about = group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": version})
         assert requirements(of(about, *versions))["instance-type In"] == [kind]
     with pytest.raises(
-        Missing, match=r"version 4 of launch template lark .* aws ec2 describe-launch-template-versions"
+        Missing, match=r"version 4 of launch template lark .* `aws ec2 describe-launch-template-versions"
     ):
         of(group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": "4"}), *versions)
 
