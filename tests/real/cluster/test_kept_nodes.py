@@ -53,9 +53,9 @@ def test_a_local_volume_outlives_a_saving_drift_and_expiry(stack):
     stack.wait("the binding", lambda: stack.listed("persistentvolumeclaims")[0]["status"]["phase"] == "Bound")
     stack.control_plane.kubectl("delete", "deployment", "db")
 
-    def is_kept_as(reason):
+    def is_kept_as(reason, holder="PersistentVolumeClaim default/data"):
         said = stack.joinery("explain", f"node/{node}", kubeconfig=stack.control_plane.kubeconfig)
-        return f"{reason}, but the data of PersistentVolumeClaim default/data" in " ".join(said.split())
+        return f"{reason}, but the data of {holder}" in " ".join(said.split())
 
     stack.wait("the saving", lambda: is_kept_as("Empty"))
     stack.apply(*manifests(generation="3"))
@@ -64,4 +64,7 @@ def test_a_local_volume_outlives_a_saving_drift_and_expiry(stack):
     settle(5.0)
     assert [instance["id"] for instance in stack.ec2.alive()] == [node]
     stack.control_plane.kubectl("delete", "pvc", "data")
+    # A volume that is made by hand has the reclaim policy Retain.
+    stack.wait("the retained volume", lambda: is_kept_as("Expired", "the retained PersistentVolume disk"))
+    stack.control_plane.kubectl("delete", "pv", "disk")
     stack.wait("the end of the node", lambda: not stack.ec2.alive())
