@@ -381,4 +381,5 @@ class Journal:
             case "InitializeNode" | "DisruptNode" as action if f"{action} {about}" not in self._printed_actions:
                 self._printed_actions.add(f"{action} {about}")
                 self._blocked.pop(about, None)
-                self._terminal.say(f"joinery drains: {why}" if action == "DisruptNode" else f"joinery: {why}")
+                drains = "joinery drains" if about in why else f"joinery drains node {about}"
+                self._terminal.say(f"{drains}: {why}" if action == "DisruptNode" else f"joinery: {why}")
