@@ -249,7 +249,7 @@ phase system
 hostnamectl set-hostname "$node_name"
 echo 'preserve_hostname: true' | put /etc/cloud/cloud.cfg.d/90-joinery.cfg
 swapoff -a
-[ ! -e /etc/fstab ] || sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab
+if [ -e /etc/fstab ]; then sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab; fi
 printf 'overlay\nbr_netfilter\n' | put /etc/modules-load.d/90-joinery.conf
 modprobe -a overlay br_netfilter
 put /etc/sysctl.d/90-joinery.conf <<'END'
@@ -286,7 +286,7 @@ use_ecr_provider() {
 END
   flag=--image-credential-provider
   echo "JOINERY_ECR_ARGS=$flag-config=/etc/joinery/ecr-credentials.json $flag-bin-dir=${provider%/*}" >/etc/joinery/ecr.env
-  [ ! -s /etc/kubernetes/kubelet.conf ] || systemctl restart kubelet
+  if [ -s /etc/kubernetes/kubelet.conf ]; then systemctl restart kubelet; fi
 }
 use_ecr_provider
 
@@ -297,7 +297,7 @@ signing_keys() {
   local own=${minor#*.} n
   curl -fsLZ -m 10 -o "$run/key-#1" "${repository%.*}.[$((own + 1))-$((own + 20))]/$1" >&2 || true
   for ((n = own + 20; n > own; n--)); do
-    [ ! -s "$run/key-$n" ] || awk '/^-+BEGIN PGP/,/^-+END PGP/' "$run/key-$n"
+    if [ -s "$run/key-$n" ]; then awk '/^-+BEGIN PGP/,/^-+END PGP/' "$run/key-$n"; fi
   done
   curl -fsSL --retry 8 --retry-all-errors --connect-timeout 10 "$repository/$1"
 }
@@ -317,13 +317,13 @@ has_kubeadm() {
 with_patience() {
   local try
   for try in 1 2 3 4 5 6; do
-    ! "$@" || return 0
+    if "$@"; then return 0; fi
     [ "$try" -lt 6 ] || fail "packages cannot be installed$(signature_fault)"
     sleep $((try * 5))
   done
 }
 for unit in apt-daily.timer apt-daily-upgrade.timer unattended-upgrades.service; do
-  ! systemctl is-active "$unit" || paused+=("$unit")
+  if systemctl is-active "$unit"; then paused+=("$unit"); fi
 done
 systemctl stop 'apt-daily*' unattended-upgrades.service || true
 echo 'DPkg::Lock::Timeout "300";' | put /etc/apt/apt.conf.d/90-joinery
@@ -358,7 +358,7 @@ hold_packages() {
   apt-mark hold "$@"
 }
 if ! has_kubeadm && ! grep -qrsF "core:/stable:/v$minor/" /etc/apt/sources.list /etc/apt/sources.list.d; then
-  ! command -v kubeadm || apt-mark unhold kubelet kubeadm || true
+  if command -v kubeadm; then apt-mark unhold kubelet kubeadm || true; fi
   command -v curl || with_patience install_packages curl
   key=/etc/apt/keyrings/joinery-kubernetes.asc
   signing_keys deb/Release.key | put "$key"
@@ -391,11 +391,11 @@ END
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0
-  ! grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml || systemd=true
+  if grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml; then systemd=true; fi
   cp "$config" "$run/config.toml" || true
   grep -qs SystemdCgroup "$config" || containerd_config "$systemd"
   sed -i -E "s/(SystemdCgroup *= *)(true|false)/\1$systemd/; s#/usr/lib/cni#/opt/cni/bin#" "$config"
-  ! cmp -s "$config" "$run/config.toml" || return 0
+  if cmp -s "$config" "$run/config.toml"; then return 0; fi
   systemctl restart containerd
   systemctl restart kubelet
 }
@@ -443,15 +443,15 @@ known() {
 endpoint=$(known endpoint)
 printf %b "$(known certificateAuthority)" >"$run/ca.crt"
 api=v1beta4
-discovery=
+discovery_timeout=
 timeouts=',"timeouts":{"discovery":"1m0s","tlsBootstrap":"3600s"}'
 if [ "${minor#*.}" -lt 31 ]; then
   api=v1beta3
-  discovery=',"timeout":"1m0s"'
+  discovery_timeout=',"timeout":"1m0s"'
   timeouts=
 fi
-end=$((SECONDS + 3600))
-while :; do
+deadline=$((SECONDS + 3600))
+while true; do
 phase token
 token=$(instance token 3600 2) || fail "no bootstrap token"
 printf 's/%s/[token]/g\ns/%s/[secret]/g\n' "${token/./[.]}" "${token#*.}" >"$run/redact.sed"
@@ -461,17 +461,18 @@ printf 's/%s/[token]/g\ns/%s/[secret]/g\n' "${token/./[.]}" "${token#*.}" >"$run
 "clusters":[{"name":"join","cluster":{"server":"https://$endpoint","certificate-authority":"$run/ca.crt"}}],
 "users":[{"name":"join","user":{"token":"$token"}}]}
 END
-  found='"file":{"kubeConfigPath":"'$run'/discovery.conf"}'
-  [ -s "$run/ca.crt" ] || found='"bootstrapToken":{"token":"'$token'","apiServerEndpoint":"'$endpoint'","caCertHashes":['$(
-    grep -oE '"sha256:[0-9a-f]{64}"' /etc/joinery/join-facts.json | paste -sd ,
-  )']}'
+  discovery='"file":{"kubeConfigPath":"'$run'/discovery.conf"}'
+  if [ ! -s "$run/ca.crt" ]; then
+    hashes=$(grep -oE '"sha256:[0-9a-f]{64}"' /etc/joinery/join-facts.json | paste -sd ,)
+    discovery='"bootstrapToken":{"token":"'$token'","apiServerEndpoint":"'$endpoint'","caCertHashes":['$hashes']}'
+  fi
   cat >"$run/join.json" <<END
-{"apiVersion":"kubeadm.k8s.io/$api","kind":"JoinConfiguration","discovery":{$found$discovery}$timeouts,
+{"apiVersion":"kubeadm.k8s.io/$api","kind":"JoinConfiguration","discovery":{$discovery$discovery_timeout}$timeouts,
 "nodeRegistration":{"name":"$node_name","criSocket":"unix:///run/containerd/containerd.sock"}}
 END
   phase join
-  ! kubeadm join --config "$run/join.json" 2>&1 | sed -u -f "$run/redact.sed" || break
-  [ "$SECONDS" -lt "$end" ] || fail "kubeadm join failed until its time was over"
+  if kubeadm join --config "$run/join.json" 2>&1 | sed -u -f "$run/redact.sed"; then break; fi
+  [ "$SECONDS" -lt "$deadline" ] || fail "kubeadm join failed until its time was over"
   echo "joinery: kubeadm join failed and is tried again" >&3
   systemctl stop kubelet || true
   rm -f /etc/kubernetes/kubelet.conf /etc/kubernetes/bootstrap-kubelet.conf /etc/kubernetes/pki/ca.crt

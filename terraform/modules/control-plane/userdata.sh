@@ -345,7 +345,7 @@ phase system
 hostnamectl set-hostname "$node_name"
 echo 'preserve_hostname: true' | put /etc/cloud/cloud.cfg.d/90-joinery.cfg
 swapoff -a
-[ ! -e /etc/fstab ] || sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab
+if [ -e /etc/fstab ]; then sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab; fi
 printf 'overlay\nbr_netfilter\n' | put /etc/modules-load.d/90-joinery.conf
 modprobe -a overlay br_netfilter
 put /etc/sysctl.d/90-joinery.conf <<'END'
@@ -382,7 +382,7 @@ use_ecr_provider() {
 END
   flag=--image-credential-provider
   echo "JOINERY_ECR_ARGS=$flag-config=/etc/joinery/ecr-credentials.json $flag-bin-dir=${provider%/*}" >/etc/joinery/ecr.env
-  [ ! -s /etc/kubernetes/kubelet.conf ] || systemctl restart kubelet
+  if [ -s /etc/kubernetes/kubelet.conf ]; then systemctl restart kubelet; fi
 }
 use_ecr_provider
 
@@ -393,7 +393,7 @@ signing_keys() {
   local own=${minor#*.} n
   curl -fsLZ -m 10 -o "$run/key-#1" "${repository%.*}.[$((own + 1))-$((own + 20))]/$1" >&2 || true
   for ((n = own + 20; n > own; n--)); do
-    [ ! -s "$run/key-$n" ] || awk '/^-+BEGIN PGP/,/^-+END PGP/' "$run/key-$n"
+    if [ -s "$run/key-$n" ]; then awk '/^-+BEGIN PGP/,/^-+END PGP/' "$run/key-$n"; fi
   done
   curl -fsSL --retry 8 --retry-all-errors --connect-timeout 10 "$repository/$1"
 }
@@ -413,13 +413,13 @@ has_kubeadm() {
 with_patience() {
   local try
   for try in 1 2 3 4 5 6; do
-    ! "$@" || return 0
+    if "$@"; then return 0; fi
     [ "$try" -lt 6 ] || fail "packages cannot be installed$(signature_fault)"
     sleep $((try * 5))
   done
 }
 for unit in apt-daily.timer apt-daily-upgrade.timer unattended-upgrades.service; do
-  ! systemctl is-active "$unit" || paused+=("$unit")
+  if systemctl is-active "$unit"; then paused+=("$unit"); fi
 done
 systemctl stop 'apt-daily*' unattended-upgrades.service || true
 echo 'DPkg::Lock::Timeout "300";' | put /etc/apt/apt.conf.d/90-joinery
@@ -454,7 +454,7 @@ hold_packages() {
   apt-mark hold "$@"
 }
 if ! has_kubeadm && ! grep -qrsF "core:/stable:/v$minor/" /etc/apt/sources.list /etc/apt/sources.list.d; then
-  ! command -v kubeadm || apt-mark unhold kubelet kubeadm || true
+  if command -v kubeadm; then apt-mark unhold kubelet kubeadm || true; fi
   command -v curl || with_patience install_packages curl
   key=/etc/apt/keyrings/joinery-kubernetes.asc
   signing_keys deb/Release.key | put "$key"
@@ -487,11 +487,11 @@ END
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0
-  ! grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml || systemd=true
+  if grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml; then systemd=true; fi
   cp "$config" "$run/config.toml" || true
   grep -qs SystemdCgroup "$config" || containerd_config "$systemd"
   sed -i -E "s/(SystemdCgroup *= *)(true|false)/\1$systemd/; s#/usr/lib/cni#/opt/cni/bin#" "$config"
-  ! cmp -s "$config" "$run/config.toml" || return 0
+  if cmp -s "$config" "$run/config.toml"; then return 0; fi
   systemctl restart containerd
   systemctl restart kubelet
 }
@@ -568,7 +568,7 @@ phase "$role"
 if [ "$role" = init ]; then
   known configure "$run" 300
   for try in 1 2 3 4 5 6; do
-    ! kubeadm config images pull --config "$run/kubeadm.yaml" || break
+    if kubeadm config images pull --config "$run/kubeadm.yaml"; then break; fi
     [ "$try" -lt 6 ] || fail "the images of the control plane cannot be pulled"
     sleep $((try * 5))
   done
@@ -581,7 +581,7 @@ if [ "$role" = init ]; then
   phase network
   network=$(known value network)
   for try in 1 2 3 4 5 6; do
-    ! install_network || break
+    if install_network; then break; fi
     [ "$try" -lt 6 ] || fail "the pod network cannot be installed"
     sleep $((try * 5))
   done
@@ -592,7 +592,7 @@ else
   end=$((SECONDS + 2400))
   while :; do
     known join "$run" 1800 2 || fail "no ticket to join with"
-    ! kubeadm join --config "$run/kubeadm.yaml" || break
+    if kubeadm join --config "$run/kubeadm.yaml"; then break; fi
     [ "$SECONDS" -lt "$end" ] || fail "kubeadm join failed until its time was over"
     echo "joinery: kubeadm join failed and is tried again" >&3
     kubeadm reset --force || true
@@ -622,7 +622,7 @@ if [ "$role" = init ]; then
   if [ -n "$manifests" ]; then
     phase pool
     for try in 1 2 3 4 5 6; do
-      ! kubectl apply -f - <<<"$manifests" || break
+      if kubectl apply -f - <<<"$manifests"; then break; fi
       [ "$try" -lt 6 ] || fail "the first NodePool cannot be applied"
       sleep $((try * 5))
     done
@@ -646,10 +646,10 @@ else
     return 1
   }
   for try in 1 2 3 4 5 6; do
-    ! spread_dns || break
+    if spread_dns; then break; fi
     [ "$try" -lt 6 ] || echo "joinery: CoreDNS may have only one node; to see: kubectl -n kube-system get pods -o wide" >&3
     sleep 2
   done
 fi
-[ ! -e "$run/hosts" ] || cat "$run/hosts" >/etc/hosts
+if [ -e "$run/hosts" ]; then cat "$run/hosts" >/etc/hosts; fi
 phase joined

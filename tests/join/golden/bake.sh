@@ -48,7 +48,7 @@ put() {
 
 phase system
 swapoff -a
-[ ! -e /etc/fstab ] || sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab
+if [ -e /etc/fstab ]; then sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab; fi
 printf 'overlay\nbr_netfilter\n' | put /etc/modules-load.d/90-joinery.conf
 modprobe -a overlay br_netfilter
 put /etc/sysctl.d/90-joinery.conf <<'END'
@@ -74,7 +74,7 @@ signing_keys() {
   local own=${minor#*.} n
   curl -fsLZ -m 10 -o "$run/key-#1" "${repository%.*}.[$((own + 1))-$((own + 20))]/$1" >&2 || true
   for ((n = own + 20; n > own; n--)); do
-    [ ! -s "$run/key-$n" ] || awk '/^-+BEGIN PGP/,/^-+END PGP/' "$run/key-$n"
+    if [ -s "$run/key-$n" ]; then awk '/^-+BEGIN PGP/,/^-+END PGP/' "$run/key-$n"; fi
   done
   curl -fsSL --retry 8 --retry-all-errors --connect-timeout 10 "$repository/$1"
 }
@@ -94,7 +94,7 @@ has_kubeadm() {
 with_patience() {
   local try
   for try in 1 2 3 4 5 6; do
-    ! "$@" || return 0
+    if "$@"; then return 0; fi
     [ "$try" -lt 6 ] || fail "packages cannot be installed$(signature_fault)"
     sleep $((try * 5))
   done
@@ -132,7 +132,7 @@ hold_packages() {
   apt-mark hold "$@"
 }
 if ! has_kubeadm && ! grep -qrsF "core:/stable:/v$minor/" /etc/apt/sources.list /etc/apt/sources.list.d; then
-  ! command -v kubeadm || apt-mark unhold kubelet kubeadm || true
+  if command -v kubeadm; then apt-mark unhold kubelet kubeadm || true; fi
   command -v curl || with_patience install_packages curl
   key=/etc/apt/keyrings/joinery-kubernetes.asc
   signing_keys deb/Release.key | put "$key"
@@ -163,11 +163,11 @@ END
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0
-  ! grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml || systemd=true
+  if grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml; then systemd=true; fi
   cp "$config" "$run/config.toml" || true
   grep -qs SystemdCgroup "$config" || containerd_config "$systemd"
   sed -i -E "s/(SystemdCgroup *= *)(true|false)/\1$systemd/; s#/usr/lib/cni#/opt/cni/bin#" "$config"
-  ! cmp -s "$config" "$run/config.toml" || return 0
+  if cmp -s "$config" "$run/config.toml"; then return 0; fi
   systemctl restart containerd
   systemctl restart kubelet
 }
@@ -233,7 +233,7 @@ fi
 
 {
   for program in containerd kubeadm kubelet containerd-shim-runc-v2 runc; do
-    ! path=$(command -v "$program") || find -L "$path" -printf '%s %p\n'
+    if path=$(command -v "$program"); then find -L "$path" -printf '%s %p\n'; fi
   done
   find /var/lib/containerd/ -regex '.*/snapshots/[A-Za-z0-9/._-]*' -type f -size +1M -printf '%s %p\n' || true
 } | awk '{ for (mib = 0; mib * 2 ^ 20 < $1 && n++ < 100; mib += 8) print "if=" $2, "skip=" mib }' |
@@ -264,7 +264,7 @@ rm -rf /var/lib/cloud/{instance,instances,data,sem} /etc/ssh/ssh_host_* /var/lib
 rm -f /root/.ssh/authorized_keys /home/*/.ssh/authorized_keys
 : >/etc/machine-id
 # It names this machine's network card. cloud-init writes it anew.
-! grep -qs macaddress /etc/netplan/50-cloud-init.yaml || rm /etc/netplan/50-cloud-init.yaml
+if grep -qs macaddress /etc/netplan/50-cloud-init.yaml; then rm /etc/netplan/50-cloud-init.yaml; fi
 # Timers that remember their last run would be overdue on every node, and all fire while it boots.
 rm -rf /var/lib/systemd/timers
 # Nodes write the proxies and mirrors that are set when they are launched.

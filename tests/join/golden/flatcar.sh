@@ -128,7 +128,7 @@ echo "joinery: node=$node_name zone=$zone dns=$private_dns" >&3
 phase system
 hostnamectl set-hostname "$node_name"
 swapoff -a
-[ ! -e /etc/fstab ] || sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab
+if [ -e /etc/fstab ]; then sed -i -E '/^[^#].*[[:space:]]swap[[:space:]]/s/^/#/' /etc/fstab; fi
 printf 'overlay\nbr_netfilter\n' | put /etc/modules-load.d/90-joinery.conf
 modprobe -a overlay br_netfilter
 put /etc/sysctl.d/90-joinery.conf <<'END'
@@ -145,10 +145,11 @@ systemctl restart systemd-sysctl || true
 (umask 022 && mkdir -p /etc/containerd)
 
 kubelet_args="--provider-id=aws:///$zone/$instance_id --register-with-taints=karpenter.sh/unregistered:NoExecute"
-! grep -qrs -e --node-ip /etc/default/kubelet /etc/sysconfig/kubelet /etc/systemd/system/kubelet.service{,.d} ||
+if grep -qrs -e --node-ip /etc/default/kubelet /etc/sysconfig/kubelet /etc/systemd/system/kubelet.service{,.d}; then
   kubelet_args+=" --node-ip=$node_ip"
+fi
 baked=false
-[ ! -e /var/lib/joinery/baked ] || baked=true
+if [ -e /var/lib/joinery/baked ]; then baked=true; fi
 kubelet_args+=" --node-labels=joinery.sh/baked=$baked,joinery.sh/user-data-started=$started"
 kubelet=$(command -v kubelet || echo /opt/bin/kubelet)
 put /etc/systemd/system/kubelet.service.d/90-joinery.conf <<END
@@ -168,7 +169,7 @@ use_ecr_provider() {
 END
   flag=--image-credential-provider
   echo "JOINERY_ECR_ARGS=$flag-config=/etc/joinery/ecr-credentials.json $flag-bin-dir=${provider%/*}" >/etc/joinery/ecr.env
-  [ ! -s /etc/kubernetes/kubelet.conf ] || systemctl restart kubelet
+  if [ -s /etc/kubernetes/kubelet.conf ]; then systemctl restart kubelet; fi
 }
 use_ecr_provider
 
@@ -191,7 +192,7 @@ has_kubeadm() {
 with_patience() {
   local try
   for try in 1 2 3 4 5 6; do
-    ! "$@" || return 0
+    if "$@"; then return 0; fi
     [ "$try" -lt 6 ] || fail "packages cannot be installed$(signature_fault)"
     sleep $((try * 5))
   done
@@ -269,11 +270,11 @@ END
 match_cgroup_driver() {
   local systemd=false config=/etc/containerd/config.toml
   command -v containerd || return 0
-  ! grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml || systemd=true
+  if grep -Eqs '^cgroupDriver: *"?systemd' /var/lib/kubelet/config.yaml; then systemd=true; fi
   cp "$config" "$run/config.toml" || true
   grep -qs SystemdCgroup "$config" || containerd_config "$systemd"
   sed -i -E "s/(SystemdCgroup *= *)(true|false)/\1$systemd/; s#/usr/lib/cni#/opt/cni/bin#" "$config"
-  ! cmp -s "$config" "$run/config.toml" || return 0
+  if cmp -s "$config" "$run/config.toml"; then return 0; fi
   systemctl restart containerd
   systemctl restart kubelet
 }
@@ -301,16 +302,16 @@ known() {
 endpoint=$(known endpoint)
 printf %b "$(known certificateAuthority)" >"$run/ca.crt"
 api=v1beta4
-discovery=
+discovery_timeout=
 timeouts=',"timeouts":{"discovery":"1m0s","tlsBootstrap":"780s"}'
 if [ "${minor#*.}" -lt 31 ]; then
   api=v1beta3
-  discovery=',"timeout":"1m0s"'
+  discovery_timeout=',"timeout":"1m0s"'
   timeouts=
 fi
 echo "JOINERY_KUBELET_ARGS=$kubelet_args --node-labels=joinery.sh/join-started=$(date +%s)" >/etc/joinery/join.env
-end=$((SECONDS + 780))
-while :; do
+deadline=$((SECONDS + 780))
+while true; do
 phase token
 token=$(instance token 600 2) || fail "no bootstrap token"
 printf 's/%s/[token]/g\ns/%s/[secret]/g\n' "${token/./[.]}" "${token#*.}" >"$run/redact.sed"
@@ -320,15 +321,17 @@ printf 's/%s/[token]/g\ns/%s/[secret]/g\n' "${token/./[.]}" "${token#*.}" >"$run
 "clusters":[{"name":"join","cluster":{"server":"https://$endpoint","certificate-authority":"$run/ca.crt"}}],
 "users":[{"name":"join","user":{"token":"$token"}}]}
 END
-  found='"file":{"kubeConfigPath":"'$run'/discovery.conf"}'
+  discovery='"file":{"kubeConfigPath":"'$run'/discovery.conf"}'
   cat >"$run/join.json" <<END
-{"apiVersion":"kubeadm.k8s.io/$api","kind":"JoinConfiguration","discovery":{$found$discovery}$timeouts,
+{"apiVersion":"kubeadm.k8s.io/$api","kind":"JoinConfiguration","discovery":{$discovery$discovery_timeout}$timeouts,
 "nodeRegistration":{"name":"$node_name","criSocket":"unix:///run/containerd/containerd.sock"}}
 END
   phase join
-  ! kubeadm join --config "$run/join.json" 2>&1 | sed -u -f "$run/redact.sed" || break
-  [ ! -e /var/lib/kubelet/pki/kubelet-client-current.pem ] || fail "kubeadm join failed after its certificate was issued"
-  [ "$SECONDS" -lt "$end" ] || fail "kubeadm join failed until its time was over"
+  if kubeadm join --config "$run/join.json" 2>&1 | sed -u -f "$run/redact.sed"; then break; fi
+  if [ -e /var/lib/kubelet/pki/kubelet-client-current.pem ]; then
+    fail "kubeadm join failed after its certificate was issued"
+  fi
+  [ "$SECONDS" -lt "$deadline" ] || fail "kubeadm join failed until its time was over"
   echo "joinery: kubeadm join failed and is tried again" >&3
   systemctl stop kubelet || true
   rm -f /etc/kubernetes/kubelet.conf /etc/kubernetes/bootstrap-kubelet.conf /etc/kubernetes/pki/ca.crt
