@@ -34,10 +34,10 @@ def now(fleet: f.Fleet, packing: Packing, *, is_brief: bool = False) -> str:
         return "\n".join([unknown, *_packing_lines(packing)]) + "\n"
     rows: list[Row] = [("POOL", "CAPACITY", "NODES", "COST")]
     shown = money.shares[:_BRIEF_POOLS] if is_brief and len(money.shares) > _BRIEF_POOLS + 1 else money.shares
-    rows += [(s.node_pool or f.FIXED, s.capacity_type, str(s.nodes), rate(s.price_per_hour)) for s in shown]
+    rows += [(s.node_pool or f.FIXED, s.capacity_type, str(s.nodes), _known_rate(s.price_per_hour)) for s in shown]
     if rest := money.shares[len(shown) :]:
         nodes, price = sum(s.nodes for s in rest), sum(s.price_per_hour for s in rest)
-        rows.append((f"{len(rest)} others", "", str(nodes), rate(price)))
+        rows.append((f"{len(rest)} others", "", str(nodes), _known_rate(price)))
     rows.append(("total", "", str(sum(s.nodes for s in money.shares)), rate(money.per_hour)))
     lines = [*aligned(rows), ""]
     if not is_brief:
@@ -49,6 +49,11 @@ def now(fleet: f.Fleet, packing: Packing, *, is_brief: bool = False) -> str:
     if money.estimated_nodes:
         lines.append(f"Counting {count(money.estimated_nodes, 'node')} at prices of {money.prices_of}.")
     return "\n".join([*lines, *_packing_lines(packing)]) + "\n"
+
+
+def _known_rate(per_hour: float) -> str:
+    """Format the cost of some nodes. It is zero only if none of their prices is known."""
+    return rate(per_hour) if per_hour else "not known"
 
 
 def _packing_lines(packing: Packing) -> list[str]:

@@ -11,8 +11,9 @@ from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
 from agent.model.names import InstanceTypeName, PoolName
 from agent.model.plan import Approvals, DecisionSettings, Memory
-from agent.report import status_text
+from agent.report import cost_text, status_text
 from agent.report.fleet import Fleet, FleetNode, verdict
+from agent.report.fresh import Packing
 from agent.report.status_text import Screen
 from agent.report.summary import summary
 from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
@@ -95,6 +96,15 @@ def test_a_type_that_no_class_offers_has_its_price_from_the_list_or_counts_as_un
     assert (listed.per_hour, listed.unpriced_nodes, listed.estimated_nodes) == (0.1, 1, 0)
     other = summary(seen, plan, msgspec.structs.replace(table, exact=False))
     assert "counting 1 node at prices of us-east-1" in status_text.status(other, Screen())
+
+
+def test_a_pool_without_any_known_price_is_not_shown_as_free() -> None:
+    strange = node(machine(9), meta=meta("strange"), provider_id=None, taints=())
+    seen = world(own(1))
+    _, _, fleet = drawn(msgspec.structs.replace(seen, nodes=(*seen.nodes, strange)))
+    _, priced, unpriced, *_ = cost_text.now(fleet, Packing(0, 0, 0, 0, 0)).splitlines()
+    assert priced.endswith("/month")
+    assert unpriced.endswith("not known")
 
 
 def test_a_pending_pod_has_the_sentence_that_says_what_becomes_of_it() -> None:
