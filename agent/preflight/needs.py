@@ -163,7 +163,7 @@ def _installation(client: _Client, spec: EC2NodeClassSpec) -> str:
         commands.insert(0, f"{_INSTALL[family.package_manager]} {client.packages[family.package_manager]}")
     elif family.user_data != "Ignition":  # Flatcar has both programs
         return "keep the pods with such volumes off these nodes, or use an amiFamily such as Ubuntu"
-    return f"add to a script in spec.userData: {' && '.join(commands)}" if commands else ""
+    return f"add to a script in spec.userData: `{' && '.join(commands)}`" if commands else ""
 
 
 def check_data_on_nodes(site: Site) -> Iterator[Finding]:

@@ -111,3 +111,9 @@ def test_a_name_stays_one_argument(name):
     message = Message.of(f"it stays; to import it: `joinery import asg {shell(name)}` (with its size)")
     script = f'joinery() {{ printf "%s|" "$@"; }}; {message.steps[0].command}'
     assert subprocess.check_output(["bash", "-c", script], text=True) == f"import|asg|{name}|"
+
+
+@pytest.mark.parametrize("command", ["apt-get update && apt-get install -y nfs-common", "dnf install -y nfs-utils"])
+def test_a_line_for_user_data_is_not_wrapped(command):
+    message = Message.of("a client is missing", advice=f"add to a script in spec.userData: `{command}`")
+    assert message.lines(40)[-1].strip() == command
