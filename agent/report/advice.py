@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
 from agent.core.decide import decide
+from agent.core.disruption.budgets import is_always_forbidden
 from agent.core.disruption.candidates import as_candidate
 from agent.core.disruption.closing import Closed
 from agent.core.disruption.holds import TIMING, HoldKind, holds
@@ -18,7 +19,6 @@ from agent.core.forecast.fixed_nodes import Cause, Facts, Replaceable, replaceab
 from agent.core.forecast.savings import Edit, FirstContainer
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.model.ec2 import InstanceType
-from agent.model.kubernetes import NodePool
 from agent.model.plan import Snapshot
 from agent.report.fleet import HOURS_PER_MONTH
 from agent.report.fresh import without_launched_nodes
@@ -143,18 +143,9 @@ def _kept_nodes(snapshot: Snapshot, method: Method) -> frozenset[str]:
             continue
         candidate = as_candidate(cluster, claim, node, pool)
         all_holds_end = all(hold.passes or hold.kind in _PASSING for hold in holds(cluster, candidate, method.reason))
-        if not all_holds_end or _is_always_forbidden(pool, method) or method.why_not(cluster, candidate):
+        if not all_holds_end or is_always_forbidden(pool, method.reason) or method.why_not(cluster, candidate):
             kept.add(node.name)
     return frozenset(kept)
-
-
-def _is_always_forbidden(pool: NodePool, method: Method) -> bool:
-    """Return whether one of the pool's budgets forbids this method at all times."""
-    for budget in pool.budgets:
-        applies = not budget.reasons or method.reason in budget.reasons
-        if applies and budget.schedule is None and budget.nodes in {"0", "0%"}:
-            return True
-    return False
 
 
 def _own_saving(edit: Edit, kept: frozenset[str], cost_now: int | None) -> int:

@@ -13,7 +13,7 @@ from agent.core.lifecycle.only_replicas import stays_in_savings
 from agent.core.scheduling.offerings import price_of
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import NodePool, Pod
 from agent.model.messages import shell
 from agent.model.plan import Snapshot
 from agent.model.reasons import count
@@ -57,18 +57,22 @@ def kept_by_only_replicas(snapshot: Snapshot) -> Kept:
         return Kept()
     approvals = replace(snapshot.approvals, paused=False)
     asked = replace(snapshot, approvals=approvals, provision=True, disrupt=True, consolidate=True, consolidated=None)
-    allowing = tuple(
-        replace(pool, meta=replace(pool.meta, annotations=pool.meta.annotations | {names.ALLOW_DOWNTIME: "true"}))
-        for pool in snapshot.pools
-    )
-    careful, thrifty = (forecast(replace(asked, pools=pools), horizon=_HORIZON) for pools in (asked.pools, allowing))
-    freed = _removed(thrifty) - _removed(careful)
+    allowing = tuple(_allowing_downtime(pool) for pool in snapshot.pools)
+    without_downtime = forecast(asked, horizon=_HORIZON)
+    with_downtime = forecast(replace(asked, pools=allowing), horizon=_HORIZON)
+    freed = _removed(with_downtime) - _removed(without_downtime)
     nodes = tuple(one for one in held if one.node in freed)
-    saving = careful.price_nano_usd - thrifty.price_nano_usd
+    saving = without_downtime.price_nano_usd - with_downtime.price_nano_usd
     return Kept(nodes, saving) if nodes and saving > 0 else Kept()
 
 
+def _allowing_downtime(pool: NodePool) -> NodePool:
+    annotations = pool.meta.annotations | {names.ALLOW_DOWNTIME: "true"}
+    return replace(pool, meta=replace(pool.meta, annotations=annotations))
+
+
 def _held_nodes(cluster: ClusterState) -> list[KeptNode]:
+    """Return Joinery's nodes with a single replica that no saving may move, the dearest first."""
     held = list[KeptNode]()
     for claim in cluster.snapshot.claims:
         node, pool = cluster.node_of(claim), cluster.pool_of(claim)

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
+from agent.core.disruption.budgets import is_always_forbidden
 from agent.core.disruption.candidates import Candidate, as_candidate
 from agent.core.disruption.holds import Hold, HoldKind, holds
 from agent.core.disruption.underutilization import Underutilized
@@ -65,11 +66,7 @@ def requested_share(cluster: ClusterState, node: Node) -> float:
 
 def _wants_savings(pool: NodePool) -> bool:
     """Return False if the pool's consolidateAfter or one of its budgets forbids savings at all times."""
-    for budget in pool.budgets:
-        applies = not budget.reasons or Underutilized.reason in budget.reasons
-        if applies and budget.schedule is None and budget.nodes in {"0", "0%"}:
-            return False
-    return pool.consolidate_after_seconds is not None
+    return pool.consolidate_after_seconds is not None and not is_always_forbidden(pool, Underutilized.reason)
 
 
 def _measure(cluster: ClusterState, pool: NodePool, before: Waste | None) -> Waste:

@@ -23,9 +23,7 @@ from agent.core.lifecycle.places import Places
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.pods import budgets_refusing_eviction, is_active, protected_until
 from agent.model import names
-from agent.model.actions import (
-    Action,
-)
+from agent.model.actions import Action
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.times import earliest_after
@@ -218,14 +216,19 @@ def pause_step(cluster: ClusterState, drain: Drain) -> Step | None:
 
 
 def due_pods(cluster: ClusterState, drain: Drain) -> list[Pod]:
-    """Return the pods that are next to leave the node. Whether their workloads can spare them is not asked here."""
+    """Return the pods that are next to leave the node. Whether their workloads can spare them is not asked here.
+
+    Pods with a place on another node go first, then those without one, and at last those that only serve this node.
+    The last two kinds also stay while a load balancer sends requests to the node. A deadline makes more pods due.
+    """
     gets_requests = load_balancers.wait_of(cluster, drain) is not None
     placeless = [pod for pod in drain.moving if drain.goes_last(pod)]
+    has_pods_with_place = len(placeless) < len(drain.moving)
     pods = drain.waiting
     if gets_requests or placeless:
         # DaemonSets and node pods carry the traffic, and serve the pods that stay to the last.
         pods = [pod for pod in pods if not pod.goes_with_node]
-    if gets_requests or len(placeless) < len(drain.moving):
+    if gets_requests or has_pods_with_place:
         # A pod without another place is down from its eviction on, so it stays until nothing else keeps the node.
         pods = [pod for pod in pods if pod not in placeless]
 

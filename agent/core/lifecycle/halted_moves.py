@@ -149,9 +149,9 @@ def _wait_for_successor(cluster: ClusterState, drain: Drain, replicas: Replicas)
 
 
 def _single_replicas_by_old_node(cluster: ClusterState) -> dict[str, list[str]]:
-    """Return the UIDs of the controllers whose only ready pod was moved, by the node that it has left."""
+    """Map each drained node's name to the single replicas that have left it, as the UIDs of their controllers."""
     owners_by_node = dict[str, list[str]]()
     for owner, served in cluster.snapshot.stored.served.items():
-        if served.node:
+        if served.node:  # recorded only if the evicted pod was its controller's only ready one
             owners_by_node.setdefault(served.node, []).append(owner)
     return owners_by_node

@@ -217,31 +217,37 @@ class PodPlacement(msgspec.Struct):
         return sorted((n for n, keys in self.waiting.items() if keys), key=lambda n: (turn(n), n))
 
     def _place(self, number: int, level: int, domains: Domains, new: list[NewPods]) -> None:
-        """Place as many of the group's waiting pods as this preference level allows.
+        """Place the group's waiting pods, until none is left or the rules of this preference level allow no more.
 
-        Pods that need new nodes are added to ``new``.
+        Each goes to the best allowed domain, such as a zone. There it takes an existing node if one has room.
+        Otherwise it is added to ``new``, the pods for which nodes are bought later.
         """
-        group, rules, left = self.groups[number], self.rules(number, level), self.waiting[number]
         candidates = self._candidate_domains(number, level, domains, new)
-        # The first pod of a group with affinity to itself need not meet that affinity, or none could ever start.
-        waived = rules.waived() if candidates else frozenset[int]()
-        if waived:
+        if not candidates:
+            return
+        group = self.groups[number]
+        rules = self.rules(number, level)
+        # The first of several pods that must be together has nobody to join, and decides where the others go.
+        if rules.waived():
             self._start_affinity_group(number, level, candidates, domains, new)
+
+        waiting = self.waiting[number]
+        while waiting:
             waived = rules.waived()
-        while candidates and left:
             domain = self._best_domain(number, level, candidates, waived)
             if domain is None:
                 return
-            # If a pod changes what the rules allow the next one, they are placed one by one.
-            count = len(left) if rules.indifferent and not waived else 1
+            # With a spread or an affinity, each pod changes where the next one may go.
+            is_one_by_one = bool(waived) or not rules.indifferent
+            count = 1 if is_one_by_one else len(waiting)
             if domain.nodes:
                 node = domain.nodes[-1]
-                count = node.times(group, _without_needs(group.hosts[level], waived), count)
-                self._put(number, level, node, self._take_waiting(number, count))
+                host_rule = _without_needs(group.hosts[level], waived)
+                fitting = node.times(group, host_rule, count)
+                self._put(number, level, node, self._take_waiting(number, fitting))
             else:
-                self._assign_to_new_nodes(self._new_pods_in(number, level, domain, domains, new), count)
-            if waived:
-                waived = rules.waived()
+                new_pods = self._new_pods_in(number, level, domain, domains, new)
+                self._assign_to_new_nodes(new_pods, count)
 
     def _candidate_domains(self, number: int, level: int, domains: Domains, new: Sequence[NewPods]) -> list[_Domain]:
         """Return the domains in which a pod of the group could get an existing or a new node.
