@@ -187,8 +187,9 @@ def _with_workload(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
     if pod.owner_kind != "StatefulSet" and not services_with_users(cluster, pod):
         return shape
     annotations = {}
-    is_allowed = pod.meta.annotations.get(names.HAND_OVER) == "true"
-    if not hand_over.can_run_twice(cluster, pod) or (hand_over.sign_of_data(cluster, pod) and not is_allowed):
+    is_allowed = hand_over.is_opted_in(pod)
+    is_risky = pod.lacks_probe or hand_over.sign_of_data(cluster, pod)
+    if not hand_over.can_run_twice(cluster, pod) or (is_risky and not is_allowed):
         annotations[names.HAND_OVER] = "false"
     elif is_allowed:
         annotations[names.HAND_OVER] = "true"

@@ -38,6 +38,8 @@ class KeptNode(msgspec.Struct, frozen=True):
     """Whether the setting handOver would let one of the pods move."""
     lacks_annotation: bool = False
     """Whether only its age keeps a saving from handing one of the pods over."""
+    lacks_probe: bool = False
+    """Whether a readiness probe would let a saving hand one of the pods over."""
 
 
 class Kept(msgspec.Struct, frozen=True):
@@ -78,17 +80,25 @@ def _held_nodes(cluster: ClusterState) -> list[KeptNode]:
         node, pool = cluster.node_of(claim), cluster.pool_of(claim)
         if node is None or pool is None:
             continue
-        if pods := [pod for pod in cluster.pods_on.get(node.name, ()) if stays_in_savings(cluster, pod, pool)]:
-            could_hand_over = any(hand_over.lacks_only_setting(cluster, pod) for pod in pods)
-            keys = tuple(sorted(pod.key for pod in pods))
-            lacks_annotation = any(_is_only_too_old(cluster, pod) for pod in pods)
-            held.append(
-                KeptNode(node.name, pool.name, price_of(cluster, claim), keys, could_hand_over, lacks_annotation)
-            )
+        pods = [pod for pod in cluster.pods_on.get(node.name, ()) if stays_in_savings(cluster, pod, pool)]
+        if not pods:
+            continue
+        stateless = [pod for pod in pods if _is_refused_without_data(cluster, pod)]
+        kept = KeptNode(
+            node.name,
+            pool.name,
+            price_of(cluster, claim),
+            pods=tuple(sorted(pod.key for pod in pods)),
+            could_hand_over=any(hand_over.lacks_only_setting(cluster, pod) for pod in pods),
+            lacks_annotation=any(not pod.lacks_probe for pod in stateless),
+            lacks_probe=any(pod.lacks_probe for pod in stateless),
+        )
+        held.append(kept)
     return sorted(held, key=lambda one: (-one.price_nano_usd, one.node))
 
 
-def _is_only_too_old(cluster: ClusterState, pod: Pod) -> bool:
+def _is_refused_without_data(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether only the pod's age or its lack of a probe keeps a saving from handing it over."""
     is_stateless = hand_over.can_run_twice(cluster, pod) and not hand_over.sign_of_data(cluster, pod)
     return is_stateless and bool(hand_over.why_not_for_saving(cluster, pod))
 
@@ -114,6 +124,8 @@ def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
     for_hand_over = list[str]()
     if any(one.could_hand_over for one in kept.nodes):
         for_hand_over.append("set handOver: true")
+    if any(one.lacks_probe for one in kept.nodes):
+        for_hand_over.append("add readiness probes")
     if any(one.lacks_annotation for one in kept.nodes):
         for_hand_over.append(f'annotate pods that keep no data {names.HAND_OVER}: "true"')
     remedies = filter(None, ("add a replica", " and ".join(for_hand_over)))

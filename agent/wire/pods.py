@@ -19,6 +19,7 @@ from agent.wire.requests import (
     ContainerStatus,
     Mount,
     Needs,
+    Present,
     is_crashing,
     larger,
     last_crash,
@@ -63,8 +64,8 @@ class _SchedulingGroup(msgspec.Struct, gc=False, rename="camel"):
     pod_group_name: str | None = None
 
 
-class _Present(msgspec.Struct, gc=False):
-    """Something of which only the presence matters."""
+class _NetworkVolume(msgspec.Struct, gc=False, rename="camel"):
+    read_only: bool | None = None
 
 
 class _Claim(msgspec.Struct, gc=False, rename="camel"):
@@ -78,10 +79,15 @@ class _EmptyDir(msgspec.Struct, gc=False):
 class _Volume(msgspec.Struct, gc=False, rename="camel"):
     name: str | None = None
     persistent_volume_claim: _Claim | None = None
-    ephemeral: _Present | None = None
-    aws_elastic_block_store: _Present | None = None
+    ephemeral: Present | None = None
+    aws_elastic_block_store: Present | None = None
     host_path: HostPath | None = None
     empty_dir: _EmptyDir | None = None
+    nfs: _NetworkVolume | None = None
+    cephfs: _NetworkVolume | None = None
+    iscsi: _NetworkVolume | None = None
+    rbd: _NetworkVolume | None = None
+    csi: _NetworkVolume | None = None
 
 
 class WireResourceClaim(msgspec.Struct, gc=False, rename="camel"):
@@ -128,7 +134,7 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
     scheduler_name: str | None = None
     scheduling_group: _SchedulingGroup | None = None
     termination_grace_period_seconds: int | None = None
-    image_pull_secrets: tuple[_Present, ...] | None = None
+    image_pull_secrets: tuple[Present, ...] | None = None
 
     def unsupported(self, pod: PodLabels) -> Iterator[str]:
         """Yield the field path of each hard constraint that Joinery does not support, once each."""
@@ -217,6 +223,17 @@ class WirePodSpec(msgspec.Struct, gc=False, rename="camel"):
             if (lasting or not mounts) if owner_kind == "StatefulSet" else any(map(_is_named_as_data, lasting)):
                 return volume.name or ""
         return ""
+
+    def writes_to_network_volume(self) -> bool:
+        """Return whether the pod may write to a network volume that it names without a claim."""
+        for volume in self.volumes or ():
+            source = volume.nfs or volume.cephfs or volume.iscsi or volume.rbd or volume.csi
+            if source is None or source.read_only:
+                continue
+            mounts = (m for c in self._all_containers() for m in c.volume_mounts or () if m.name == volume.name)
+            if not all(mount.read_only for mount in mounts):
+                return True
+        return False
 
     def memory_limit(self, requested_bytes: int) -> tuple[str, int] | None:
         """Return the name and the limit of the container with the highest memory limit above ``requested_bytes``."""
@@ -321,6 +338,8 @@ def pod_model(wire: WirePod) -> Pod:
         memory_limit=spec.memory_limit(requests.memory_bytes),
         empty_dir=spec.empty_dir(owner.kind) if owner is not None else "",
         sign_of_store=sign_of_store(spec.lasting_containers()),
+        writes_to_network_volume=spec.writes_to_network_volume(),
+        lacks_probe=not any(c.readiness_probe or c.startup_probe for c in spec.containers or ()),
         phase=status.phase or "Pending",
         node_name=NodeName(spec.node_name) if spec.node_name else None,
         nominated_node=NodeName(status.nominated_node_name) if status.nominated_node_name else None,

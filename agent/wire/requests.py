@@ -59,6 +59,10 @@ class Mount(msgspec.Struct, gc=False, rename="camel"):
     read_only: bool | None = None
 
 
+class Present(msgspec.Struct, gc=False):
+    """Something of which only the presence matters."""
+
+
 class Container(msgspec.Struct, gc=False, rename="camel"):
     """``containers[]`` and ``initContainers[]``."""
 
@@ -68,6 +72,8 @@ class Container(msgspec.Struct, gc=False, rename="camel"):
     restart_policy: str | None = None
     ports: tuple[Port, ...] | None = None
     volume_mounts: tuple[Mount, ...] | None = None
+    readiness_probe: Present | None = None
+    startup_probe: Present | None = None
 
 
 class _Run(msgspec.Struct, gc=False, rename="camel"):

@@ -1,7 +1,7 @@
-"""Recognises databases, caches and message brokers by their usual ports and images.
+"""Recognises databases, caches, message brokers and programs with a built-in database by their ports and images.
 
-Their data may be only in memory, which no field of a pod shows. A wrong guess costs a saving, and a missed store
-loses data, so the lists are generous.
+Their data may be only in memory or in the container, which no field of a pod shows. A wrong guess costs a saving, and
+a missed store loses data, so the lists are generous.
 """
 
 import re
@@ -26,20 +26,25 @@ _PORTS_BY_PROGRAM: Final[dict[str, tuple[int, ...]]] = {
     "elasticsearch": (9200,),
     "emqx": (),
     "etcd": (2379,),
+    "grafana": (),
     "hazelcast": (5701,),
     "influxdb": (8086,),
+    "jenkins": (),
     "kafka": (9092,),
+    "keycloak": (),
     "keydb": (),
     "loki": (),
     "mariadb": (),
     "meilisearch": (7700,),
     "memcached": (11211,),
+    "metabase": (),
     "minio": (),
     "mongo": (27017,),
     "mongodb": (),
     "mosquitto": (1883, 8883),
     "mssql": (1433,),
     "mysql": (3306,),
+    "n8n": (),
     "nats": (4222,),
     "neo4j": (7687,),
     "nsq": (4150,),

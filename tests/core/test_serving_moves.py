@@ -18,7 +18,7 @@ from agent.model import actions as a
 from agent.model import names
 from agent.model.constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, PodDisruptionBudget, Service, Taint, Workload
-from agent.model.plan import Approvals, Backoff, DecisionSettings, StoredState
+from agent.model.plan import Approvals, Backoff, DecisionSettings, Served, StoredState
 from agent.model.reasons import Reason
 from agent.model.target_groups import TargetGroup
 from agent.report.explain import node_text
@@ -563,6 +563,7 @@ BY_HASH = (*WEB, Requirement(names.POD_TEMPLATE_HASH, "DoesNotExist"))
 NOT_HANDED_OVER = {
     "its strategy allows no second pod": {"workloads": workloads(1, may_surge=False)},
     "claims a volume": {"pod": web("a", claims=("data",))},
+    "a network volume": {"pod": web("a", writes_to_network_volume=True)},
     "depends on other pods": {"pod": web("a", anti_affinity=(PodAffinityTerm(names.ZONE, WEB),))},
     "on other pods": {"pod": web("a", spread=(TopologySpread(names.ZONE, 1, WEB),))},
     "is annotated": {"pod": annotated(web("a"), **{names.HAND_OVER: "false"})},
@@ -664,6 +665,19 @@ def test_a_store_is_handed_over_for_a_drift_but_never_for_a_saving():
     saving = {"old": going(OLD, "Underutilized"), "pools": (frugal,)}
     assert kinds_of(single(store)) == kinds_of(single(web("a"), **saving)) == [a.HandOverPod]
     assert kinds_of(single(store, **saving)) == [a.EvictPod]
+
+
+def test_a_saving_hands_over_an_old_pod_that_it_moves_anyway():
+    metrics = replace(SERVICE, is_only_for_metrics=True)
+    assert kinds_of(single(web("a"), old=going(OLD, "Underutilized"), services=(metrics,))) == [a.HandOverPod]
+
+
+def test_a_halted_hand_over_says_how_to_stop_the_old_pod_because_deleting_its_node_does_not():
+    stored = replace(moved().holds, served={"uid-web-abc": Served(1, OLD.id)})
+    successor = web("b", NEW, ready=None, created=0)
+    [said] = warnings(single(released(), successor, seconds=600, approvals=Approvals(holds=stored)))
+    assert "stop the old one: `kubectl -n default delete pod a`" in said
+    assert "delete node" not in said
 
 
 def test_a_pod_that_comes_of_age_during_a_saving_is_still_handed_over():

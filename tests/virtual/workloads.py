@@ -45,7 +45,7 @@ class Deployment:
             meta["ownerReferences"] = [owner]
         asked = {"requests": {"cpu": self.cpu, "memory": self.memory}}
         spec: Json = {
-            "containers": [{"name": "main", "resources": asked}],
+            "containers": [{"name": "main", "resources": asked, "readinessProbe": {"tcpSocket": {"port": 8080}}}],
             "tolerations": [TOLERATED],
             "terminationGracePeriodSeconds": self.grace_seconds,
         }

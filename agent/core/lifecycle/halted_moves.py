@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from agent.core.cluster import ClusterState
 from agent.core.failing_pods import AFTER_AN_ERROR, failure
 from agent.core.lifecycle.draining import Drain, Wait, patience
+from agent.core.lifecycle.hand_over import is_released
 from agent.core.lifecycle.replicas import Replicas, last_change, replicas_of, workload_of
 from agent.core.lifecycle.services import ENDPOINTS_SPREAD_SECONDS
 from agent.core.scheduling.pods import is_active
@@ -82,8 +83,9 @@ def _way_back_advice(cluster: ClusterState, successor: Pod) -> str:
         "; then start the pod again: "
         f"`kubectl -n {shell(successor.meta.namespace)} delete pod {shell(successor.meta.name)}`"
     )
+    stop = _stop_advice(cluster, successor)
     if any(node.name == old for node in cluster.replaced()):
-        return f"; to go back to its old node, keep that: `joinery replace --undo {shell(old)}`{move}"
+        return f"; to go back to its old node, keep that: `joinery replace --undo {shell(old)}`{move}{stop}"
     claim = cluster.claim_of(old)
     machine = cluster.machine_of(claim) if claim is not None else None
     if claim is None or machine is None or machine.state != "running":
@@ -92,7 +94,30 @@ def _way_back_advice(cluster: ClusterState, successor: Pod) -> str:
         return f"; its old node {old} takes pods again{move}" if successor.node_name != old else ""
     undo = f"`kubectl annotate nodeclaim {shell(claim.name)} {names.UNDO}=true`"
     back = f"; to go back there, keep it: {undo}{move}" if can_undo(cluster, claim) else ""
-    return f"; its old node {old} still runs{back}; to give up the old node: `kubectl delete node {shell(old)}`"
+    give_up = f"; to give up the old node: `kubectl delete node {shell(old)}`"
+    return f"; its old node {old} still runs{back}{stop or give_up}"
+
+
+def _stop_advice(cluster: ClusterState, successor: Pod) -> str:
+    """Return a clause with the command that stops the pod which is being handed over, or "" if there is none.
+
+    That pod serves until its successor is ready, even if its Node is deleted. But an operator may be ready only once it
+    is the leader.
+    """
+    replica_set = cluster.snapshot.workloads.get(successor.owner_uid)
+    if replica_set is None:
+        return ""
+    namespace = successor.meta.namespace
+    old = cluster.once(_released_pods).get((namespace, replica_set.meta.name))
+    if old is None:
+        return ""
+    delete = f"`kubectl -n {shell(namespace)} delete pod {shell(old.meta.name)}`"
+    return f"; its old pod still serves; if the new one only waits for that pod's lock, stop the old one: {delete}"
+
+
+def _released_pods(cluster: ClusterState) -> dict[tuple[str, str], Pod]:
+    """Return the pods that are being handed over, by the namespace and name of their former ReplicaSet."""
+    return {(pod.meta.namespace, pod.released_from): pod for pod in cluster.bound if is_released(pod)}
 
 
 def can_undo(cluster: ClusterState, claim: NodeClaim) -> bool:

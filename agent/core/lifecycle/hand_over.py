@@ -42,7 +42,8 @@ def applies(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """Return whether the pod is handed over when its turn comes, instead of being evicted."""
     if drain.departure.is_hurried or drain.goes_last(pod):
         return False  # no successor would be ready in time
-    if drain.departure.is_saving and why_not_for_saving(cluster, pod):
+    # Only data counts here: if a saving moves the pod at all, an eviction would be worse at any age.
+    if drain.departure.is_saving and sign_of_data(cluster, pod) and not is_opted_in(pod):
         return False
     return is_possible(cluster, pod)
 
@@ -53,19 +54,23 @@ def is_possible(cluster: ClusterState, pod: Pod) -> bool:
     return settings.hand_over and bool(settings.hand_over_seconds) and _suits(cluster, pod)
 
 
+def is_opted_in(pod: Pod) -> bool:
+    """Return whether the pod's annotation allows every saving to hand it over."""
+    return pod.meta.annotations.get(names.HAND_OVER) == "true"
+
+
 def why_not_for_saving(cluster: ClusterState, pod: Pod) -> str:
     """Return why a saving is not reason enough to hand the pod over, or "" if it is.
 
     The successor starts with empty memory and empty folders, and for a moment both pods answer requests.
     """
-    if pod.meta.annotations.get(names.HAND_OVER) == "true":
+    if is_opted_in(pod):
         return ""
     if sign := sign_of_data(cluster, pod):
         return f"it may hold data (it has {sign})"
+    if pod.lacks_probe:
+        return "it has no readiness probe, so its successor would get requests before it listens"
     claim = cluster.claim_of(pod.node_name or "")
-    pool = cluster.pool_of(claim) if claim is not None else None
-    if pool is not None and pool.allows_downtime:
-        return ""  # the pod moves at any age, and an eviction would be worse
     judged_at = cluster.snapshot.now
     if claim is not None and claim.is_leaving:
         # A saving that has begun is not given up because a pod comes of age while its new node boots.
@@ -235,6 +240,8 @@ def _obstacle(cluster: ClusterState, pod: Pod, deployment: Workload) -> str:
         return "its strategy allows no second pod"
     if pod.claims or pod.device_claims:
         return "its pod claims a volume or a device"
+    if pod.writes_to_network_volume:
+        return "its pod writes to a network volume"
     # A rule about single nodes does no harm, since the successor goes to another node anyway.
     topology_keys = {term.topology_key for term in pod.anti_affinity}
     topology_keys |= {constraint.topology_key for constraint in pod.spread if constraint.hard}

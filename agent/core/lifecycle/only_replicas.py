@@ -111,6 +111,11 @@ def _hand_over_remedy(cluster: ClusterState, pod: Pod) -> str:
     elif not hand_over.is_possible(cluster, pod):
         return ""
     if hand_over.why_not_for_saving(cluster, pod):
-        condition = " if its data may be lost" if hand_over.sign_of_data(cluster, pod) else ""
-        steps.append(f'annotate its pod template {names.HAND_OVER}: "true"{condition}')
+        annotate = f'annotate its pod template {names.HAND_OVER}: "true"'
+        if hand_over.sign_of_data(cluster, pod):
+            steps.append(f"{annotate} if its data may be lost")
+        elif pod.lacks_probe:
+            steps.append("give it a readiness probe")
+        else:
+            steps.append(annotate)
     return " and ".join(steps)

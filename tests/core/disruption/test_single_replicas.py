@@ -24,10 +24,11 @@ WORKLOADS = {
     "uid-web": Workload(meta("web", namespace="default"), "Deployment", ()),
     "uid-web-abc": Workload(meta("web-abc", namespace="default"), "ReplicaSet", (), owner_uid="uid-web"),
 }
+PROBE = {"tcpSocket": {"port": 80}}
 DATA = {"volumeMounts": [{"name": "files", "mountPath": "/data"}]}
 
 
-def web(name="web", hours=2, annotations=None, owner="ReplicaSet", init=(), **container):
+def web(name="web", hours=2, annotations=None, owner="ReplicaSet", init=(), volume=None, **container):
     about = {
         "name": name,
         "namespace": "default",
@@ -36,8 +37,9 @@ def web(name="web", hours=2, annotations=None, owner="ReplicaSet", init=(), **co
         "creationTimestamp": (NOW - timedelta(hours=hours)).isoformat(),
         "ownerReferences": [{"kind": owner, "name": "web-abc", "uid": "uid-web-abc", "controller": True}],
     }
-    main = {"image": "shop:1", "resources": {"requests": {"cpu": "300m", "memory": "300Mi"}}} | container
-    spec = {"containers": [main], "initContainers": init, "volumes": [{"name": "files", "emptyDir": {}}]}
+    main = {"image": "shop:1", "resources": {"requests": {"cpu": "300m", "memory": "300Mi"}}, "readinessProbe": PROBE}
+    volumes = [{"name": "files"} | (volume or {"emptyDir": {}})]
+    spec = {"containers": [main | container], "initContainers": init, "volumes": volumes}
     status = {"conditions": [{"type": "Ready", "status": "True"}]}
     return wire.pod(json.dumps({"metadata": about, "spec": spec, "status": status}).encode())
 
@@ -60,6 +62,7 @@ KEPT = {
     "an image of postgresql": {"image": "registry.test:5000/bitnami/postgresql@sha256:0a"},
     "an image of mosquitto": {"image": "eclipse-mosquitto"},
     "an image of memcached": {"init": [{"image": "memcached", "restartPolicy": "Always"}]},
+    "an image of keycloak": {"image": "keycloak/keycloak:26"},
     "port 5672": {"ports": [{"containerPort": 80}, {"containerPort": 5672}]},
 }
 
@@ -77,6 +80,10 @@ def test_a_saving_hands_over_no_old_pod_and_no_store_unless_it_is_annotated(why)
     "fields",
     [
         {"hours": 23.9},
+        {"readinessProbe": None, "startupProbe": PROBE},
+        {"readinessProbe": None, "annotations": {names.HAND_OVER: "true"}},
+        DATA | {"volume": {"csi": {"driver": "secrets-store.csi.k8s.io", "readOnly": True}}},
+        {"volume": {"nfs": {}}, "volumeMounts": [{"name": "files", "readOnly": True}]},
         {"image": "oliver006/redis_exporter:v1"},
         {"image": "umami:postgresql-latest"},
         {"init": [{"image": "postgres"}]},
@@ -90,6 +97,16 @@ def test_a_saving_hands_over_a_young_pod_without_data(fields):
 @pytest.mark.parametrize("port", [{"port": 6379, "targetPort": "main"}, {"port": 80, "targetPort": 6379}])
 def test_the_port_of_its_service_shows_a_store_too(port):
     assert "it has port 6379" in kept(plan_for(web(), services=(service(port),)))
+
+
+def test_no_saving_hands_over_a_pod_that_is_ready_before_it_listens():
+    plan = plan_for(web(readinessProbe=None))
+    assert going(plan) == {}
+    assert "give it a readiness probe" in kept(plan)
+
+
+def test_a_pod_that_writes_to_nfs_without_a_claim_cannot_run_twice():
+    assert "would take Service web down" in kept(plan_for(web(volume={"nfs": {"path": "/db"}}, **DATA)))
 
 
 def test_without_the_right_to_patch_pods_no_saving_counts_on_a_hand_over():
