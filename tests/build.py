@@ -180,3 +180,10 @@ def after_failed_replacement(old: NodeClaim) -> Approvals:
     return Approvals(
         holds=StoredState(backoffs={f"replacement/{old.name}": Backoff(1, NOW, NOW + timedelta(minutes=10), reason)})
     )
+
+
+def left_folder(node: str, writer: str) -> dict[str, Any]:
+    """Return the stored back-off which says that the writer has left its hostPath files on the node."""
+    reason = {"code": "DataLeftBehind", "message": "it has left"}
+    record = {"tries": 1, "ended_at": "2026-01-01T00:00:00Z", "until": "2126-01-01T00:00:00Z", "reason": reason}
+    return {f"folder/{node}/{writer}": record}

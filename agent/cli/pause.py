@@ -10,9 +10,10 @@ import msgspec
 from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.leading import namespace_of, note_if_no_leader
 from agent.cli.options import settings_option
+from agent.core.backoffs import BackoffKind, kind_of
 from agent.kube import paths
 from agent.kube.api import KubeApi
-from agent.kube.approvals import BACKOFFS, RESUMED_AT, accept_smaller_workloads, allow
+from agent.kube.approvals import BACKOFFS, RESUMED_AT, accept_smaller_workloads, allow, read_approvals
 from agent.kube.errors import KubeError, NotFound
 from agent.model import names
 
@@ -37,10 +38,12 @@ def pause(settings: str, kubeconfig: str | None) -> None:
 def resume(pools: tuple[str, ...], settings: str, kubeconfig: str | None) -> None:
     """End `joinery pause`, and every wait or refusal that follows from failed nodes or pods.
 
-    That includes the protected mode of the named pools, or of all pools if none is named. Your limits stay.
+    That includes the protected mode of the named pools, or of all pools if none is named. It also dismisses the
+    warning DataLost. Your limits stay.
     """
     with _as_click_errors(), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-        changes = {"paused": None, BACKOFFS: None, RESUMED_AT: datetime.now(UTC).isoformat()}
+        kept = _folder_records(api, namespace_of(settings))
+        changes = {"paused": None, BACKOFFS: kept, RESUMED_AT: datetime.now(UTC).isoformat()}
         approvals = allow(api, changes, namespace_of(settings))
         accept_smaller_workloads(api, approvals.holds, namespace_of(settings))
         note_if_no_leader(api, namespace_of(settings))
@@ -51,6 +54,13 @@ def resume(pools: tuple[str, ...], settings: str, kubeconfig: str | None) -> Non
                 raise click.ClickException(f"there is no NodePool {pool}") from error
             click.echo(f"nodepool/{pool} resumed")
     click.echo("resumed")
+
+
+def _folder_records(api: KubeApi, namespace: str) -> str | None:
+    """Return, as JSON, the back-offs that record where pods have left their files. Nothing else knows that."""
+    stored = read_approvals(api, namespace).holds.backoffs
+    records = {key: one for key, one in stored.items() if kind_of(key, one) is BackoffKind.LEFT_FOLDER}
+    return msgspec.json.encode(records).decode() if records else None
 
 
 def _protected_pools(api: KubeApi) -> list[str]:

@@ -20,7 +20,7 @@ from agent.cli.question import say
 from agent.cli.undaemoned import snapshot_and_plan
 from agent.core.cluster import ClusterState
 from agent.core.forecast.outlook import Outlook, outlook
-from agent.core.forecast.stateful_sets import single_stateful_sets, workloads_in_empty_dir
+from agent.core.forecast.stateful_sets import has_data_in_empty_dir, single_stateful_sets
 from agent.core.forecast.unrequested import above_request, request_no_memory, use_more_memory, without_memory_request
 from agent.core.lifecycle.hand_over import interruptions
 from agent.groups.cautions import deregistrations
@@ -71,7 +71,7 @@ def replace(nodes: tuple[str, ...], dry_run: bool, undo: bool, settings: str, ku
             return
         leaving = _replaceable_nodes(snapshot, chosen)
         ahead = outlook(snapshot, chosen)
-        free = _drainable_nodes(ahead, leaving)
+        free = _drainable_nodes(snapshot, ahead, leaving)
         if len(free) < len(leaving) and free:
             ahead = outlook(snapshot, [node.name for node in free])
         warnings = list(_too_small_requests([pod for pod in snapshot.pods if pod.node_name in chosen], kubeconfig))
@@ -95,7 +95,7 @@ def replace(nodes: tuple[str, ...], dry_run: bool, undo: bool, settings: str, ku
 
 
 def _harm_to_workloads(snapshot: Snapshot, ahead: Outlook, nodes: Collection[str]) -> Iterator[str]:
-    """Yield a clause for each way in which the move of these nodes' pods interrupts a workload or loses its data."""
+    """Yield a clause for each way in which the move of these nodes' pods harms a workload."""
     moving = [pod for pod in snapshot.pods if pod.node_name in nodes]
     by_cure = dict[str, list[str]]()
     for one in interruptions(ClusterState.of(snapshot), moving):
@@ -106,8 +106,6 @@ def _harm_to_workloads(snapshot: Snapshot, ahead: Outlook, nodes: Collection[str
         yield f"Deployment {', '.join(deployments)} is down while its only pod moves: {cure}"
     if single := single_stateful_sets(moving, snapshot.workloads):
         yield f"StatefulSet {', '.join(single)} is down while its only pod moves"
-    for kind, losing in workloads_in_empty_dir(moving, snapshot.workloads).items():
-        yield f"{kind} {', '.join(losing)} loses its data, which is in an emptyDir; give it a volume first"
     yield from (f"after the move, {clause}" for clause in ahead.afterwards)
 
 
@@ -183,13 +181,24 @@ def _replaceable_nodes(snapshot: Snapshot, chosen: Sequence[str]) -> list[Node]:
     return [known[name] for name in chosen]
 
 
-def _drainable_nodes(ahead: Outlook, nodes: Sequence[Node]) -> list[Node]:
+def _drainable_nodes(snapshot: Snapshot, ahead: Outlook, nodes: Sequence[Node]) -> list[Node]:
     """Return the nodes that can be drained. For each other node, print what keeps it."""
     reasons = [*(ahead.unreached | ahead.data).items()]
     reasons += [(str(kept.pod.node_name), f"pod {kept.pod.key} {kept.why}") for kept in ahead.kept]
+    reasons += _data_in_empty_dirs(snapshot, nodes)
     show((Message.of(why, title=f"node {name} stays as it is", level="fail") for name, why in reasons), err=True)
     held = {name for name, _ in reasons}
     return [node for node in nodes if node.name not in held]
+
+
+def _data_in_empty_dirs(snapshot: Snapshot, nodes: Sequence[Node]) -> Iterator[tuple[str, str]]:
+    """Yield the node and a clause for each pod whose move would lose data, as `kubectl drain` refuses such pods too."""
+    undrained = {node.name for node in nodes if names.REPLACE not in node.meta.labels}
+    for pod in snapshot.pods:
+        if pod.node_name in undrained and has_data_in_empty_dir(pod, snapshot.workloads):
+            annotate = f"`kubectl annotate pod -n {shell(pod.meta.namespace, pod.meta.name)} {names.DISPOSABLE}=true`"
+            loss = f"pod {pod.key} would lose its data, which is in the emptyDir {pod.empty_dir}"
+            yield str(pod.node_name), f"{loss}; copy that to a volume, or give it up: {annotate}"
 
 
 def _print_outlook(ahead: Outlook, snapshot: Snapshot, nodes: Sequence[Node]) -> None:

@@ -6,8 +6,9 @@ from typing import Any, Final
 from agent.aws.errors import AwsError, Denied, Gone, NoCredentials, mapped
 from agent.aws.target_groups import READS, WRITES, TargetGroups
 from agent.core.cluster import ClusterState
-from agent.core.forecast.stateful_sets import single_stateful_sets, workloads_in_empty_dir
+from agent.core.forecast.stateful_sets import has_data_in_empty_dir, single_stateful_sets, workloads_in_empty_dir
 from agent.core.lifecycle.hand_over import interruptions
+from agent.core.local_volumes import with_lasting_folder
 from agent.kube.install import serves_admission_policies
 from agent.kube.kinds import raw_items
 from agent.kube.live import collection_paths
@@ -64,7 +65,10 @@ def _single_deployments(site: Site, snapshot: Snapshot, pods: Sequence[Pod]) -> 
         yield Finding(REPLICAS, "warn", message, "upgrade Kubernetes, then: `joinery install`")
         return
     by_cause = dict[str, list[str]]()
-    for one in interruptions(ClusterState.of(snapshot), pods):
+    # Pods with data have their own warnings. A second replica or a hand-over would start without that data.
+    with_folder = with_lasting_folder(pods, snapshot.workloads)
+    stateless = [p for p in pods if p.key not in with_folder and not has_data_in_empty_dir(p, snapshot.workloads)]
+    for one in interruptions(ClusterState.of(snapshot), stateless):
         by_cause.setdefault(one.why, []).append(one.deployment)
     for why, deployments in by_cause.items():
         message = f"a move would interrupt Deployment {listing(deployments)}: it has one replica"

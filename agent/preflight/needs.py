@@ -8,10 +8,12 @@ import msgspec
 
 from agent import wire
 from agent.aws.errors import AwsError
+from agent.core.lifecycle.lost_data import recorded_folders
 from agent.core.local_volumes import NODE_STORAGE, with_lasting_folder
 from agent.core.provisioning.pool_fit import may_run_in
 from agent.join import ecr
 from agent.kube import paths
+from agent.kube.approvals import read_approvals
 from agent.manifests import EC2NodeClassSpec
 from agent.manifests.ami_families import BY_NAME
 from agent.manifests.cloud_init import whole_text
@@ -204,18 +206,23 @@ def check_data_on_nodes(site: Site) -> Iterator[Finding]:
 
 
 def _selector_advice(site: Site, pods: list[RunningPod]) -> str:
-    """Return advice that names the nodeSelector for each workload whose pods are all on one node."""
+    """Return advice that names the nodeSelector for each workload whose files are all on one node."""
+    homes = recorded_folders(read_approvals(site.api, site.settings.namespace).holds)
     nodes = (wire.node(msgspec.json.encode(node)) for node in site.listed(paths.nodes()))
-    host_names = {node.name: node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
+    host_names = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in nodes}
     hosts = dict[str, set[str]]()
     for pod in pods:
-        if (node := pod.model.node_name) is not None:
+        # A pod that has left its folder must not be tied to its new node.
+        node = homes.get(pod.model.key) or homes.get(pod.workload)
+        if node not in host_names:
+            node = pod.model.node_name
+        if node is not None:
             hosts.setdefault(pod.workload, set()).add(host_names.get(node, node))
     selectors = list[str]()
     for workload, (host, *others) in sorted(hosts.items()):
         if not others:
             selectors.append(f"the nodeSelector for {workload} is {names.HOSTNAME}={host}")
-    return "; ".join((_TIE_OR_GIVE_UP, *selectors))
+    return "; ".join((_TIE_OR_GIVE_UP, "first see that a pod has not already left its files", *selectors))
 
 
 def _jobs_with_folder(site: Site) -> list[str]:

@@ -9,6 +9,7 @@ from agent.cli import root
 from agent.kube import paths
 from agent.kube.approvals import approvals
 from agent.model import names
+from tests.build import left_folder
 from tests.kube.install_server import InstallServer
 
 APPROVALS = "/api/v1/namespaces/joinery-system/configmaps/joinery-approvals"
@@ -38,6 +39,19 @@ def test_resume_accepts_smaller_workloads_but_keeps_the_way_back_of_a_single_rep
         server.objects[APPROVALS]["data"]["served"] = json.dumps({"operator": {"replicas": 3}, "database": single})
         assert CliRunner().invoke(root, ["resume", "--kubeconfig", kubeconfig]).exit_code == 0
         assert json.loads(server.objects[APPROVALS]["data"]["served"]) == {"database": single}
+    finally:
+        server.close()
+
+
+def test_resume_ends_backoffs_but_remembers_where_pods_have_left_their_files(tmp_path: Path) -> None:
+    server = InstallServer()
+    try:
+        kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
+        CliRunner().invoke(root, ["pause", "--kubeconfig", kubeconfig])
+        [(key, record)] = left_folder("worker-1", "default/wiki").items()
+        server.objects[APPROVALS]["data"]["backoffs"] = json.dumps({key: record, "uid-web": record})
+        assert CliRunner().invoke(root, ["resume", "--kubeconfig", kubeconfig]).exit_code == 0
+        assert list(json.loads(server.objects[APPROVALS]["data"]["backoffs"])) == [key]
     finally:
         server.close()
 

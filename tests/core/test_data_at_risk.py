@@ -135,10 +135,10 @@ def test_a_pod_that_starts_away_from_its_folder_is_told_until_it_is_back(data):
     between_pods = then(then(new, 1), None)
     away = then(between_pods, 2)
     after_restart = then(replace(away, memory=new.memory), 2)
-    after_resume = then(replace(away, holds=new.holds, memory=replace(away.memory, holds=None)), 2)
+    cache = then(away, 2, meta=meta("wiki-2", namespace="default", annotations={names.DISPOSABLE: "true"}))
     on_purpose = then(between_pods, 2, node_selector={names.HOSTNAME: machine(2).id})
 
     for plan in (away, after_restart):
         assert f"nodeSelector kubernetes.io/hostname={HOME};" in told(plan, "DataLeftBehind")
-    for plan in (between_pods, then(away, 1), after_resume, on_purpose):
+    for plan in (between_pods, then(away, 1), cache, on_purpose):
         assert not told(plan, "DataLeftBehind")

@@ -14,9 +14,10 @@ from agent.cli.cost_facts import read_known
 from agent.groups.cautions import deregistrations
 from agent.groups.region import named_region, searched_region
 from agent.kube import paths
+from agent.kube.approvals import BACKOFFS, allow
 from agent.kube.kinds import CRD, items
 from agent.model import names
-from tests.build import claim, snapshot
+from tests.build import claim, left_folder, snapshot
 from tests.groups.fixed_helpers import Json, add_worker
 from tests.preflight.needs.making import Cluster, made
 from tests.sim.conftest import server, session, world
@@ -24,6 +25,7 @@ from tests.sim.server import REGION, World
 
 __all__ = ["server", "session", "world"]
 SIZE = {"cpu": "2", "memory": "7600Mi", "pods": "110"}
+GIVEN_UP = {"metadata": {"annotations": {names.DISPOSABLE: "true"}}}
 SMALL = {"cpu": "100m", "memory": "256Mi"}
 
 
@@ -56,6 +58,11 @@ def cost(folder: Path, *options: str) -> Result:
     done = CliRunner().invoke(root, ["cost", "-v", *where, *options], catch_exceptions=False)
     assert done.exit_code == 0, done.stderr
     return done
+
+
+def dry_replace(folder: Path, node: str) -> str:
+    where = ("--kubeconfig", str(folder / "admin.conf"), "--settings", str(folder / "none"))
+    return CliRunner().invoke(root, ["replace", "--dry-run", node, *where], catch_exceptions=False).stderr
 
 
 def unwrapped(done: Result) -> str:
@@ -331,8 +338,15 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
         paths.pods("default"), {"metadata": {"name": "queue-0", "ownerReferences": [owner]}, "spec": spec}
     )
 
-    where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
-    said = CliRunner().invoke(root, ["replace", "--dry-run", "a", *where], catch_exceptions=False).stderr
+    assert "node a stays as it is" in dry_replace(tmp_path, "a")
+    cluster.api.merge_patch(paths.pods("default", "queue-0"), GIVEN_UP)
+    assert "StatefulSet default/queue is down while its only pod moves" in dry_replace(tmp_path, "a")
 
-    assert "StatefulSet default/queue is down while its only pod moves" in said
-    assert "StatefulSet default/queue loses its data, which is in an emptyDir" in said
+
+def test_a_machine_stays_for_the_files_that_a_pod_has_left_there(cluster: Cluster, tmp_path: Path) -> None:
+    cluster.api.create("/api/v1/namespaces", {"metadata": {"name": names.NAMESPACE}})
+    allow(cluster.api, {BACKOFFS: json.dumps(left_folder("a", "default/wiki"))})
+    assert "default/wiki has left hostPath files" in first_step(tmp_path)["keptBy"]["a"]
+    assert "default/wiki has left hostPath files" in dry_replace(tmp_path, "a")
+    cluster.api.merge_patch(paths.nodes("a"), GIVEN_UP)
+    assert "stays as it is" not in dry_replace(tmp_path, "a")

@@ -12,6 +12,7 @@ from agent.core.disruption.candidates import as_candidate
 from agent.core.disruption.holds import held_by_place_out_of_reach, lasting_hold
 from agent.core.forecast.memory_limits import limit_above_machine, machine_memory
 from agent.core.lifecycle.draining import is_waited_for
+from agent.core.lifecycle.lost_data import why_left_files_keep
 from agent.core.local_volumes import why_data_keeps
 from agent.core.scheduling.marks import KEEPS_POD, kept_by, may_be_lost
 from agent.core.scheduling.pods import budgets_of, displaced, is_active, is_reschedulable, may_be_evicted
@@ -138,7 +139,7 @@ def _closing_pools(snapshot: Snapshot, moves: Sequence[Placement], launches: Ite
 def _why_data_keeps(cluster: ClusterState, node: Node) -> str:
     """Return a clause on the data that keeps a node which a person wants to remove, or "" if none does."""
     if (hold := lasting_hold(cluster, node)) is None:
-        return ""
+        return why_left_files_keep(cluster, node)
     return why_data_keeps(cluster.local_volumes.get(node.name, ()), is_asked=True) or hold.message
 
 

@@ -18,8 +18,9 @@ from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.pods import is_active
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.messages import shell
 from agent.model.names import NodeName
-from agent.model.plan import Notice
+from agent.model.plan import Notice, StoredState
 from agent.model.reasons import Reason
 
 
@@ -38,7 +39,7 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
     for node, record in backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.LOST_DATA).items():
         if record.until > cluster.snapshot.now:
             yield Notice("Node", node, record.reason)
-    for writer, name in _recorded_folders(cluster).items():
+    for writer, name in recorded_folders(cluster.snapshot.stored).items():
         home = cluster.once(_fixed_nodes).get(name)
         pod = _pod_away_from(cluster, writer, name)
         if home is None or pod is None:
@@ -47,7 +48,7 @@ def notices(cluster: ClusterState) -> Iterator[Notice]:
             f"pod {pod.key} runs on node {pod.node_name}, but its earlier hostPath files are on node {name}; to bring "
             "it back, give its template the nodeSelector "
             f"{names.HOSTNAME}={home.meta.labels.get(names.HOSTNAME, name)}; if those files are only a cache, "
-            f'annotate the template {names.DISPOSABLE}: "true"; if the move is intended: `joinery resume`'
+            f'annotate the template {names.DISPOSABLE}: "true"; if you have copied them, select the new node instead'
         )
         owner = top_owner(cluster.snapshot, pod)
         yield Notice(owner.kind, owner.name, Reason("DataLeftBehind", sentence), owner.namespace, owner.uid)
@@ -60,6 +61,28 @@ def folder_nodes(cluster: ClusterState) -> dict[str, str]:
         if len(pods) == 1:  # a rollout has two for a moment
             known[writer] = pods[0].node_name or ""
     return {writer: node for writer, node in known.items() if node in cluster.once(_fixed_nodes)}
+
+
+def recorded_folders(stored: StoredState) -> dict[str, str]:
+    """Return the node on which each writer is recorded to have left its folder."""
+    found = dict[str, str]()
+    for subject in backoffs.of_kind(stored.backoffs, BackoffKind.LEFT_FOLDER):
+        node, _, writer = subject.partition("/")
+        found[writer] = node
+    return found
+
+
+def why_left_files_keep(cluster: ClusterState, node: Node) -> str:
+    """Return a clause if a pod has left hostPath files on this fixed node, else "". No pod there shows them."""
+    writer = cluster.once(_writer_by_home).get(node.name)
+    if writer is None or node.name not in cluster.once(_fixed_nodes):
+        return ""
+    give_up = f"`kubectl annotate node {shell(node.name)} {names.DISPOSABLE}=true`"
+    return f"{writer} has left hostPath files on its disk; to give up all its hostPath folders: {give_up}"
+
+
+def _writer_by_home(cluster: ClusterState) -> dict[str, str]:
+    return {node: writer for writer, node in recorded_folders(cluster.snapshot.stored).items()}
 
 
 def _losses(cluster: ClusterState) -> Iterator[tuple[str, str]]:
@@ -89,26 +112,19 @@ def _has_ended_unasked(cluster: ClusterState, claim: NodeClaim) -> bool:
 
 def _left_folders(cluster: ClusterState) -> Iterator[tuple[str, str]]:
     """Yield the subject and a sentence for each writer that has left its fixed node since the last decision."""
-    recorded = _recorded_folders(cluster)
+    recorded = recorded_folders(cluster.snapshot.stored)
     for writer, node in cluster.snapshot.memory.folder_nodes.items():
         # The first record stands, or the way back to the files would count as leaving them.
         if writer not in recorded and _pod_away_from(cluster, writer, node) is not None:
             yield f"{node}/{writer}", f"{writer} has left its folder on node {node}"
 
 
-def _recorded_folders(cluster: ClusterState) -> dict[str, str]:
-    """Return the node on which each writer is recorded to have left its folder."""
-    found = dict[str, str]()
-    for subject in backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.LEFT_FOLDER):
-        node, _, writer = subject.partition("/")
-        found[writer] = node
-    return found
-
-
 def _pod_away_from(cluster: ClusterState, writer: str, node: str) -> Pod | None:
     """Return the writer's pod if it runs on another node, else None. A pod that names its node is meant to be there."""
     pods = cluster.once(_writers).get(writer, [])
     if not pods or any(pod.node_name == node for pod in pods):
+        return None
+    if pods[0].meta.annotations.get(names.DISPOSABLE) == "true":
         return None
     names_its_node = all(wanted.get(names.HOSTNAME).single for wanted in node_affinity(pods[0]))
     return None if names_its_node else pods[0]

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from agent.cli.installation import show_findings
 from agent.join.facts import address_in_hosts_file
 from agent.kube import paths
+from agent.kube.approvals import BACKOFFS, allow
 from agent.model import names
 from agent.preflight import Finding, run_checks
 from agent.preflight.joining import _hosts_file_findings
@@ -19,6 +20,7 @@ from agent.preflight.scheduling import check_requests
 from agent.preflight.simulated import check_node_roles, check_token_rights
 from agent.preflight.site import Site
 from agent.preflight.zone_labels import check_zone_labels
+from tests.build import left_folder
 from tests.preflight.needs.making import Cluster, Running, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, World
@@ -105,6 +107,10 @@ def test_a_pod_with_a_folder_is_named_with_its_selector_until_it_has_one(cluster
     cluster.run(Running(pod="wiki", more=writes, at="worker-2"))
     [finding] = found(cluster, "node-data")
     assert finding.fix.endswith("the nodeSelector for kube-system/wiki is kubernetes.io/hostname=worker-2")
+    cluster.api.create("/api/v1/namespaces", {"metadata": {"name": names.NAMESPACE}})
+    allow(cluster.api, {BACKOFFS: json.dumps(left_folder("worker-1", "kube-system/wiki"))})
+    [finding] = found(cluster, "node-data")
+    assert finding.fix.endswith("kubernetes.io/hostname=worker-1"), "there are its files"
 
 
 def test_the_advice_to_keep_pods_from_the_role_names_those_that_may_use_it(cluster: Cluster) -> None:
