@@ -21,6 +21,7 @@ def terminate_abandoned(session: AwsSession, cluster: str) -> None:
             f"{place} still has a control plane, which would launch new nodes. "
             f"To remove them, run on {running[0]}: `kubectl delete nodepools.karpenter.sh --all`"
         )
+    click.echo("No control plane from Joinery's Terraform modules runs. If yours is stopped or your own, answer no.")
     tags = {names.TAG_CLUSTER: cluster, names.TAG_MANAGED: "true"}
     say_once = cache(lambda what: click.echo(f"Waiting for {what}"))
     for uid in sorted({one.tags[names.TAG_CLUSTER_UID] for one in _list_nodes(session, tags)}):
