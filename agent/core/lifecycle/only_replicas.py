@@ -56,6 +56,8 @@ def stays_in_savings(cluster: ClusterState, pod: Pod, pool: NodePool) -> bool:
 
 
 def _is_broken(cluster: ClusterState, pod: Pod) -> bool:
+    if pod.owner_kind == "StatefulSet" and pod.phase == "Running" and not pod.is_crashing:
+        return False  # a database may recover for hours, or be under repair
     since = pod.ready_since or pod.meta.created_at
     return not pod.ready and (since is None or cluster.snapshot.now - since >= RECOVERS_WITHIN)
 

@@ -139,6 +139,12 @@ def test_a_single_stateful_set_keeps_its_node_without_a_service_unless_the_pool_
     assert going(plan_for(database, services=(), workloads={}, pools=(frugal,))) == GOES
 
 
+def test_a_database_that_recovers_for_hours_keeps_its_node_unless_it_crashes():
+    recovering = replace(web(owner="StatefulSet", hours=5), ready=False, phase="Running")
+    assert going(plan_for(recovering, workloads={})) == {}
+    assert going(plan_for(replace(recovering, is_crashing=True), workloads={})) == GOES
+
+
 def test_a_pod_that_is_ending_is_no_second_replica():
     ending = replace(web("b"), meta=replace(web("b").meta, deleted_at=NOW))
     nodes = own(1, web("a"), kind="t3.xlarge"), own(2, ending, annotations=STAYS)
