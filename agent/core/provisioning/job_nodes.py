@@ -19,6 +19,8 @@ JOBS: Final = "Jobs"
 TOLERATION: Final = Toleration(names.FINISHING_TAINT, "Equal", JOBS, "NoSchedule")
 LONGEST_WAIT: Final = timedelta(minutes=3)
 """A server waits this long for a new node, and then takes room beside Jobs."""
+SMALL_CPU_MILLI: Final = 2000
+"""Most instance families have no size with fewer processors."""
 
 
 def is_for_jobs(node: Node) -> bool:
@@ -37,13 +39,18 @@ def with_tolerations(cluster: ClusterState, pods: tuple[Pod, ...]) -> tuple[Pod,
 
 
 def _may_join_jobs(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether a plan may place the pod on a node for Jobs. A server may only if it must not wait for a boot."""
+    """Return whether a plan may place the pod on a node for Jobs.
+
+    A server may only if it must not wait for a boot, or if a new node would save little.
+    """
     if pod.restart_policy != "Always" or pod.placeholder_for is not None:
         return True
     if pod.node_name is not None:
         # It serves on its old node meanwhile, unless EC2 is taking that.
         claim = cluster.claim_of(pod.node_name)
         return claim is not None and claim.interruption is not None
+    if cluster.once(_are_all_small):
+        return True  # a new node would be as large, as when a deploy follows its migration Job
     long_ago = cluster.snapshot.now - LONGEST_WAIT
     if pod.meta.created_at is None or pod.meta.created_at <= long_ago:
         return True
@@ -52,3 +59,8 @@ def _may_join_jobs(cluster: ClusterState, pod: Pod) -> bool:
     created_at = workload.meta.created_at if workload is not None else None
     is_new = created_at is not None and created_at > long_ago
     return not is_new and not replicas_of(cluster, pod.owner_uid).ready
+
+
+def _are_all_small(cluster: ClusterState) -> bool:
+    """Return whether all nodes for Jobs are small. One toleration opens any of them."""
+    return all(node.allocatable.cpu_milli <= SMALL_CPU_MILLI for node in cluster.snapshot.nodes if is_for_jobs(node))

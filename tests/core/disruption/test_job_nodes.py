@@ -43,6 +43,14 @@ def test_a_rollout_and_a_new_workload_get_another_node():
     assert outcome(RUNNER, pods=(new("preview-0", owner_uid="preview"),), workloads=preview) == ([], 1)
 
 
+def test_a_rollout_takes_the_small_node_of_its_migration_job():
+    pools = (replace(ANY, consolidate_after_seconds=600),)
+    emptied = own(1, taints=FOR_JOBS, last_pod_event_at=NOW)
+    plan = decide(world(emptied, SERVERS, pods=(new("web-2", owner_uid="web"),), pools=pools))
+    assert not plan.launches
+    assert [action.value for action in plan.actions if isinstance(action, SetFinishing)] == [""]
+
+
 OPENED_FOR = {
     "a Job": {"pods": (new("job", restart_policy="Never"),)},
     "a server that has waited": {"pods": (new("web-2", 180, owner_uid="web"),)},
