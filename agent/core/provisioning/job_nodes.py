@@ -49,8 +49,8 @@ def _may_join_jobs(cluster: ClusterState, pod: Pod) -> bool:
         # It serves on its old node meanwhile, unless EC2 is taking that.
         claim = cluster.claim_of(pod.node_name)
         return claim is not None and claim.interruption is not None
-    if cluster.once(_are_all_small):
-        return True  # a new node would be as large, as when a deploy follows its migration Job
+    if pod.owner_kind == "ReplicaSet" and not pod.claims and cluster.once(_are_all_small):
+        return True  # a new node would hardly be smaller, as when a deploy follows its migration Job
     long_ago = cluster.snapshot.now - LONGEST_WAIT
     if pod.meta.created_at is None or pod.meta.created_at <= long_ago:
         return True

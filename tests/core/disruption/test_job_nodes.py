@@ -49,6 +49,8 @@ def test_a_rollout_takes_the_small_node_of_its_migration_job():
     plan = decide(world(emptied, SERVERS, pods=(new("web-2", owner_uid="web"),), pools=pools))
     assert not plan.launches
     assert [action.value for action in plan.actions if isinstance(action, SetFinishing)] == [""]
+    database = new("db-1", owner_kind="StatefulSet", owner_uid="db")
+    assert decide(world(emptied, SERVERS, pods=(database,), pools=pools)).launches
 
 
 OPENED_FOR = {
