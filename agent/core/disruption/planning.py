@@ -300,8 +300,8 @@ def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
 def _promised(cluster: ClusterState, before: SchedulingResult) -> frozenset[str]:
     """Return the names of the nodes and claims that are reserved as replacements for leaving nodes.
 
-    Such a node looks empty until the pods arrive, so other pods must be kept from using its room. Replacements that have
-    not joined yet and get pods in ``before`` are left out, because their room already counts as used.
+    Such a node looks empty until the pods arrive, so other pods must be kept from using its room. Replacements that
+    have not joined yet and get pods in ``before`` are left out, because their room already counts as used.
     """
     moving = set(moving_pods(cluster))
     for claim in cluster.snapshot.claims:
