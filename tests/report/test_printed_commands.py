@@ -76,6 +76,11 @@ def test_a_marked_command_ends_where_it_is_written_and_quotes_its_values():
     assert [place for place, match in marks if UNQUOTED in match[1] or not match[2]] == []
 
 
+def test_no_description_follows_its_command_where_it_would_introduce_the_next():
+    trailing = re.compile(rf"`{PROGRAM}[^`]*` [a-z]+s\b[^`.;]*`{PROGRAM}")
+    assert [place for place, text in strings() if "\n" not in text and trailing.search(text)] == []
+
+
 def test_the_shell_accepts_every_command():
     refused = {}
     for command, place in commands().items():

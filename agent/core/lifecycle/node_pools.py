@@ -112,7 +112,7 @@ def _protect_until_trial(cluster: ClusterState, pool: NodePool, trial: int, fail
     failed = max(failures, JOIN_FAILURES + trial - 1)
     sentence = (
         f"{failed} joins of NodePool {pool.name} in a row have failed; the next trial launch is at {until:%H:%M:%S} "
-        f"UTC; `joinery logs INSTANCE` shows why they failed, and `joinery resume {shell(pool.name)}` ends the wait"
+        f"UTC; to see why they failed: `joinery logs INSTANCE`; to end the wait: `joinery resume {shell(pool.name)}`"
     )
     annotation = encode_protection(cluster, pool, until, trial)
     return SetProtectedMode(

@@ -88,8 +88,8 @@ def sweep(cluster: ClusterState) -> Sweep:
 
 
 _HOW_TO_DECIDE = (
-    "Nothing is done to them until you decide: `joinery sweep` lists them, `joinery sweep --yes` terminates them, "
-    "`joinery adopt` keeps them and rebuilds their NodeClaims"
+    "Nothing is done to them until you decide; to list them: `joinery sweep`; "
+    "to keep them and rebuild their NodeClaims: `joinery adopt`; to terminate them: `joinery sweep --yes`"
 )
 
 
