@@ -21,7 +21,7 @@ WEB = Service(meta("web", namespace="default"), "Service", (Requirement("app", "
 CASES: dict[str, dict[str, Any]] = {
     "nothing special": {},
     "data on its own disks": {"pod": {"host_folder": "/srv/db"}},
-    "the only ready pod behind a Service": {"cluster": {"services": (WEB,)}},
+    "the only ready pod behind a Service, unless a saving hands it over": {"cluster": {"services": (WEB,)}},
     "a pod that is annotated `do-not-disrupt`": {"pod_annotations": KEEP},
     "a pod whose PodDisruptionBudget allows no eviction": {"cluster": {"pdbs": (guard(),)}},
     "work that cannot be repeated": {"pod": {"restart_policy": "Never"}},
