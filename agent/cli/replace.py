@@ -20,7 +20,7 @@ from agent.cli.question import say
 from agent.cli.undaemoned import snapshot_and_plan
 from agent.core.cluster import ClusterState
 from agent.core.forecast.outlook import Outlook, outlook
-from agent.core.forecast.stateful_sets import has_data_in_empty_dir, single_stateful_sets
+from agent.core.forecast.stateful_sets import has_data_in_empty_dir, single_stateful_sets, workloads_in_empty_dir
 from agent.core.forecast.unrequested import above_request, request_no_memory, use_more_memory, without_memory_request
 from agent.core.lifecycle.hand_over import interruptions
 from agent.groups.cautions import deregistrations
@@ -106,6 +106,9 @@ def _harm_to_workloads(snapshot: Snapshot, ahead: Outlook, nodes: Collection[str
         yield f"Deployment {', '.join(deployments)} is down while its only pod moves: {cure}"
     if single := single_stateful_sets(moving, snapshot.workloads):
         yield f"StatefulSet {', '.join(single)} is down while its only pod moves"
+    # Such pods keep their node, unless an earlier run has ordered its drain.
+    for kind, losing in workloads_in_empty_dir(moving, snapshot.workloads).items():
+        yield f"{kind} {', '.join(losing)} loses its data, which is in an emptyDir; give it a volume first"
     yield from (f"after the move, {clause}" for clause in ahead.afterwards)
 
 

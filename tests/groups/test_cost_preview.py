@@ -339,6 +339,9 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     )
 
     assert "node a stays as it is" in dry_replace(tmp_path, "a")
+    cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: ""}}})
+    assert "StatefulSet default/queue loses its data, which is in an emptyDir" in dry_replace(tmp_path, "a")
+    cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: None}}})
     cluster.api.merge_patch(paths.pods("default", "queue-0"), GIVEN_UP)
     assert "StatefulSet default/queue is down while its only pod moves" in dry_replace(tmp_path, "a")
 
