@@ -21,7 +21,6 @@ def terminate_abandoned(session: AwsSession, cluster: str) -> None:
             f"{place} still has a control plane, which would launch new nodes. "
             f"To remove them, run on {running[0]}: `kubectl delete nodepools.karpenter.sh --all`"
         )
-    click.echo("No control plane from Joinery's Terraform modules runs. If yours is stopped or your own, answer no.")
     tags = {names.TAG_CLUSTER: cluster, names.TAG_MANAGED: "true"}
     say_once = cache(lambda what: click.echo(f"Waiting for {what}"))
     for uid in sorted({one.tags[names.TAG_CLUSTER_UID] for one in _list_nodes(session, tags)}):
@@ -29,6 +28,7 @@ def terminate_abandoned(session: AwsSession, cluster: str) -> None:
         click.echo(f"Joinery's instances of {place}, with the cluster UID {uid}:")
         for one in find():
             click.echo(f"  {one.id}  {one.state}  {one.vpc}  {one.tags.get(names.TAG_NAME, '')}")
+        click.echo("Answer no if the cluster still exists. A stopped or hand-made control plane is not detected.")
         if click.confirm("Terminate them without a drain, and lose the data on their disks?"):
             terminate_all(session, find, say_once)
     if left := _list_nodes(session, tags):

@@ -222,7 +222,7 @@ def _selector_advice(site: Site, pods: list[RunningPod]) -> str:
     for workload, (host, *others) in sorted(hosts.items()):
         if not others:
             selectors.append(f"the nodeSelector for {workload} is {names.HOSTNAME}={host}")
-    return "; ".join((_TIE_OR_GIVE_UP, "first see that a pod has not already left its files", *selectors))
+    return "; ".join((_TIE_OR_GIVE_UP, "first make sure that the files are on that node", *selectors))
 
 
 def _jobs_with_folder(site: Site) -> list[str]:

@@ -112,7 +112,7 @@ def _stop_advice(cluster: ClusterState, successor: Pod) -> str:
     if old is None:
         return ""
     delete = f"`kubectl -n {shell(namespace)} delete pod {shell(old.meta.name)}`"
-    return f"; its old pod still serves; if the new one only waits for that pod's lock, stop the old one: {delete}"
+    return f"; its old pod still runs; if the new one only waits for that pod's lock, stop the old one: {delete}"
 
 
 def _released_pods(cluster: ClusterState) -> dict[tuple[str, str], Pod]:
