@@ -119,6 +119,19 @@ def test_finished_and_mirror_pods_and_those_that_came_during_the_drain_are_not_w
     assert isinstance(found, a.TerminateMachine)
 
 
+@pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
+def test_the_machine_runs_until_its_kubelet_has_removed_an_evicted_pod(phase) -> None:
+    def stopped(grace: int) -> Pod:
+        end = NOW + timedelta(seconds=grace)
+        about = meta("db-0", namespace="default", deleted_at=end, deletion_grace_seconds=grace)
+        return pod("db-0", node=ID, meta=about, owner_kind="StatefulSet", phase=phase)
+
+    assert steps(world(stopped(30))) == []
+    assert decide(after(60, stopped(30))).next_at == NOW + timedelta(seconds=90)
+    assert [type(x) for x in steps(after(90, stopped(30)))] == [a.TerminateMachine], "the kubelet is stuck"
+    assert [type(x) for x in steps(world(stopped(0)))] == [a.TerminateMachine], "only a finalizer keeps the pod"
+
+
 def test_a_pod_stuck_in_deletion_is_not_waited_for_longer_than_a_minute() -> None:
     stuck = pod("stuck", node=ID, meta=meta("stuck", namespace="default", deleted_at=NOW))
     assert steps(world(stuck)) == []

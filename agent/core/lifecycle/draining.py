@@ -110,10 +110,14 @@ def tolerates_drain_taint(pod: Pod, taint: Taint = DISRUPTED) -> bool:
 def is_waited_for(pod: Pod, now: datetime) -> bool:
     """Return whether the pod has to leave its node before the instance is terminated.
 
-    The drain does not wait for finished pods, mirror pods, DaemonSet pods that tolerate the disruption taint, or pods
-    that are stuck terminating.
+    The drain does not wait for mirror pods, DaemonSet pods that tolerate the disruption taint, finished pods that need
+    their kubelet no more, or pods that are stuck terminating.
     """
-    if pod.is_finished or pod.is_mirror or (pod.is_daemon and tolerates_drain_taint(pod)):
+    if pod.is_mirror or (pod.is_daemon and tolerates_drain_taint(pod)):
+        return False
+    # The kubelet reports an evicted pod as finished, and only then deletes it with a grace period of zero. If the
+    # machine ended in between, the pod would stay until garbage collection, and a StatefulSet could not replace it.
+    if pod.is_finished and not pod.meta.deletion_grace_seconds:
         return False
     deleted = pod.meta.deleted_at
     return deleted is None or now < deleted + STUCK_AFTER
