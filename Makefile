@@ -169,7 +169,7 @@ bench: $(STAMP)  ## Measure everything in benchmarks/README.md
 	$(BIN)/python tests/real/cluster/build.py
 	$(BIN)/python -m benchmarks
 
-hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, and all triples of the table of departures (1 to 2 hours)
+hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, and all triples of the table of departures (about 2 hours)
 	$(BIN)/python -m benchmarks.hours 10000 $(or $(SEED),1)
 	$(BIN)/python -m tests.virtual.departures --meet 3
 
