@@ -499,3 +499,8 @@ def test_replicas_that_tolerate_every_taint_do_not_meet_on_a_node_that_goes_for_
 
 def test_an_empty_node_goes_while_another_is_kept_as_a_way_back():
     assert play(History(160, 2715, [step(0, "consolidation"), step(461, "resized")])).violations == []
+
+
+def test_a_deployment_that_is_scaled_down_during_a_move_keeps_no_node():
+    steps = [step(0, "web", replicas=5, cpu="1500m"), step(300, "drift"), step(400, "web", replicas=2, cpu="1500m")]
+    assert play(History(339, 3600, [*steps, step(1500, "drift")])).violations == []

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from agent.model import names
 from tests.virtual.departures.cases import DEPLOYMENTS, STATEFUL_SETS, TIED
 from tests.virtual.histories.controllers import IN_DEFAULT, VOLUMES, annotation, is_deleted, label, name_of
-from tests.virtual.histories.pods import CRITICAL, IN_BUDGETS, SERVICES, WORKER, app, guard, stateful
+from tests.virtual.histories.pods import CRITICAL, IN_BUDGETS, SERVICES, WORKER, app, deploy, guard, stateful
 from tests.virtual.histories.steps import MINUTE
 from tests.virtual.kubernetes import NODES, PDBS, PODS, Json, path_of
 from tests.virtual.land import amounts, is_ready
@@ -77,7 +77,7 @@ class Pods:
             self._create_node_pod(first, opens=self._kind == "node-pod")
         if self._stage.case.shutdown == "slow-neighbour":
             slow = {"grace_seconds": 7200, "annotations": {STOP_SECONDS: str(SLOW_STOP)}}
-            self._run.land.deploy(NEIGHBOUR, 1, cpu="100m", memory="128Mi", selector=WORKER, **slow)
+            deploy(self._run, NEIGHBOUR, 1, cpu="100m", memory="128Mi", **slow)
         self._create_keeper(self._stage.nodes[-1], self._stage.case.second)
 
     def visit(self) -> None:

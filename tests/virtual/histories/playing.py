@@ -173,6 +173,9 @@ class Player:
         self._world.record.listeners.clear()
         run.undo_all()
         run.work.cancel()
+        for workload in list(run.land.deployments.values()):
+            if workload.owner == "ReplicaSet":
+                deploy(run, workload.name, 0)
         for controllers in (run.land.deployments, run.land.controllers, cluster.webhooks):
             controllers.clear()
         for kind in (PDBS, PODS):

@@ -46,17 +46,24 @@ def app(name: str, replicas: int = 1, **about: Any) -> Deployment:
 
 def deploy(run: Run, name: str, replicas: int, **about: Any) -> None:
     """Create or scale a Deployment. Pods that it creates from now on are as ``about`` says."""
+    if "owner" not in about:
+        _put_controller(run, "replicasets", name, replicas)
     run.land.deployments[name] = app(name, replicas, **about)
     run.land.soon()
 
 
 def stateful(run: Run, name: str, replicas: int, storage: str, **about: Any) -> None:
     if "owner" not in about:
-        spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}}
-        path = f"/apis/apps/v1/namespaces/default/statefulsets/{name}"
-        run.cluster.put(path, {"metadata": {"uid": f"rs-{name}"}, "spec": spec})
+        _put_controller(run, "statefulsets", name, replicas)
     run.controllers.stateful[name] = (app(name, replicas, **{"owner": "StatefulSet"} | about), storage)
     run.land.soon()
+
+
+def _put_controller(run: Run, plural: str, name: str, replicas: int) -> None:
+    """Create or replace the owner of a workload's pods. Only it tells a scale-down from pods that are missing."""
+    spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}}
+    path = f"/apis/apps/v1/namespaces/default/{plural}/{name}"
+    run.cluster.put(path, {"metadata": {"uid": f"rs-{name}"}, "spec": spec})
 
 
 def guard(run: Run, name: str, labels: dict[str, str], rule: Json, *, opens: bool = False) -> None:
