@@ -8,6 +8,7 @@ shut down.
 from datetime import datetime, timedelta
 
 from agent.core.cluster import ClusterState
+from agent.core.departures import DELETED
 from agent.core.lifecycle.draining import EVICTED_WITHIN, Drain, shutdown_time
 from agent.core.lifecycle.replicas import is_single_database
 from agent.core.lifecycle.services import services_of
@@ -33,6 +34,19 @@ def is_out_of_time(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
     """Return whether the pod has just time left to shut down, and so waits for nothing any more."""
     end = waits_end_at(cluster, drain, pod)
     return end is not None and end <= cluster.snapshot.now
+
+
+def has_time_to_save_data(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the node has data, and EC2 has announced its end with more time left than a spot notice gives.
+
+    That happens when a reservation ends. The node is not ended early, because its data can be copied until then.
+    """
+    departure = drain.departure
+    if departure.claim is None or departure.claim.interruption is None or departure.deadline is None:
+        return False
+    if departure.is_reclaimed or departure.is_hurried or departure.reason.code == DELETED:
+        return False
+    return any(not volume.is_disposable for volume in cluster.local_volumes.get(drain.node.name, ()))
 
 
 def _time_to_stop(cluster: ClusterState, pod: Pod, whole_drain: timedelta, is_reclaimed: bool) -> timedelta:

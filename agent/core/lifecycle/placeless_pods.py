@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 
 from agent.core.cluster import ClusterState
+from agent.core.lifecycle.deadlines import has_time_to_save_data
 from agent.core.lifecycle.draining import Drain
 from agent.core.lifecycle.replicas import is_replica, replicas_of, workload_of
 from agent.core.lifecycle.services import available_at
@@ -20,9 +21,10 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
     """Return the nodes whose pods leave even without another place. That is so for all pods of a node, or for none."""
     draining = {drain.node.name for drain in drains}
     unhurried = [drain for drain in drains if not drain.departure.is_hurried]
+    candidates = [drain for drain in unhurried if not has_time_to_save_data(cluster, drain)]
     away = _count_placeless_replicas(cluster, drains)
     nodes = set[NodeName]()
-    for drain in unhurried:
+    for drain in candidates:
         must_go = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
         if must_go and _budgets_allow(cluster, drain, away):
             nodes.add(drain.node.name)
@@ -31,7 +33,7 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
 
     # Nodes that were ordered to go may fill the cap together. One then makes room, while the replicas of others serve.
     ending = {drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline}
-    for drain in unhurried:
+    for drain in candidates:
         must_go = drain.departure.is_ordered and _frees_cap(cluster, drain, ending)
         if must_go and _budgets_allow(cluster, drain, _count_placeless_replicas(cluster, [drain])):
             return {drain.node.name}

@@ -14,6 +14,7 @@ from agent.core.cluster import ClusterState, target
 from agent.core.departures import annotated_time, deadline_of
 from agent.core.lifecycle import delays, draining, load_balancers
 from agent.core.lifecycle.claims import LOOKS_UNTIL_GONE, Step, intent_of, lost_tags_notice
+from agent.core.lifecycle.deadlines import has_time_to_save_data
 from agent.core.lifecycle.drain_steps import Drains, due_pods, pause_step
 from agent.core.lifecycle.draining import Drain, Wait
 from agent.core.lifecycle.halted_moves import wait_as_way_back
@@ -230,13 +231,16 @@ def _pod_stuck_at_cap(cluster: ClusterState, drain: Drain) -> Pod | None:
 
 
 def _last_step(cluster: ClusterState, claim: NodeClaim, drain: Drain, machine: Machine) -> Step:
-    """Return the step for a drained node: wait for its volumes and its single replicas, then terminate it."""
+    """Return the step for a drained node: wait for its data, volumes and single replicas, then terminate it."""
     now = cluster.snapshot.now
     node = drain.node
     deadline = drain.departure.deadline
     staying = _unfinished_pods(cluster, node)
     if deadline is not None and now >= deadline:
         return Step((_terminate(claim, machine, staying=staying),))
+    if has_time_to_save_data(cluster, drain):
+        for_data = Wait("EC2 is going to end it, and the data on its disk can be copied until then")
+        return Step((), delays.notices(cluster, drain, [for_data]), next_at=deadline)
     attached = pending_detachments(cluster, node, staying)
     # Only a working kubelet unmounts volumes. Those of a dead node are detached after the termination.
     if not attached or node.ready != "True":
