@@ -39,7 +39,7 @@ def is_out_of_time(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
 def has_time_to_save_data(cluster: ClusterState, drain: Drain) -> bool:
     """Return whether the node has data, and EC2 has announced its end with more time left than a spot notice gives.
 
-    That happens when a reservation ends. The node is not ended early, because its data can be copied until then.
+    That happens when a reservation ends. The node is not ended early, so that its data can still be copied.
     """
     departure = drain.departure
     if departure.claim is None or departure.claim.interruption is None or departure.deadline is None:

@@ -239,7 +239,7 @@ def _last_step(cluster: ClusterState, claim: NodeClaim, drain: Drain, machine: M
     if deadline is not None and now >= deadline:
         return Step((_terminate(claim, machine, staying=staying),))
     if has_time_to_save_data(cluster, drain):
-        for_data = Wait("EC2 is going to end it, and the data on its disk can be copied until then")
+        for_data = Wait("the data on its disk can be copied until three minutes before EC2's deadline")
         return Step((), delays.notices(cluster, drain, [for_data]), next_at=deadline)
     attached = pending_detachments(cluster, node, staying)
     # Only a working kubelet unmounts volumes. Those of a dead node are detached after the termination.
