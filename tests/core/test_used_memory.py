@@ -294,6 +294,13 @@ def test_the_first_eviction_is_trouble_for_an_hour():
     assert not troubles(world(evicted_pods=(gone,), now=NOW + timedelta(hours=1)))
 
 
+@pytest.mark.parametrize(("request_now", "is_trouble"), [("128Mi", True), ("1Gi", True), ("1600Mi", False)])
+def test_the_trouble_ends_when_the_request_covers_what_was_used(request_now, is_trouble):
+    gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10), ready_since=NOW)
+    cluster = world(evicted_pods=(gone,), pods=[waiting("web-v2-0", request_now)])
+    assert bool(troubles(cluster)) is is_trouble
+
+
 @pytest.mark.parametrize(
     ("limit", "taints", "is_trouble"),
     [
