@@ -37,6 +37,8 @@ RIGHTS_AT = 3 * HOUR
 CLOSED = '[{schedule: "0 20 * * *", duration: 12h}, {schedule: "0 0 * * sat", duration: 48h}]'
 STAGING = [server(f"staging{number}", 3500, 4096, replicas=2) for number in range(4)]
 STAGING[0] = replace(STAGING[0], budget={"maxUnavailable": 1})
+# These two replicas can share a node, which their budget then keeps all night.
+STAGING.append(replace(server("gateway", 200, 256, replicas=2), budget={"maxUnavailable": 1}))
 IMPORTED_POOL = {
     "template": {
         "spec": {
