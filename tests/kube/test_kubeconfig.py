@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import base64
+import socket
 import ssl
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ from tests.kube.watching import stopped_from_another_thread
 NODE = paths.nodes("a")
 
 
-def test_atoken_file_is_read_anew_when_it_changes(server: ApiServer, tmp_path: Path) -> None:
+def test_a_token_file_is_read_anew_when_it_changes(server: ApiServer, tmp_path: Path) -> None:
     server.put(NODE, {})
     token = tmp_path / "token"
     token.write_text("first\n")
@@ -35,7 +37,7 @@ def test_atoken_file_is_read_anew_when_it_changes(server: ApiServer, tmp_path: P
     assert sent == ["Bearer first", "Bearer second", "Bearer second"]
 
 
-def test_atoken_file_that_is_not_there_is_named(server: ApiServer, tmp_path: Path) -> None:
+def test_a_token_file_that_is_not_there_is_named(server: ApiServer, tmp_path: Path) -> None:
     config = server.kubeconfig(tmp_path, {"tokenFile": "nowhere"})
     with pytest.raises(errors.KubeError, match="nowhere"):
         KubeApi.from_kubeconfig(config)
@@ -114,6 +116,27 @@ def test_a_malformed_proxy_is_not_quoted(server: ApiServer, tmp_path: Path, url:
     with pytest.raises(errors.KubeError, match="its proxy-url is not of the form") as raised:
         KubeApi.from_kubeconfig(server.kubeconfig(tmp_path, {"token": "t"}, {"proxy-url": url}))
     assert "secret" not in str(raised.value)
+
+
+def test_a_proxy_gets_the_login_of_its_url_and_not_the_token(secure: ApiServer, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as proxy, ThreadPoolExecutor(1) as thread:
+
+        def refuse() -> bytes:
+            with proxy.accept()[0] as connection, connection.makefile("rb") as lines:
+                head = b"".join(iter(lines.readline, b"\r\n"))
+                connection.sendall(b"HTTP/1.1 403 Forbidden\r\n\r\n")
+            proxy.close()
+            return head
+
+        proxy.settimeout(60)
+        asked = thread.submit(refuse)
+        cluster = {"proxy-url": f"http://me:se%40cret@127.0.0.1:{proxy.getsockname()[1]}"}
+        config = secure.kubeconfig(tmp_path, {"token": "mine"}, cluster)
+        with KubeApi.from_kubeconfig(config) as api, pytest.raises(errors.KubeError) as raised:
+            api.get(NODE)
+    assert b"Proxy-Authorization: Basic " + base64.b64encode(b"me:se@cret") + b"\r\n" in asked.result()
+    assert b"mine" not in asked.result()
+    assert "cret" not in str(raised.value)
 
 
 def test_tls_refuses_a_server_of_another_authority(secure: ApiServer, tmp_path: Path) -> None:
