@@ -78,12 +78,19 @@ def _fixed_week(cluster: Site, peak: Sequence[Resources]) -> float:
     return min(prices) / 1e9 * 7 * 24
 
 
+def _print_messages(story: str, cluster: Site) -> None:
+    """Print what the webhook has got, since a count does not show whether a message was true."""
+    for line in cluster.chat.lines:
+        print(f"{story}: {line}", file=sys.stderr, flush=True)
+
+
 def play(story: str, count: int, seed: int, *, hand_over: bool) -> list[Row]:
     """Play so many weeks of a story, and return its rows of the table."""
     with weeks(story, 7 * count, seed, hand_over=hand_over) as cluster, tempfile.TemporaryDirectory() as folder:
         recording = Recording(cluster, Path(folder) / "demand.jsonl")
         stopwatch = Stopwatch(cluster.world)
         cluster.run(7 * count * DAY - cluster.now)
+        _print_messages(story, cluster)
         days = daily_bills(cluster)
         bills = tuple(sum(days[first : first + 7]) for first in range(0, len(days), 7))
         most_first, most_later = MOST_DOLLARS[story] if hand_over and story in MOST_DOLLARS else (None, None)
@@ -109,6 +116,7 @@ def play_charts(story: str, seed: int) -> list[Row]:
     with charts(7, seed, **CHARTS[story]) as played:
         cluster, name = played.cluster, f"{story}, seed {seed}"
         cluster.run(7 * DAY - cluster.now)
+        _print_messages(name, cluster)
         most = None if story == "charts-by-requests" else MOST_EVICTIONS
         return [
             Row(f"{name}: the bill", (played.bill(),), "$"),
