@@ -12,7 +12,6 @@ from agent.core.lifecycle.draining import (
     deletion_requested_at,
     deletion_time,
     patience,
-    replacements_overdue_at,
     tolerates_drain_taint,
 )
 from agent.core.lifecycle.move_causes import belongs_to_operator
@@ -171,7 +170,7 @@ def _waits_for_budgets(cluster: ClusterState, drain: Drain, leaving: Sequence[Po
             held.setdefault(budget.key, []).append(pod)
     for key, budget in sorted(budgets.items()):
         if budget.blocks or is_late:
-            overdue_at = drain.since if budget.blocks else replacements_overdue_at(cluster, drain)
+            overdue_at = drain.since if budget.blocks else drain.since + patience(cluster)
             yield Wait(
                 _describe_budget(cluster, budget, held[key], cluster.once(_count_ready, key)), overdue_at=overdue_at
             )

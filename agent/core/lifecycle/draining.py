@@ -23,7 +23,6 @@ from agent.core.scheduling.pods import (
     selects,
 )
 from agent.core.scheduling.taints import tolerates
-from agent.core.windows import next_buying_time
 from agent.model import names
 from agent.model.actions import Action, DeletePod, EvictPod
 from agent.model.kubernetes import DISRUPTED, Node, Pod, PodDisruptionBudget, Taint
@@ -44,8 +43,6 @@ CORDON_SEEN = timedelta(seconds=2)
 """How long kube-scheduler may take to see a cordon."""
 TIMESTAMP_PRECISION = timedelta(seconds=1)
 """Kubernetes dates objects in whole seconds."""
-LONG_WEEKEND = timedelta(days=4)
-"""The longest that a drain waits for its closed pool without a warning. A pool may be closed for good."""
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -105,17 +102,6 @@ def patience(cluster: ClusterState) -> timedelta:
     """Return how long a drain waits, such as for a successor, before a person is told: handOverSeconds."""
     # Zero turns the waits for successors off. Other waits still need a limit.
     return timedelta(seconds=cluster.snapshot.settings.hand_over_seconds or 600)
-
-
-def replacements_overdue_at(cluster: ClusterState, drain: Drain) -> datetime:
-    """Return from when on a drain needs a person if it still waits for new nodes, or for replicas on them.
-
-    A closed pool buys nothing, so a drain that began then may wait until the pool opens.
-    """
-    claim = drain.departure.claim
-    pool = cluster.pool_of(claim) if claim is not None else None
-    opens = next_buying_time(pool, drain.since) if pool is not None else None
-    return min(opens or drain.since, drain.since + LONG_WEEKEND) + patience(cluster)
 
 
 def tolerates_drain_taint(pod: Pod, taint: Taint = DISRUPTED) -> bool:

@@ -82,3 +82,18 @@ def test_the_annotation_is_read_as_that_of_headroom_is(text: str, windows: tuple
     assert found == windows
     assert bool(faults) is bool(fault)
     assert all(fault in one and "the pool stays open" in one for one in faults)
+
+
+def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() -> None:
+    def plan_for(allowed, *others, **claim):
+        both = own(1, *(small(name, owner_uid="web") for name in "ab"), **claim)
+        budget = msgspec.structs.replace(guard(), disruptions_allowed=allowed)
+        return decide(world(both, pdbs=(budget,), pools=(*closed(), *others)))
+
+    assert going(plan_for(1)) == {}
+    assert [one.message for one in plan_for(1).blocked if one.reason == "Closed"] == [
+        f"PodDisruptionBudget {guard().key} does not allow 2 pods to be down until the pool opens"
+    ]
+    assert going(plan_for(2)) == {"workers-1": "Closed"}
+    assert going(plan_for(1, termination_grace_seconds=600)) == {"workers-1": "Closed"}
+    assert going(plan_for(1, msgspec.structs.replace(ANY, meta=meta("open")))) == {"workers-1": "Closed"}
