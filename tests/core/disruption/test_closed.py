@@ -97,3 +97,33 @@ def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() 
     assert going(plan_for(2)) == {"workers-1": "Closed"}
     assert going(plan_for(1, termination_grace_seconds=600)) == {"workers-1": "Closed"}
     assert going(plan_for(1, msgspec.structs.replace(ANY, meta=meta("open")))) == {"workers-1": "Closed"}
+
+
+@pytest.mark.parametrize("allowed", [0, 1])
+@pytest.mark.parametrize(
+    ("window", "is_told"),
+    [
+        (NIGHT, False),
+        (Closed("0 12 * * wed", 84 * 3600), False),
+        (Closed("0 12 25 11 *", 14 * 86400), True),
+        (Closed("0 0 * * *", 86400), True),
+        (Closed("* * * * *", 3600), True),
+    ],
+    ids=["a night", "a long weekend", "holidays", "every day", "every minute"],
+)
+def test_a_node_that_a_budget_keeps_is_a_warning_if_its_pool_closes_for_long(window, is_told, allowed) -> None:
+    both = own(1, *(small(name, owner_uid="web") for name in "ab"))
+    budget = msgspec.structs.replace(guard(), disruptions_allowed=allowed)
+    plan = decide(world(both, pdbs=(budget,), pools=closed(window)))
+    told = [notice.reason.message for notice in plan.notices if notice.reason.code == "NodeKept"]
+    assert going(plan) == {}
+    assert [f"should go (Closed), but PodDisruptionBudget {budget.key}" in one for one in told] == [True] * is_told
+
+
+def test_a_budget_that_a_starting_replica_will_open_is_no_warning() -> None:
+    starting = pod(
+        "b", cpu="300m", memory="300Mi", owner_uid="web", meta=meta("b", namespace="default", created_at=NOW)
+    )
+    both = own(1, small("a", owner_uid="web"), starting)
+    plan = decide(world(both, pdbs=(guard(),), pools=closed(Closed("0 0 * * *", 86400))))
+    assert (going(plan), [one for one in plan.notices if one.reason.code == "NodeKept"]) == ({}, [])
