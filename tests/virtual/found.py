@@ -513,7 +513,7 @@ CUT_OFF_REPLICA = History(
     ],
 )
 
-REPLICA_ON_A_TERMINATED_MACHINE = History(
+TOLERANT_REPLICAS_AT_CLOSING_TIME = History(
     1840252,
     8400,
     [

@@ -384,19 +384,22 @@ def test_spare_room_keeps_no_drifted_node_in_a_full_reservation():
     assert [one.at > 600 for one in records_of(Launched, history, "nodes-go")] == [False, True]
 
 
-def test_nodes_that_outlast_closing_time_and_fill_the_cap_go_one_after_the_other():
-    steps = [step(0, "maxNodes", value=2), step(0, "closing_time", hour=7, hours=1)]
-    steps += [step(0, "one_type", only="t3.medium"), step(0, "pool_budget", nodes="100%")]
-    steps += [step(100, "web", replicas=2, cpu="1500m"), step(600, "guarded", replicas=2, rule={"maxUnavailable": 1})]
-    first, second = records_of(Terminated, History(1840252, 9000, steps), "drains-end")
-    assert 6900 < first.at < second.at
+@pytest.mark.parametrize(
+    "replicas",
+    [step(600, "guarded", replicas=2, rule={"maxUnavailable": 1}), step(600, "tolerant", replicas=2, unavailable=1)],
+    ids=lambda one: one.feature,
+)
+def test_deleted_nodes_that_fill_the_cap_go_one_after_the_other(replicas):
+    steps = [step(0, "maxNodes", value=2), step(0, "one_type", only="t3.medium")]
+    steps += [step(100, "web", replicas=2, cpu="1500m"), replicas, step(900, "web", replicas=0, cpu="1500m")]
+    steps += [step(920, "deleted_by_hand", node=node, what="nodeclaim") for node in (0, 1)]
+    first, second = records_of(Terminated, History(1840252, 1800, steps), "drains-end")
+    assert second.at - first.at > 60, "a new node takes a minute"
 
 
-def test_a_replica_on_a_terminated_machine_does_not_stand_in_for_the_last_one():
-    """Both replicas tolerate every taint, so their successors come to the nodes that go."""
-    history = found.REPLICA_ON_A_TERMINATED_MACHINE
-    first, second = (one.at for one in records_of(Terminated, history, "drains-end") if one.at > 6900)
-    assert second - first > 60, "a new node takes a minute"
+def test_closing_time_leaves_one_of_two_replicas_that_tolerate_every_taint():
+    ended = records_of(Terminated, found.TOLERANT_REPLICAS_AT_CLOSING_TIME, "drains-end")
+    assert [3600 < one.at < 6900 for one in ended if one.at > 3600] == [True]
 
 
 def test_a_machine_that_goes_because_its_static_pool_shrinks_is_no_failed_join():
