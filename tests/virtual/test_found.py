@@ -512,3 +512,11 @@ def test_a_deployment_that_is_scaled_down_during_a_move_keeps_no_node():
 def test_an_old_node_does_not_wait_for_the_slow_shutdown_of_a_successor_that_is_scaled_to_zero():
     steps = [step(60, "slow_shutdown", stop_seconds=3600, seconds=2400), step(600, "drift")]
     assert play(History(613, 9000, steps)).violations == []
+
+
+def test_members_take_turns_beside_a_database_whose_grace_period_fills_the_drain():
+    steps = [step(0, "expiry", after="1h"), step(0, "grace_period", period="30m"), step(88, "postgres")]
+    steps += [step(646, "ebs_volume", replicas=3), step(735, "postgres", replicas=1)]
+    evicted = records_of(Evicted, History(10274, 4500, steps), "members-leave-in-turn")
+    first, second, *_ = (one.at for one in evicted if one.pod.startswith("default/queue-"))
+    assert second - first > 5

@@ -64,6 +64,11 @@ def _time_to_stop(cluster: ClusterState, pod: Pod, whole_drain: timedelta, is_re
 def _time_to_stop_databases(
     cluster: ClusterState, node: NodeName, whole_drain: timedelta, is_reclaimed: bool
 ) -> timedelta:
-    """Return the longest time that one of the node's single databases needs to stop; zero if it has none."""
+    """Return the longest time that one of the node's single databases needs to stop; zero if it has none.
+
+    Except after a spot notice, that is at most half of the drain. CloudNativePG's grace period of half an hour could
+    otherwise fill it, and the replicas beside the database would take no turns.
+    """
     databases = (pod for pod in cluster.pods_on.get(node, ()) if is_single_database(cluster, pod))
-    return max((_time_to_stop(cluster, pod, whole_drain, is_reclaimed) for pod in databases), default=timedelta())
+    longest = max((_time_to_stop(cluster, pod, whole_drain, is_reclaimed) for pod in databases), default=timedelta())
+    return longest if is_reclaimed else min(longest, whole_drain / 2)
