@@ -87,7 +87,8 @@ test-slow: $(STAMP)  ## Run the tests that start many processes or play long sto
 
 test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (needs Go and micromamba)
 	$(BIN)/python tests/real/cluster/build.py
-	$(PYTEST) -n $(WORKERS) --dist loadfile --durations 15 $(NEWEST_ONLY:%=--ignore=tests/real/cluster/test_%.py) tests/real/cluster
+	$(PYTEST) -n $(WORKERS) --dist loadfile --durations 15 -m "not release" \
+	  $(patsubst %,--ignore=tests/real/cluster/test_%.py,oldest $(NEWEST_ONLY)) tests/real/cluster
 
 .PHONY: test-oldest test-newest test-release
 test-oldest: export JOINERY_TEST_KUBERNETES := 1.29.4
@@ -101,6 +102,7 @@ test-newest: $(STAMP)  ## Run all cluster tests on the newest Kubernetes and Kue
 	$(PYTEST) -n $(WORKERS) --dist loadfile --durations 15 tests/real/cluster
 
 test-release: test-newest test-providers  ## Test what only a rare change can break, and try new generated examples
+	$(PYTEST) -n logical -m release tests/virtual
 	JOINERY_TEST_EXAMPLES=fresh $(PYTEST) -n auto -m hypothesis $(APART:%=--ignore=tests/%) tests
 
 NODES := $(BIN)/python -m tests.real.nodes
@@ -120,7 +122,7 @@ test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's too
 	$(PYTEST) tests/real/system_tools
 
 test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about twenty minutes)
-	$(PYTEST) -n logical --dist worksteal --durations 15 tests/virtual
+	$(PYTEST) -n logical --dist worksteal --durations 15 -m "not release" tests/virtual
 
 test-systemd: $(STAMP)  ## Run the units under a real systemd (needs root and cgroup v2)
 	$(PYTEST) tests/real/systemd

@@ -105,6 +105,7 @@ def test_the_fleet_becomes_what_was_said_before_the_pool_was_edited(edit: str) -
         assert Counter(said.types) == became
 
 
+@pytest.mark.release
 def test_a_day_played_again_with_the_same_pool_costs_what_it_did(tmp_path: Path) -> None:
     with World(seed=5, idle_seconds=30) as world:
         world.pool(disruption=CALM)

@@ -148,11 +148,13 @@ def test_a_failed_join_counts_for_the_successors_of_the_pods_that_it_was_for():
     assert play(found.FAILED_JOIN_AND_SUCCESSORS, until="pauses-kept").violations == []
 
 
+@pytest.mark.release
 def test_a_budget_that_keeps_a_node_until_its_maintenance_is_a_warning():
     steps = [step(10, "guarded", rule={"maxUnavailable": 0}), step(300, "maintenance")]
     assert violations(50 * 3600, *steps) == []
 
 
+@pytest.mark.release
 def test_work_that_keeps_a_node_from_its_maintenance_for_days_is_a_warning():
     steps = [step(10, "work", owner="", seconds=3 * 86400, cpu="1500m"), step(300, "maintenance")]
     assert violations(50 * 3600, *steps) == []
@@ -229,6 +231,7 @@ def test_the_unnamed_pods_of_a_merged_pod_set_do_not_go_to_an_earlier_request():
     assert play(found.MERGED_POD_SET, until="requests-are-bought-once").violations == []
 
 
+@pytest.mark.release
 def test_an_expired_node_gets_another_type_if_the_only_one_under_the_cap_was_sold_out():
     assert play(found.SOLD_OUT_UNDER_THE_CAP, until="nodes-go").violations == []
 

@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 import msgspec
+import pytest
 
 from agent.kube.api import KubeApi
 from agent.model.ec2 import CapacityError
@@ -60,6 +61,7 @@ def churn(world: World, times: int) -> None:
         world.run(400)
 
 
+@pytest.mark.release
 def test_after_many_changes_the_daemon_holds_no_more_than_after_a_few() -> None:
     with World(seed=1) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"})

@@ -14,6 +14,8 @@ from tests.real.cluster.access import Json, public_key_hash
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.processes import ClusterError, wait_until
 
+pytestmark = pytest.mark.release
+
 CSR_PATH = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 SELF = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 

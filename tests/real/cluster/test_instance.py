@@ -12,6 +12,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from tests.join.classes import USER_SCRIPT
 from tests.real.cluster.conftest import MakeInstance
 from tests.real.cluster.controlplane import ControlPlane
@@ -19,6 +21,8 @@ from tests.real.cluster.hardware import KERNEL_SETTINGS
 from tests.real.cluster.instance import Instance, InstanceFacts
 from tests.real.cluster.instance_helpers import joining, prepared
 from tests.real.cluster.processes import wait_until
+
+pytestmark = pytest.mark.release
 
 
 def listing(folder: str) -> dict[str, tuple[object, ...]]:

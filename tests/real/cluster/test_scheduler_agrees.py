@@ -17,7 +17,8 @@ from tests.core.random_clusters.planning import case
 from tests.real.cluster.scheduler import Stage, control_plane
 
 Json = dict[str, Any]
-BATCHES, BATCH = 10, 20
+BATCH = 20
+BATCHES = [*range(3), *(pytest.param(batch, marks=pytest.mark.release) for batch in range(3, 10))]
 LEAST = 3
 """Pods that a batch of worlds must at least have on average, or it says little."""
 
@@ -36,7 +37,7 @@ def any_node(draw: random.Random, launch: Json, variants: Sequence[Host]) -> Hos
     return draw.choice([draw.choice(expected), draw.choice(list(variants))])
 
 
-@pytest.mark.parametrize("batch", range(BATCHES))
+@pytest.mark.parametrize("batch", BATCHES)
 def test_the_scheduler_binds_every_pod_where_the_plan_placed_it(stage: Stage, batch: int) -> None:
     bound = 0
     for seed in range(batch * BATCH, (batch + 1) * BATCH):

@@ -2,10 +2,13 @@
 
 from pathlib import Path
 
+import pytest
+
 from agent.model import names
 from tests.real.cluster.tight_plans import EIGHTEEN, one_each, run_pods, slow_cluster
 
 
+@pytest.mark.release
 def test_eighteen_pods_that_fill_six_nodes_are_bound_as_planned(tmp_path: Path) -> None:
     """By chance, three would be.
 
