@@ -10,7 +10,7 @@ WORKERS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 unexport PYTHONDONTWRITEBYTECODE
 # Tests that take long, or need more than Python, have targets of their own.
 APART  := migration real virtual
-# These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes.
+# These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes. test_oldest.py has its own target.
 NEWEST_ONLY := trying kueue story hollow devices allocation_agrees
 SLOW   := aws/iam/test_filled_in.py aws/iam/test_policies.py core/forecast/test_edits.py daemon/crashes daemon/faults daemon/interruptions \
           daemon/test_two_days.py groups install join/test_certificate.py join/test_fixed.py join/test_open_files.py join/test_script.py \

@@ -40,7 +40,7 @@ KNOWN_MISSES: dict[int | str, Miss] = {
     10314: Miss(
         "pauses-kept",
         r"\S+ was bought for rs-queue \d+ s after \d+ in vain",
-        "A join fails, and EC2 then has no capacity for almost two hours. Joinery has forgotten that failure after one "
+        "A join fails, and EC2 then refuses launches for almost two hours. Joinery forgets that failure after one "
         "hour, so each later pause is half as long. That buys about one more machine in vain.",
     ),
     1830028: Miss(

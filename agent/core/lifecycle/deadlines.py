@@ -67,7 +67,8 @@ def _time_to_stop_databases(
     """Return the longest time that one of the node's single databases needs to stop; zero if it has none.
 
     Except after a spot notice, that is at most half of the drain. CloudNativePG's grace period of half an hour could
-    otherwise fill it, and the replicas beside the database would take no turns.
+    otherwise fill it, and the replicas beside the database would take no turns. That default is in
+    https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0, as ``stopDelay``.
     """
     databases = (pod for pod in cluster.pods_on.get(node, ()) if is_single_database(cluster, pod))
     longest = max((_time_to_stop(cluster, pod, whole_drain, is_reclaimed) for pod in databases), default=timedelta())

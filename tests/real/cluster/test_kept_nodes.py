@@ -54,7 +54,7 @@ def test_a_local_volume_outlives_a_saving_drift_and_expiry(stack):
     stack.control_plane.kubectl("delete", "deployment", "db")
 
     def is_kept_as(reason, holder="PersistentVolumeClaim default/data"):
-        settle(2.0)  # each look starts a process, and looks without a pause would take a whole processor
+        settle(2.0)  # without a pause, starting `joinery explain` again and again takes a whole processor
         said = stack.joinery("explain", f"node/{node}", kubeconfig=stack.control_plane.kubeconfig)
         return f"{reason}, but the data of {holder}" in " ".join(said.split())
 
