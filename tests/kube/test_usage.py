@@ -7,7 +7,8 @@ from http.server import BaseHTTPRequestHandler
 import pytest
 
 from agent.kube.api import KubeApi
-from agent.kube.usage import KUBELETS_AT_ONCE, Use, measure_pods
+from agent.kube.errors import KubeError
+from agent.kube.usage import KUBELETS_AT_ONCE, NODE_METRICS, Use, measure_pods, read_node_memory
 from agent.model.kubernetes import Meta, Node
 from tests.loopback import Loopback
 
@@ -62,13 +63,15 @@ def serving(answers, tmp_path, otherwise=404):
 
 
 def page(memory):
-    containers = [{"usage": {"cpu": "1500n", "memory": memory}}, {"usage": {"memory": "1Mi"}}]
+    containers = [{"usage": {"cpu": "249000500n", "memory": memory}}, {"usage": {"memory": "1Mi"}}]
     return json.dumps({"items": [{"metadata": {"namespace": "shop", "name": "web"}, "containers": containers}]})
 
 
 def test_no_kubelet_is_asked_if_the_metrics_api_answers(tmp_path):
     with serving({METRICS: page("2048Ki")}, tmp_path) as (api, asked):
-        assert measure_pods(api, ready("one")) == Use({"shop/web": 3 << 20}, has_metrics_api=True)
+        assert measure_pods(api, ready("one")) == Use(
+            {"shop/web": 3 << 20}, has_metrics_api=True, cpu={"shop/web": 250}
+        )
     assert asked == [METRICS]
 
 
@@ -92,3 +95,22 @@ def test_without_the_right_few_kubelets_are_asked_and_the_use_is_called_unknown(
         "the memory that pods use is not known: the cluster has no metrics API, and the kubelets"
     )
     assert len(asked) <= 1 + KUBELETS_AT_ONCE
+
+
+def test_a_kubelet_tells_the_cpus_of_those_pods_that_it_has_a_rate_for(tmp_path):
+    pods = [
+        {"podRef": {"namespace": "shop", "name": "web", "uid": "1"}, "cpu": {"usageNanoCores": 1_500_000_000}},
+        {"podRef": {"namespace": "shop", "name": "new", "uid": "2"}, "cpu": {"usageCoreNanoSeconds": 5}},
+        {"podRef": {"namespace": "shop", "name": "newer", "uid": "3"}},
+    ]
+    answers = {kubelet("one"): KUBELET, "/api/v1/nodes/one/proxy/stats/summary": json.dumps({"pods": pods})}
+    with serving(answers, tmp_path) as (api, _):
+        assert measure_pods(api, ready("one")).cpu == {"shop/web": 1500}
+
+
+@pytest.mark.parametrize(
+    "answer", ['{"items": [{"metadata": 1}]}', '{"items": [{"metadata": {"name": "a"}, "usage": {"memory": "much"}}]}']
+)
+def test_malformed_figures_of_nodes_are_an_error_of_the_api(answer, tmp_path):
+    with serving({NODE_METRICS: answer}, tmp_path) as (api, _), pytest.raises(KubeError, match="cannot be read"):
+        read_node_memory(api)
