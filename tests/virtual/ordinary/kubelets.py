@@ -16,6 +16,7 @@ from tests.virtual.land import amounts, condition, requests_of
 from tests.virtual.ordinary.site import MINUTE, Site
 
 MIB = 1 << 20
+METRICS_API = "/apis/metrics.k8s.io/v1beta1"
 SYSTEM_MIB = 612
 """What a node's own system uses, and the kubelet's threshold of 100 MiB."""
 PRESSURE = {"key": "node.kubernetes.io/memory-pressure", "effect": "NoSchedule"}
@@ -36,6 +37,10 @@ class Kubelets:
         """Returns what a running pod uses now."""
         self.metrics_status = metrics_status
         """How the metrics API answers: 404 without metrics-server, and 503 while that is down."""
+        self.may_read_metrics = True
+        """Whether the daemon has the right. The API server refuses it first, even without metrics-server."""
+        self.is_scraped: Callable[[str], bool] = lambda _: True
+        """Tells whether metrics-server can read the named node. It leaves out the pods of the others."""
         self.evictions = list[Eviction]()
         self._site, self._cluster, self._fibers = site, site.cluster, site.world.fibers
         self._running = set[str]()
@@ -117,16 +122,22 @@ class Kubelets:
         return self._plugins(node, pod) - cpu / size.cpu_milli - memory / size.memory_bytes
 
     def _answer(self, method: str, url: str, body: bytes | None, bearer: str = "") -> tuple[int, bytes]:
-        if not url.startswith("/apis/metrics.k8s.io/v1beta1/pods"):
+        if not url.startswith(METRICS_API):
             return self._api(method, url, body, bearer)
+        is_discovery = url.partition("?")[0] == METRICS_API
+        if not (is_discovery or self.may_read_metrics):
+            return 403, b"forbidden"
         if self.metrics_status != 200:
             return self.metrics_status, b"not served"
+        if not url.startswith(f"{METRICS_API}/pods"):
+            return (200, b"{}") if is_discovery else self._api(method, url, body, bearer)
         items = [
             {
                 "metadata": {"namespace": "default", "name": name_of(pod)},
                 "containers": [{"name": "main", "usage": {"memory": f"{round(self.mib_of(pod) * 1024)}Ki"}}],
             }
             for pod in filter(_is_running, self._cluster.objects[PODS].values())
+            if self.is_scraped(pod["spec"]["nodeName"])
         ]
         return 200, msgspec.json.encode({"metadata": {}, "items": items})
 

@@ -1,0 +1,83 @@
+"""A node that metrics-server leaves out is found, and the likely cause is told."""
+
+from datetime import timedelta
+
+import pytest
+
+from agent.core.unmeasured_nodes import has_just_become_ready, likely_cause, no_figures_for, unmeasured_nodes
+from agent.model.kubernetes import CertificateRequest, Node
+from agent.model.messages import Message
+from tests.build import NOW, meta, pod
+
+ID = "worker-1"
+MEASURED = {"default/web": 1}
+
+
+def serving(name="csr-new", age=timedelta(minutes=2), **changes):
+    user = f"system:node:{ID}"
+    about = {"signer": "kubernetes.io/kubelet-serving", "username": user, "common_name": user}
+    return CertificateRequest(meta(name, created_at=NOW - age), groups=("system:nodes",), **(about | changes))
+
+
+def unmeasured(*pods, measured=MEASURED, ready="True"):
+    nodes = (Node(meta("read"), ready="True"), Node(meta("other"), ready=ready))
+    return [node.name for node in unmeasured_nodes(nodes, (pod("web", node="read"), *pods), measured)]
+
+
+def commands(nodes, *requests):
+    return [step.command for step in Message.of(likely_cause(nodes, requests)).steps]
+
+
+def test_a_ready_node_is_unmeasured_if_none_of_its_running_pods_has_figures():
+    assert unmeasured(pod("db", node="other")) == ["other"]
+    assert unmeasured(pod("db", node="other"), ready="Unknown") == []
+
+
+def test_one_pod_without_figures_does_not_make_its_node_unmeasured():
+    assert unmeasured(pod("new", node="other"), pod("db", node="other"), measured=MEASURED | {"default/db": 1}) == []
+
+
+@pytest.mark.parametrize("state", [{"phase": "Pending"}, {"phase": "Succeeded"}, {"is_crashing": True}])
+def test_a_node_on_which_no_container_runs_lacks_nothing(state):
+    assert unmeasured(pod("db", node="other", **state)) == []
+
+
+def test_without_any_figures_no_single_node_is_blamed():
+    assert unmeasured(pod("db", node="other"), measured={}) == []
+
+
+def test_a_node_gets_some_minutes_for_its_first_figures():
+    node = Node(meta("new"), ready="True", ready_since=NOW)
+    assert has_just_become_ready(node, NOW + timedelta(minutes=2))
+    assert not has_just_become_ready(node, NOW + timedelta(minutes=5))
+
+
+def test_the_newest_pending_request_is_the_one_to_check_and_approve():
+    requests = serving("csr-new"), serving("csr-old", timedelta(minutes=17))
+    assert commands([ID], *requests) == ["kubectl describe csr csr-new", "kubectl certificate approve csr-new"]
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        (),
+        (serving("csr-old", timedelta(minutes=17)), serving(decided=True)),
+        (serving(username="system:node:another"),),
+        (serving(signer="kubernetes.io/kube-apiserver-client-kubelet"),),
+    ],
+)
+def test_without_a_pending_request_of_its_own_the_port_and_a_self_signed_certificate_are_named(requests):
+    cause = likely_cause([ID], requests)
+    assert "port 10250" in cause
+    assert "self-signed" in cause
+    assert "approve" not in cause
+
+
+def test_each_node_is_named_with_its_own_cause():
+    cause = likely_cause(["closed", ID], [serving()])
+    assert f"serving certificate of node {ID};" in cause
+    assert "on node closed, port 10250" in cause
+
+
+def test_many_nodes_are_counted():
+    assert no_figures_for(list("abcde")) == "metrics-server has no figures for nodes a, b, c and 2 more"
