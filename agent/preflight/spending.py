@@ -19,9 +19,9 @@ def check_cap(site: Site) -> Iterator[Finding]:
     """Report how much Joinery's nodes may cost."""
     cap = site.settings.max_price_per_hour
     nodes = site.settings.max_nodes
-    dollars = (
-        f"for at most {usd(cap)}/h together" if cap is not None else "at any price, since maxPricePerHour is unset"
-    )
+    dollars = "at any price, since maxPricePerHour is unset"
+    if cap is not None:
+        dollars = f"for at most {usd(cap)}/h together, without disks, traffic and CPU credits"
     yield Finding("cap", "ok", f"Joinery may have {nodes} nodes, {dollars}")
 
 

@@ -185,7 +185,7 @@ def _cost_lines(money: f.Money) -> list[str]:
     cap = f", of at most {usd(money.max_per_hour)}/h" if money.max_per_hour is not None else ""
     if money.own_per_hour and (cap or money.own_per_hour < money.per_hour):
         lines.append(f"{usd(money.own_per_hour)}/h of that is for nodes that Joinery bought{cap}")
-    lines.append("the cost is that of all instances, with the control plane, without disks")
+    lines.append("list prices, with the control plane, without disks and CPU credits")
     if money.unpriced_nodes:
         lines.append(f"not counting {count(money.unpriced_nodes, 'node')} whose price is not known")
     if money.estimated_nodes:

@@ -57,6 +57,7 @@ def test_the_page_names_the_saving_and_the_machines_before_and_after_a_restart(t
         assert "$23.80 saved in that time, against keeping the 18 fixed machines of 2026-11-23 at $1.00" in words(
             history
         )
+        assert "an hour; without disks, CPU credits, Reserved Instances and Savings Plans" in words(history)
 
 
 @pytest.mark.parametrize("position", range(len(MOVED) + 1))

@@ -19,7 +19,7 @@ def test_money_comes_first_then_bars_then_a_row_for_each_node() -> None:
     assert lines[0] == "Pod default/huge cannot get a node."
     assert lines[3] == "$0.294/h  $214.62/month  94% idle  spot saves $0.070/h"
     assert lines[4] == "$0.242/h of that is for nodes that Joinery bought"
-    assert lines[5] == "the cost is that of all instances, with the control plane, without disks"
+    assert lines[5] == "list prices, with the control plane, without disks and CPU credits"
     assert re.fullmatch(r"cpu +1 of 6 +17%  █{4}░{20}", lines[6])
     assert next(line for line in lines if line.startswith("NAME")).split() == [
         "NAME",

@@ -50,7 +50,7 @@ def test_the_story_ends_as_it_should_and_says_so(server: Server, tmp_path: Path)
         "4 pods are left, scattered over nodes for $0.3640 an hour",
         "for $0.2080 an hour instead of $0.3640",
         "4. it ran the script of its EC2NodeClass",
-        "a month, busy or idle",
+        "a month, without disks and CPU credits",
         "ok  0 instances of Joinery's are left",
     ):
         assert sentence in said

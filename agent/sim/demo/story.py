@@ -210,7 +210,8 @@ class Story:
         if not hourly:
             return
         month = dollars(hourly * HOURS_PER_MONTH, 2)
-        self._terminal.note(f"the same nodes kept: {dollars(hourly)} an hour, {month} a month, busy or idle", "money")
+        kept = f"the same nodes kept: {dollars(hourly)} an hour, {month} a month, without disks and CPU credits"
+        self._terminal.note(kept, "money")
 
     def _run_checks(self) -> bool:
         """Print the final checks and return whether all of them hold."""
