@@ -1,0 +1,45 @@
+"""Finds the nodes that are full although their requests say otherwise, so that kube-scheduler would add more pods.
+
+A node that honest requests fill is not among them. Avoiding those too gathers a Service's replicas, and costs money.
+"""
+
+from typing import Final
+
+from agent.core.cluster import ClusterState
+from agent.core.failing_pods import usable_bytes
+from agent.model.kubernetes import Node, Pod
+from agent.model.names import NodeName
+
+HIDDEN: Final = 1 / 3
+"""The share of a node's memory that its pods must count for beyond their requests."""
+HYSTERESIS: Final = 1.2
+"""A node stays full until it is clear of a threshold by this factor, so that small pods cause no writes."""
+
+
+def full_nodes(cluster: ClusterState) -> set[NodeName]:
+    """Return the workers whose requests hide much of their use, and that lack room for the largest such server.
+
+    The cluster's snapshot must have passed through ``with_used_memory``.
+    """
+    hiding = [pod for pod in cluster.bound if pod.excess_bytes]
+    if not hiding:
+        return set()
+    servers = (pod for pod in hiding if pod.restart_policy == "Always" and not pod.goes_with_node)
+    largest = max((pod.excess_bytes for pod in servers), default=0)
+    full = set[NodeName]()
+    for node in cluster.snapshot.nodes:
+        factor = HYSTERESIS if node.is_full else 1
+        hidden = sum(pod.excess_bytes for pod in _staying_pods(cluster, node))
+        if hidden * factor > HIDDEN * usable_bytes(node) > 0 and free_bytes(cluster, node) < largest * factor:
+            full.add(node.name)
+    return full - {node.name for node in cluster.snapshot.nodes if cluster.is_control_plane(node)}
+
+
+def free_bytes(cluster: ClusterState, node: Node) -> int:
+    """Return the memory that the node's pods leave if each counts for its use. It is negative if they need more."""
+    return usable_bytes(node) - sum(pod.requests.memory_bytes for pod in _staying_pods(cluster, node))
+
+
+def _staying_pods(cluster: ClusterState, node: Node) -> list[Pod]:
+    pods = cluster.pods_on.get(node.name, ())
+    return [pod for pod in pods if not pod.is_finished and pod.meta.deleted_at is None]
