@@ -8,6 +8,7 @@ import click
 from agent.cli.context import daemon_kubeconfig_option
 from agent.cli.files import expand_folders, read_documents, unusable_class_faults
 from agent.cli.options import settings_option
+from agent.cli.printing import tell
 from agent.manifests import Checked, Document, Documents, check_documents
 from agent.manifests.cluster.ignored import FOREIGN
 from agent.manifests.cluster.objects import why_unread
@@ -71,7 +72,7 @@ def _check_files(files: tuple[str, ...], output: str) -> None:
         if not (file.documents or file.faults or file.lists):
             faults.append(Fault(name, "", "", "", "contains no objects"))
     for note in notes:
-        click.echo(f"note: {note}", err=True)
+        tell(f"note: {note}")
     for fault in faults:
         click.echo(str(fault), err=True)
     if output == "json":

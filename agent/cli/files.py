@@ -9,6 +9,7 @@ from typing import Final
 import click
 
 from agent.cli.options import STDIN
+from agent.cli.printing import tell
 from agent.file_size import read_limited, read_stream
 from agent.manifests import Document, Documents, is_surely_valid_class, load_documents
 from agent.manifests.faults import Fault
@@ -52,11 +53,11 @@ def _expand_folder(file: str, also: Callable[[str], bool]) -> list[str]:
     subfolders = [path for path in inside if path.is_dir() and not path.name.startswith(".")]
     if unread := [path.name for path in subfolders if any(map(_is_manifest, path.rglob("*")))]:
         named = _first(unread)
-        click.echo(f"note: {file}: the manifests in its subfolders are not read ({named}); name each with -f", err=True)
+        tell(f"note: {file}: the manifests in its subfolders are not read ({named}); name each with -f")
     manifests = [path for path in inside if _is_manifest(path)]
     unrelated = [path.name for path in manifests if not _may_have_objects(path) and not also(str(path))]
     if unrelated:
-        click.echo(f"note: {file}: files without Kubernetes objects are not read ({_first(unrelated)})", err=True)
+        tell(f"note: {file}: files without Kubernetes objects are not read ({_first(unrelated)})")
     return [str(path) for path in manifests if path.name not in unrelated] or [file]
 
 

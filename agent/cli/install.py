@@ -22,6 +22,7 @@ from agent.cli.aws import aws_session
 from agent.cli.context import ADMIN_CONF, echo
 from agent.cli.groups import Group
 from agent.cli.options import settings_option
+from agent.cli.printing import tell
 from agent.kube import paths, rbac
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
@@ -96,16 +97,16 @@ def install(
         refuse_old_cluster(api)
         if region is not None:
             cap, why = _proposed_price_cap(api, region)
-            echo(f"maxPricePerHour is {why}", err=True)
+            tell(f"maxPricePerHour is {why}")
             click.echo(cap)
             return
         objects, warning = installable(api, installation(namespace, hand_over=_grants_hand_over(api, settings)))
         _print_lines(install_objects(api, objects, adopt_crds=adopt_crds, dry_run=dry_run))
         if warning:
-            echo(warning, err=True)
+            tell(warning)
         _print_price_cap(api, settings)
     if not dry_run:
-        echo("Next, on each control-plane node: `systemctl enable --now joinery`", err=True)
+        tell("Next, on each control-plane node: `systemctl enable --now joinery`")
 
 
 def _grants_hand_over(api: KubeApi, settings: str) -> bool:
@@ -138,7 +139,7 @@ def _print_price_cap(api: KubeApi, settings: str) -> None:
             f"No amount of dollars limits what Joinery buys. To set one, add `maxPricePerHour: {proposed}` to "
             f"{settings} and restart the daemon; that is {why}"
         )
-    echo(sentence, err=True)
+    tell(sentence)
 
 
 @click.command(name="uninstall")

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.cli.administrator import admin_kubeconfig
-from agent.cli.context import echo
 from agent.cli.options import SETTINGS
 from agent.cli.own_daemon import ask_own_daemon
+from agent.cli.printing import tell
 from agent.kube.errors import KubeError
 from agent.kube.times import utc_now
 from agent.model.names import NAMESPACE
@@ -64,4 +64,4 @@ def no_leader_warning(settings: str, kubeconfig: str | None) -> str:
 def note_if_no_leader(api: "KubeApi", namespace: str) -> None:
     """Print a note if no daemon is the leader, because the command has no effect without a leader."""
     if why := leading.no_leader_since(api, namespace, utc_now()):
-        echo(f"note: {why}, so nothing happens yet; {leading.START}", err=True)
+        tell(f"note: {why}, so nothing happens yet; {leading.START}")

@@ -1,6 +1,7 @@
 """Prints messages for people, wrapped to the terminal."""
 
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterable
@@ -8,10 +9,11 @@ from typing import Final
 
 import click
 
-from agent.cli.context import echo
-from agent.model.messages import Message, in_order
+from agent.cli.context import echo, with_context
+from agent.model.messages import Message, in_order, wrapped
 
 _COLOURS: Final = {"ok": "green", "warn": "yellow", "fail": "red", "unknown": "magenta"}
+_FIXED_SPACE: Final = "␣"
 
 
 def terminal_width(*, err: bool = False) -> int | None:
@@ -22,11 +24,18 @@ def terminal_width(*, err: bool = False) -> int | None:
     return shutil.get_terminal_size((os.get_terminal_size(stream.fileno()).columns or 80, 24)).columns
 
 
-def show(messages: Iterable[Message], *, err: bool = False) -> None:
+def show(messages: Iterable[Message], *, err: bool = False, width: int | None = None) -> None:
     """Print the messages, failures first, and equal ones once. An empty line sets off each problem."""
-    width = terminal_width(err=err)
+    width = width or terminal_width(err=err)
     for message in in_order(messages):
         text = "\n".join(message.lines(width)).removeprefix(message.level)
         gap = "\n" if message.level in {"fail", "warn", "unknown"} else ""
         colour = None if os.environ.get("NO_COLOR") else _COLOURS.get(message.level)
         echo((click.style(message.level, fg=colour) if colour else message.level) + text + gap, err=err)
+
+
+def tell(line: str) -> None:
+    """Print a note or a warning to standard error, wrapped to the terminal. What is in backticks stays on one line."""
+    joined = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", _FIXED_SPACE), with_context(line))
+    lines = wrapped(joined, terminal_width(err=True), later="  ")
+    click.echo("\n".join(lines).replace(_FIXED_SPACE, " "), err=True)

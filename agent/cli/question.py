@@ -91,6 +91,9 @@ def ask_daemon(question: Question, path: str) -> bytes | None:
         return None
 
 
-def say(notes: Iterable[str]) -> None:
-    """Print the notes to standard error, equal ones once. A note without a command stays one paragraph."""
-    show((shaped if (shaped := Message.of(note)).steps else Message(note) for note in notes), err=True)
+def say(notes: Iterable[str], width: int | None = None) -> None:
+    """Print the notes to standard error, equal ones once. A note without a command stays one paragraph.
+
+    A command that wraps its own text even in a pipe gives that ``width``.
+    """
+    show((shaped if (shaped := Message.of(note)).steps else Message(note) for note in notes), err=True, width=width)

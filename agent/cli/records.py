@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 
+from agent.cli.printing import tell
 from agent.model.reasons import system_reason
 
 
@@ -21,4 +22,4 @@ def unreadable(path: Path, error: OSError, writer: str = "the daemon") -> click.
 def say_torn(path: Path, torn: int) -> None:
     """Print a note that damaged lines of the file were skipped. ``torn`` is their number; 0 prints nothing."""
     if torn:
-        click.echo(f"note: {torn} lines of {path} cannot be read and are skipped", err=True)
+        tell(f"note: {torn} lines of {path} cannot be read and are skipped")

@@ -16,9 +16,10 @@ import msgspec
 from agent.aws.errors import AwsError
 from agent.aws.ssm import Ssm
 from agent.cli.aws import aws_session
-from agent.cli.context import daemon_kubeconfig_option, echo
+from agent.cli.context import daemon_kubeconfig_option
 from agent.cli.groups import Group
 from agent.cli.options import settings_option
+from agent.cli.printing import tell
 from agent.join.errors import JoinError, LockHeld
 from agent.join.facts import JoinFacts, facts_for
 from agent.join.published import PublishedToken, Surroundings, TokenPolicy, TokenState
@@ -127,7 +128,7 @@ def show(where: TokenOptions, secret: bool) -> None:
         return
     click.echo(text or f"{shown.id}  expires {_format_expiry(expires_at)}  {parameter} version {shown.version}")
     for fault in state.faults:
-        echo(f"warning: {fault}", err=True)
+        tell(f"warning: {fault}")
 
 
 @token.command()

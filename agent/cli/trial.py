@@ -25,7 +25,7 @@ from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.aws import aws_session
 from agent.cli.context import echo
 from agent.cli.options import settings_option
-from agent.cli.printing import terminal_width
+from agent.cli.printing import tell, terminal_width
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle.node_pools import protection
 from agent.kube import paths
@@ -159,7 +159,7 @@ def _wait_for_snapshot(api: KubeApi, settings: Settings, name: str) -> tuple[Sna
         is_late = time.monotonic() > end
         if snapshot.machines is None and not is_late:
             if not has_told:
-                echo("The daemon cannot read EC2. With new rights, that ends within a minute.", err=True)
+                tell("The daemon cannot read EC2. With new rights, that ends within a minute.")
             has_told = True
         elif pool is not None and (snapshot.machines is None or _has_caught_up(api, snapshot, pool)):
             # The seed names the NodeClaim, and the daemon has used its own already.

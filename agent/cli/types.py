@@ -14,9 +14,9 @@ import msgspec
 from agent.aws.offline import ShippedTypes, shipped_types, zones
 from agent.aws.shipped import currency
 from agent.cli.administrator import kubeconfig_option
-from agent.cli.context import echo
 from agent.cli.groups import Group
 from agent.cli.options import STDIN, settings_option
+from agent.cli.printing import tell
 from agent.model.ec2 import InstanceType, NodeClass
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import InstanceTypeName
@@ -237,4 +237,4 @@ def save(*, source: Source, file: str) -> None:
 
 def _print_notes(texts: Iterable[str]) -> None:
     for text in texts:
-        echo(f"note: {text}", err=True)
+        tell(f"note: {text}")

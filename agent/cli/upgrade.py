@@ -10,7 +10,7 @@ from agent.cli.administrator import admin_kubeconfig, kubeconfig_option
 from agent.cli.context import echo
 from agent.cli.move_settings import cluster_settings
 from agent.cli.options import settings_option
-from agent.cli.printing import show
+from agent.cli.printing import show, tell
 from agent.cli.question import say
 from agent.core.forecast.workloads import answers
 from agent.core.lifecycle.upgrades import minor
@@ -80,7 +80,7 @@ def _upgrade_pools(api: KubeApi, named: Sequence[str], settings: str, *, dry_run
         raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
     if minor(versions[-1]) != wanted:
         sentence = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
-        echo(f"{sentence}; run this again once all of it is upgraded", err=True)
+        tell(f"{sentence}; run this again once all of it is upgraded")
     pools = {pool.metadata.name: pool for pool in _list_objects(api, paths.node_pools())}
     if unknown := [name for name in named if name not in pools]:
         raise click.ClickException(f"there is no NodePool {', '.join(unknown)}")
