@@ -29,14 +29,15 @@ Examples:
 )
 @settings_option
 @reader_kubeconfig_option
+@click.option("-v", "--verbose", is_flag=True, help="Show every workload, with the edits that free its node.")
 @click.option("-o", "--output", type=click.Choice(["text", "wide", "json"]), default="text", show_default=True)
 def workloads(
-    *, files: tuple[str, ...], namespace: str | None, settings: str, kubeconfig: str | None, output: str
+    *, files: tuple[str, ...], namespace: str | None, settings: str, kubeconfig: str | None, verbose: bool, output: str
 ) -> None:
     """List what a saving and an upgrade do to each workload, and the edits that help.
 
-    Those at risk come first, and -o wide shows a table. It only reads the cluster, and needs neither AWS nor an
-    installed Joinery.
+    It names the workloads that may lose data or have downtime, and counts the others. -v shows them all, and -o wide
+    shows them as a table. It only reads the cluster, and needs neither AWS nor an installed Joinery.
 
     It also lists the workloads that use more memory than they request.
 
@@ -44,4 +45,4 @@ def workloads(
     """
     from agent.cli.workload_answers import print_workloads  # noqa: PLC0415 - its imports would slow down --help
 
-    print_workloads(files, namespace, settings, kubeconfig, output)
+    print_workloads(files, namespace, settings, kubeconfig, output, is_verbose=verbose)

@@ -52,7 +52,7 @@ def check_single_replicas(site: Site) -> Iterator[Finding]:
     if workers := [one.workload.key for one in found if one.saving.cause is Cause.NO_SERVICE]:
         clauses.append(f"any saving may restart {listing(workers)}")
     if clauses:
-        yield Remark(REPLICAS, "ok", "; ".join(clauses), "to see what helps: `joinery workloads`")
+        yield Remark(REPLICAS, "ok", "; ".join(clauses), "to see what helps: `joinery workloads -v`")
 
 
 def check_target_groups(site: Site) -> Iterator[Finding]:

@@ -1,9 +1,10 @@
-"""The screen of `joinery workloads`: workloads that fare alike stand together, with the reason and what helps."""
+"""The screens of `joinery workloads`: workloads that fare alike stand together, with the reason and what helps."""
 
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
+from itertools import product
 from typing import Final, NamedTuple, TypeVar
 
 from agent.core.disruption.move_effects import NO_EDIT, MoveEffect, Outcome, WorkloadName
@@ -11,7 +12,7 @@ from agent.core.forecast.workloads import WorkloadAnswer
 from agent.core.lifecycle.move_causes import Cause
 from agent.core.lifecycle.pod_data import Data
 from agent.model.messages import printable, wrapped
-from agent.model.names import DO_NOT_DISRUPT
+from agent.model.names import DISPOSABLE, DO_NOT_DISRUPT
 from agent.model.reasons import count
 from agent.report.columns import GAP
 from agent.report.workloads import sentence
@@ -26,10 +27,17 @@ _FIXED_SPACE: Final = "␣"
 _INTRO: Final = "A saving moves pods to cheaper nodes, and an upgrade to new ones."
 _GUESSED: Final = "it seems to keep data, and has no volume for it; this is a guess"
 _UNSEEN_DATA: Final = (
-    "every move empties a pod's memory and files, and Joinery cannot see all data. Where that matters, give the pod a "
-    f'volume or annotate its template {DO_NOT_DISRUPT}: "true"'
+    "every move empties a pod's memory and files, and Joinery cannot see all data. To keep a pod in place, annotate "
+    f'its template {DO_NOT_DISRUPT}: "true"'
 )
 _TABLE: Final = "for a table, add -o wide"
+_MORE: Final = "add -v to see them all; joinery cost names the edits that save money"
+_KEEP_OR_GIVE_UP: Final = (
+    f'copy the data to a network volume or, if it may be lost, annotate the pod and its template {DISPOSABLE}: "true"'
+)
+_NO_SECOND_POD: Final = "it has one replica, and its new pod cannot start beside the old one"
+_ONE_AT_A_TIME: Final = frozenset({Cause.VOLUME, Cause.STATEFUL, Cause.RECREATE})
+_STARTS_EMPTY: Final = "it is a StatefulSet without a volume, so its new pod also starts empty"
 
 
 class Section(NamedTuple):
@@ -42,7 +50,7 @@ class Section(NamedTuple):
 class _Fate(Enum):
     """What a move does to a workload, the worst first."""
 
-    LOSES_DATA = "loses data"
+    LOSES_DATA = "may lose data"
     DOWN = "has downtime"
     STAYS = "keeps its node"
     FIRST_DAY = "moves on its first day only"
@@ -65,16 +73,86 @@ class _Fates(NamedTuple):
         return f"{upgrade} in an upgrade, and {saving} in a saving"
 
 
+_HARMS: Final = (_Fate.LOSES_DATA, _Fate.DOWN)
+
+
+def short_screen(answers: Sequence[WorkloadAnswer], width: int, more: Iterable[Section] = ()) -> list[Section]:
+    """Return a section for each harm that a move can do, the worst first, then ``more``, then a count of the rest."""
+    groups = _grouped(answers, _harm)
+    names = _names(answers)
+    sections = [_intro(answers, width)]
+    for harm, in_savings in product(_HARMS, (True, False)):
+        if not (these := groups.get((harm, in_savings))):
+            continue
+        if harm is _Fate.LOSES_DATA:
+            lines = list(_signs(these, names, width))
+            if not (in_savings and (harm, False) in groups):  # otherwise the next section says it for both
+                lines += [*why([_GUESSED], width), *to_do([_KEEP_OR_GIVE_UP], width)]
+        else:
+            lines = list(_reasons(these, names, width, _whys_of_downtime, _remedies_for_downtime))
+        moves = "savings and upgrades" if in_savings else "an upgrade"
+        sections.append(Section(f"{harm.value.capitalize()} in {moves} ({len(these)})", lines))
+    rest = _counted(groups.get(None, []), len(answers))
+    return [*sections, *more, Section("", [*_paragraph((rest, _MORE), width), *_paragraph([_UNSEEN_DATA], width)])]
+
+
+def _harm(answer: WorkloadAnswer) -> tuple[_Fate, bool] | None:
+    """Return the worst harm that a move does to the workload, and whether savings do it too. None: there is none."""
+    upgrade, saving = _fate(answer, answer.upgrade), _fate(answer, answer.saving)
+    return next(((harm, harm is saving) for harm in _HARMS if harm in {upgrade, saving}), None)
+
+
+def _signs(answers: Sequence[WorkloadAnswer], names: Mapping[WorkloadName, str], width: int) -> Iterator[str]:
+    """Yield each workload with the sign of its data, so that the reader can judge the guess."""
+    signs = (one.sign_of_data + "; also has downtime" * one.is_interrupted for one in answers)
+    yield from named_rows([(names[one.workload], sign) for one, sign in zip(answers, signs, strict=True)], width)
+
+
+def _whys_of_downtime(answer: WorkloadAnswer) -> tuple[str, ...]:
+    cause = _interruption(answer).cause
+    if cause is Cause.STATEFUL and answer.workload.kind == "StatefulSet" and answer.data is Data.UNKNOWN:
+        return (_STARTS_EMPTY,)
+    return (_NO_SECOND_POD if cause in _ONE_AT_A_TIME else cause.why,)
+
+
+def _remedies_for_downtime(answer: WorkloadAnswer) -> tuple[str, ...]:
+    """Return what helps against its downtime. Most workloads without a Service are controllers, which need nothing."""
+    effect = _interruption(answer)
+    return (effect.remedy,) if effect.remedy and effect.cause is not Cause.NO_SERVICE else ()
+
+
+def _interruption(answer: WorkloadAnswer) -> MoveEffect:
+    return answer.upgrade if answer.upgrade.interrupts else answer.saving
+
+
+def _counted(answers: Sequence[WorkloadAnswer], total: int) -> str:
+    """Return a clause that counts the workloads to which no move does harm that Joinery can see, or "" if none."""
+    jobs = sum(one.pods[0].restart_policy != "Always" for one in answers)
+    staying = sum(one.pods[0].restart_policy == "Always" and one.saving.outcome is Outcome.STAYS for one in answers)
+    counts = (
+        (len(answers) - jobs - staying, "moves without downtime", "move without downtime"),
+        (staying, "keeps its node", "keep their nodes"),
+        (jobs, "is a Job", "are Jobs"),
+    )
+    listed = ", ".join(f"{number} {one if number == 1 else several}" for number, one, several in counts if number)
+    return f"of the others, {listed}" if 0 < len(answers) < total else listed
+
+
+def _intro(answers: Sequence[WorkloadAnswer], width: int) -> Section:
+    return Section("", wrapped(f"{count(len(answers), 'workload')}. {_INTRO}", width))
+
+
 def screen(answers: Sequence[WorkloadAnswer], width: int, more: Iterable[Section] = ()) -> list[Section]:
     """Return a section for each way in which workloads fare, the worst first. ``more`` follows them."""
     groups = defaultdict[_Fates, list[WorkloadAnswer]](list)
     for answer in answers:
         groups[_Fates(_fate(answer, answer.upgrade), _fate(answer, answer.saving))].append(answer)
     names = _names(answers)
-    sections = [Section("", wrapped(f"{count(len(answers), 'workload')}. {_INTRO}", width))]
+    sections = [_intro(answers, width)]
     for fates in sorted(groups, key=lambda fates: [list(_Fate).index(fate) for fate in fates]):
         these = groups[fates]
-        lines = _losses(these, names, width) if _Fate.LOSES_DATA in fates else _reasons(these, names, width, _whys)
+        is_loss = _Fate.LOSES_DATA in fates
+        lines = _losses(these, names, width) if is_loss else _reasons(these, names, width, _whys, _remedies)
         sections.append(Section(f"{fates.heading} ({len(these)})", list(lines)))
     return [*sections, *more, Section("", _paragraph((_UNSEEN_DATA, _TABLE), width))]
 
@@ -107,7 +185,8 @@ def _losses(answers: Sequence[WorkloadAnswer], names: Mapping[WorkloadName, str]
         yield from to_do((*for_data, *_remedies(answers[0])), width)
         return
     yield from (*why([_GUESSED], width), *to_do(for_data, width), "")
-    yield from _reasons([one for one in answers if _downtime(one) or _remedies(one)], names, width, _downtime)
+    with_more = [one for one in answers if _downtime(one) or _remedies(one)]
+    yield from _reasons(with_more, names, width, _downtime, _remedies)
 
 
 def _downtime(answer: WorkloadAnswer) -> tuple[str, ...]:
@@ -116,7 +195,7 @@ def _downtime(answer: WorkloadAnswer) -> tuple[str, ...]:
 
 def _loss(answer: WorkloadAnswer) -> str:
     sign = answer.sign_of_data
-    return f"loses data in {sign}" if answer.data is Data.EMPTY_DIR else f"loses data in memory ({sign})"
+    return f"may lose data in {sign}" if answer.data is Data.EMPTY_DIR else f"may lose data in memory ({sign})"
 
 
 def _reasons(
@@ -124,9 +203,10 @@ def _reasons(
     names: Mapping[WorkloadName, str],
     width: int,
     whys_of: Callable[[WorkloadAnswer], tuple[str, ...]],
+    remedies_of: Callable[[WorkloadAnswer], tuple[str, ...]],
 ) -> Iterator[str]:
     """Yield the workloads of each reason, and then that reason. Remedies that several reasons share come once."""
-    for number, (remedies, alike) in enumerate(_grouped(answers, _remedies).items()):
+    for number, (remedies, alike) in enumerate(_grouped(answers, remedies_of).items()):
         if number:
             yield ""
         for whys, these in _grouped(alike, whys_of).items():
@@ -141,7 +221,7 @@ def _whys(answer: WorkloadAnswer) -> tuple[str, ...]:
     What keeps a pod may be all that protects its data, so that loss is named before the edit that frees its node.
     """
     causes = [cause for cause in (answer.upgrade.cause, answer.saving.cause) if cause.word] or [answer.cause]
-    loss = [f"once it moves, it probably {_loss(answer)}"] if answer.data.may_be_lost else []
+    loss = [f"once it moves, it {_loss(answer)}"] if answer.data.may_be_lost else []
     return (*dict.fromkeys(cause.why for cause in causes), *loss)
 
 

@@ -57,7 +57,7 @@ def _legend(answers: Sequence[WorkloadAnswer], width: int) -> Iterator[str]:
     remedies = dict[Cause, str]()
     for one in answers:
         if one.cause.word and remedies.setdefault(one.cause, one.effect.remedy) != one.effect.remedy:
-            remedies[one.cause] = "what helps depends on the workload, and is shown without -o wide"
+            remedies[one.cause] = "what helps depends on the workload, and is shown by -v without -o wide"
     columns = {
         "SAVING, UPGRADE": [(str(one), text, "") for one, text in _OUTCOMES.items() if one in outcomes],
         "DATA": [(_data_word(one), one.why, one.remedy) for one in Data if one in data],

@@ -86,6 +86,11 @@ def store_port(ports: Iterable[int | None]) -> int:
     return 0
 
 
+def has_store_port(containers: Iterable[Container]) -> bool:
+    """Return whether one of the containers declares a store's port."""
+    return any(port.container_port in _PORTS for container in containers for port in container.ports or ())
+
+
 def sign_of_store(containers: Iterable[Container]) -> str:
     """Return what suggests a store among the containers, such as "port 6379", or "" if nothing does."""
     for container in containers:

@@ -68,13 +68,13 @@ def sections(text):
     return {heading: list(dict.fromkeys(below)) for heading, below in found.items()}
 
 
-def test_the_screen_puts_each_workload_under_what_happens_to_it_and_the_worst_first():
+def test_the_whole_screen_puts_each_workload_under_what_happens_to_it_and_the_worst_first():
     controller = workload("controller", pod=FILES)
     guarded_cache = [workload("cache", image="redis"), service("cache"), budget("cache")]
-    text = of_files([*CHART, controller, *guarded_cache]).stdout
+    text = of_files([*CHART, controller, *guarded_cache], "-v").stdout
     assert list(sections(text).items()) == [
-        ("Loses data in savings and upgrades", ["controller"]),
-        ("Loses data in an upgrade, and keeps its node in a saving", ["queue", "tsdb"]),
+        ("May lose data in savings and upgrades", ["controller"]),
+        ("May lose data in an upgrade, and keeps its node in a saving", ["queue", "tsdb"]),
         ("Has downtime in savings and upgrades", ["worker"]),
         ("Has downtime in an upgrade, and keeps its node in a saving", ["dns", "db"]),
         ("Keeps its node in savings and upgrades", ["cache", "guarded"]),
@@ -84,16 +84,70 @@ def test_the_screen_puts_each_workload_under_what_happens_to_it_and_the_worst_fi
         ("Begins again in savings and upgrades", ["import"]),
         ("Runs to its end in savings and upgrades", ["migrate"]),
     ]
-    assert re.search(r"default/queue +loses data in memory \(an image of redis\)", text)
-    assert re.search(r"default/tsdb +loses data in the emptyDir data", text)
+    assert re.search(r"default/queue +may lose data in memory \(an image of redis\)", text)
+    assert re.search(r"default/tsdb +may lose data in the emptyDir data", text)
     assert not re.search(r"unknown|hand(s it|ed) over|in turn", text)
+
+
+def test_by_default_only_what_could_hurt_is_named_and_the_rest_is_counted():
+    unsaved = [workload("passwords", "StatefulSet"), service("passwords")]
+    result = of_files([*CHART, workload("controller", pod=FILES), *unsaved])
+    assert list(sections(result.stdout).items()) == [
+        ("May lose data in savings and upgrades", ["controller"]),
+        ("May lose data in an upgrade", ["queue", "tsdb"]),
+        ("Has downtime in savings and upgrades", ["worker"]),
+        ("Has downtime in an upgrade", ["db", "dns", "passwords"]),
+    ]
+    text = " ".join(result.stdout.split())
+    assert "default/passwords Why: It is a StatefulSet without a volume" in text
+    assert "Of the others, 2 move without downtime, 2 keep their nodes, 2 are Jobs." in text
+    assert not re.search(r"free its node|probe|hand-over|allow-downtime", text)
+    assert len(result.output.splitlines()) <= 40
+    assert max(map(len, result.output.splitlines())) <= 80, "notes are wrapped as the rest is"
+
+
+def test_a_chart_that_no_move_hurts_is_only_counted():
+    text = of_files([workload("web", replicas=2), service("web")]).stdout
+    assert not sections(text)
+    assert "\n1 moves without downtime." in text
+
+
+def test_an_image_alone_makes_no_store_of_a_deployment_that_no_client_could_reach():
+    sidecar = workload("worker", image="redis")
+    sidecar["spec"]["template"]["spec"]["containers"][0]["ports"] = [{"containerPort": 6379}]
+    measured = service("measured") | {
+        "spec": {"selector": {"app": "measured"}, "ports": [{"name": "metrics", "port": 9121}]}
+    }
+    objects = [workload("toolbox", image="natsio/nats-box"), workload("member", "StatefulSet", "redis"), sidecar]
+    found = rows(of_files([*objects, workload("measured", image="redis"), measured], "-o", "json"))
+    assert {name: (row[0], row[3]) for name, row in found.items()} == {
+        "toolbox": ("restarted", "unknown"),
+        "worker": ("restarted", "memory"),
+        "member": ("stays", "memory"),
+        "measured": ("stays", "memory"),
+    }
+
+
+def saving_remedy(*objects):
+    [one] = json.loads(of_files(objects, "-o", "json").stdout)["workloads"]
+    return one["saving"]["remedy"]
+
+
+def test_advice_to_allow_downtime_says_what_savings_then_erase():
+    remedy = saving_remedy(workload("passwords", "StatefulSet"), service("passwords"))
+    assert re.search(f"erase what these keep outside a volume.*{names.ALLOW_DOWNTIME}", remedy)
+
+
+def test_a_store_that_its_annotation_frees_is_asked_for_no_probe():
+    remedy = saving_remedy(workload("cache", image="redis", probe={}), service("cache"))
+    assert remedy == f'if its data may be lost, annotate its pod template {names.HAND_OVER}: "true"'
 
 
 def test_an_edit_that_frees_a_node_comes_with_the_data_that_is_then_lost():
     guarded = [workload("db", "StatefulSet", pod=FILES), workload("api"), *map(budget, ("db", "api"))]
-    text = " ".join(of_files(guarded).stdout.split())
-    assert re.search(r"default/db Why: [^/]* loses data in the emptyDir data", text)
-    assert text.count("loses data") == 1
+    text = " ".join(of_files(guarded, "-v").stdout.split())
+    assert re.search(r"default/db Why: [^/]* may lose data in the emptyDir data", text)
+    assert text.count("may lose data") == 1
 
 
 @pytest.mark.parametrize(("output", "width"), [("text", 80), ("wide", 100)])
@@ -101,7 +155,7 @@ def test_sixty_workloads_fit_the_terminal_and_get_each_remedy_once(output, width
     named = [f"service-with-a-long-name-{number}" for number in range(49)]
     store = workload("a-store-with-no-room-for-a-column-too", image="redis")
     objects = [*CHART, store, *(workload(name, probe={}) for name in named), *map(service, named)]
-    text = of_files(objects, "-o", output).stdout
+    text = of_files(objects, "-v", "-o", output).stdout
     assert max(map(len, text.splitlines())) <= width
     assert {f"default/{name}" for name in (*named, store["metadata"]["name"])} <= set(text.split())
     assert " ".join(text.lower().split()).count("give it a readiness probe") == 1
@@ -119,7 +173,7 @@ def test_only_what_can_run_twice_is_advised_a_second_replica(tmp_path):
 def test_what_files_do_not_show_is_named():
     database = {"apiVersion": "db.example/v1", "kind": "Cluster", "metadata": {"name": "pg"}, "spec": {"instances": 3}}
     objects = [database, workload("api"), service("api", namespace="shop")]
-    notes = of_files(objects).stderr
+    notes = " ".join(of_files(objects).stderr.split())
     assert "the pods of Cluster pg are not known" in notes
     assert "name theirs with -n" in notes
     assert rows(of_files(objects, "-n", "shop", "-o", "json"))["api"][0] == "handed over"
@@ -152,7 +206,7 @@ def test_workloads_of_different_kinds_may_share_a_name():
         ("Deployment", "api", "new-pod"),
         ("Job", "api", "retries"),
     ]
-    assert {"deployment/default/api", "job/default/api"} <= set(of_files([workload("api"), job]).stdout.split())
+    assert {"deployment/default/api", "job/default/api"} <= set(of_files([workload("api"), job], "-v").stdout.split())
 
 
 def test_a_job_with_a_generated_name_has_its_retries():
@@ -195,7 +249,7 @@ def test_a_service_that_cannot_be_read_is_a_fault(change, fault):
 def test_what_is_left_out_of_the_files_gets_a_hint(other, hint):
     result = of_files([other, workload("api")])
     assert result.exit_code == 0
-    assert hint in result.stderr
+    assert hint in " ".join(result.stderr.split())
 
 
 def test_what_helm_prints_beside_the_manifests_gets_a_hint():
@@ -241,7 +295,7 @@ def test_before_an_installation_it_only_reads_and_a_rollout_changes_no_answer(sh
         "pg": ("stays", "stays", "operator", "volume"),
         "plain": ("stays", "handed over", "no-probe", "unknown"),
     }
-    assert "a new installation's settings, with hand-overs" in shop.joinery("workloads").stderr
+    assert "a new installation's settings, with hand-overs" in " ".join(shop.joinery("workloads").stderr.split())
     assert rows(shop.joinery("workloads", "-n", "other", "-o", "json")) == {}
     assert shop.writes() == []
 

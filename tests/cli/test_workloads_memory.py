@@ -50,7 +50,7 @@ def test_only_requests_below_the_use_get_advice_and_it_fits_the_limit_and_the_no
     result = shop.joinery("workloads")
     assert re.search(r"shop/unrequested +500Mi +none +640Mi\n +shop/limited +230Mi +64Mi +256Mi\n", result.stdout)
     assert max(map(len, result.stdout.splitlines())) <= 80
-    assert "at a busy hour" in result.stderr
+    assert "at a busy hour" in " ".join(result.stderr.split())
     assert shop.writes() == []
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from itertools import pairwise
 from pathlib import Path
@@ -149,21 +148,6 @@ def test_the_changelog_begins_with_the_present_version() -> None:
 def test_the_readme_shows_lines_of_the_screen_of_cost_in_its_guide() -> None:
     guide = Page(ROOT / "docs/cost.md").blocks("text")[0]
     assert set(README.blocks("text")[1].splitlines()) <= set(guide.splitlines())
-
-
-def test_the_readme_shows_what_workloads_says_of_servers_like_those_of_argo_cd(tmp_path: Path) -> None:
-    objects = []
-    for name, port in {"redis": 6379, "dex-server": 5556, "applicationset-controller": 7000}.items():
-        labels, meta = {"app": name}, {"name": f"argocd-{name}", "namespace": "argocd"}
-        pod = {"containers": [{"name": "main", "image": "example", "ports": [{"containerPort": port}]}]}
-        spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
-        service = {"selector": labels, "ports": [{"port": port}]}
-        objects.append({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": meta, "spec": spec})
-        objects.append({"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": service})
-    (tmp_path / "chart.yaml").write_text("\n---\n".join(map(json.dumps, objects)))
-    said = CliRunner().invoke(root, ["workloads", "-f", str(tmp_path / "chart.yaml")]).stdout
-    for group in README.blocks("text")[0].split("\n\n"):
-        assert group in said
 
 
 def test_the_plan_shown_is_what_the_command_prints(monkeypatch: pytest.MonkeyPatch) -> None:

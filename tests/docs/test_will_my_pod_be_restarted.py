@@ -88,7 +88,7 @@ def answer(**case: Any) -> WorkloadAnswer:
 
 def cell(effect: MoveEffect, data: Data) -> str:
     is_lost = data.may_be_lost and effect.outcome is not Outcome.STAYS
-    return f"{effect.outcome}, **loses data**" if is_lost else effect.outcome
+    return f"{effect.outcome}, **may lose data**" if is_lost else effect.outcome
 
 
 @pytest.mark.parametrize("row", rows("Will my pod be restarted?"), ids=lambda row: row[0])
