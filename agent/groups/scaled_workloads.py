@@ -1,6 +1,7 @@
 """Reads what today's pods do not show of their workloads: which of them may grow, and which have no pods for now."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import reduce
 from typing import Any, Final
 
@@ -9,8 +10,10 @@ import msgspec
 from agent import wire
 from agent.core.forecast.last_places import IdleWorkload
 from agent.kube.api import KubeApi
+from agent.kube.errors import Denied
 from agent.kube.kinds import items
 from agent.kube.paths import path_of
+from agent.manifests.cluster.admission import LimitRange, admitted, limit_range
 from agent.wire.objects import WireFault
 
 _SCALERS: Final = (path_of("autoscaling/v2", "horizontalpodautoscalers"), path_of("keda.sh/v1alpha1", "scaledobjects"))
@@ -20,6 +23,7 @@ _TEMPLATES: Final = (
     *(("apps/v1", kind, ("template",)) for kind in _SCALED),
     ("batch/v1", "CronJob", ("jobTemplate", "spec", "template")),
     ("keda.sh/v1alpha1", "ScaledJob", ("jobTargetRef", "template")),
+    ("actions.github.com/v1alpha1", "AutoscalingRunnerSet", ("template",)),
 )
 """The API version and kind of each workload that may be without pods, and where its spec has the pod template."""
 
@@ -34,14 +38,20 @@ def read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]]:
     return frozenset(scaled)
 
 
-def read_idle_workloads(api: KubeApi) -> Iterator[IdleWorkload]:
-    """Yield the workloads at zero replicas, and then those that create Jobs. Raises ``KubeError``."""
+def read_idle_workloads(api: KubeApi, namespace: str | None = None) -> Iterator[IdleWorkload]:
+    """Yield the workloads at zero replicas, and then those that create Jobs or runners. Raises ``KubeError``.
+
+    Their templates have the requests that a LimitRange would add.
+    """
+    ranges = list[LimitRange]()
+    with suppress(Denied, WireFault):
+        ranges += map(limit_range, items(api, path_of("v1", "limitranges", namespace)))
     for version, kind, path in _TEMPLATES:
-        for workload in items(api, path_of(version, f"{kind.lower()}s")):
+        for workload in items(api, path_of(version, f"{kind.lower()}s", namespace)):
             if kind in _SCALED and _field(workload, "spec").get("replicas") != 0:
                 continue
             about = {key: workload["metadata"][key] for key in ("name", "namespace")}
-            spec = _field(workload, "spec", *path, "spec")
+            spec = admitted(_field(workload, "spec", *path, "spec"), about["namespace"], ranges, ())
             try:
                 yield IdleWorkload(kind, wire.pod(msgspec.json.encode({"metadata": about, "spec": spec})))
             except WireFault:

@@ -24,6 +24,8 @@ def section(found: Sequence[LowRequest], width: int) -> Section:
 
 
 def _requested(one: LowRequest) -> str:
+    if not one.is_request_known:
+        return "less"
     return f"{one.requested_bytes // MIB}Mi" if one.requested_bytes else "none"
 
 
@@ -35,6 +37,6 @@ def document(one: LowRequest) -> Json:
         "name": workload.name,
         "kind": "Pod" if workload.kind == "pod" else workload.kind,
         "usedBytes": one.used_mib * MIB,
-        "requestedBytes": one.requested_bytes,
+        "requestedBytes": one.requested_bytes if one.is_request_known else None,
         "advisedRequest": f"{one.advised_mib}Mi",
     }

@@ -15,11 +15,16 @@ _PASSING_TAINTS = ("node.kubernetes.io/", "karpenter.sh/")
 
 
 class IdleWorkload(msgspec.Struct, frozen=True):
-    """A workload at zero replicas, or one that creates Jobs."""
+    """A workload at zero replicas, or one that creates Jobs or runners."""
 
     kind: str
     template: Pod
     """A pod as it would create them, with the workload's namespace and name."""
+
+    @property
+    def runs_to_an_end(self) -> bool:
+        """Whether its pods are those of Jobs or runners, and no servers."""
+        return self.kind not in {"Deployment", "StatefulSet"}
 
 
 def lost_places(cluster: ClusterState, going: Collection[str], workloads: Iterable[IdleWorkload]) -> Iterator[str]:
@@ -29,7 +34,7 @@ def lost_places(cluster: ClusterState, going: Collection[str], workloads: Iterab
         pod = workload.template
         if pod.node_name is None and any(may_run_in(pod, pool) for pool in snapshot.pools):
             continue
-        places = [node for node in snapshot.nodes if _is_place(cluster, pod, node)]
+        places = [node for node in snapshot.nodes if is_place(cluster, pod, node)]
         lost = sorted(node.name for node in places if node.name in going)
         if lost and all(node.name in going or names.REPLACE in node.meta.labels for node in places):
             yield (
@@ -38,7 +43,8 @@ def lost_places(cluster: ClusterState, going: Collection[str], workloads: Iterab
             )
 
 
-def _is_place(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+def is_place(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+    """Return whether a pod of this template may run on the node, once that has no taint that passes."""
     if pod.node_name is not None:
         return pod.node_name == node.name
     return suits(cluster, pod, node, [taint for taint in node.taints if not taint.key.startswith(_PASSING_TAINTS)])
