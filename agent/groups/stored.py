@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 
+from agent.groups.image_disk import with_room_for_images
 from agent.groups.reserve import with_reserve
 from agent.kube.kinds import Manifest
 from agent.manifests import parse_node_class, parse_node_pool
@@ -30,6 +31,11 @@ def beside_stored(imported: Sequence[Manifest], stored: Sequence[Manifest], note
         if there := next((name for name, one in pools.items() if _stands_for(one, pool, same_class)), ""):
             notes.append(f"NodePool {there} already makes nodes {_description(pool)}, and is left as it is")
             continue
+        # Workers that are alike now may have got a pool each, as when only their small disks differed.
+        sharing = {name: _workers(one) for name, one in pools.items() if _workers(one) & _workers(pool)}
+        if _workers(pool) <= set[str]().union(*sharing.values()):
+            notes.append(f"NodePools {', '.join(sharing)} already make nodes {_description(pool)}, and are left so")
+            continue
         taken = [*pools, *_by_name(lacking, "NodePool")]
         pool["metadata"]["name"] = unused_name(pool["metadata"]["name"], taken)
         lacking.append(pool)
@@ -57,28 +63,33 @@ def _description(pool: Manifest) -> str:
     return str((pool["metadata"].get("annotations") or {}).get(_DESCRIPTION, ""))
 
 
+def _workers(pool: Manifest) -> set[str]:
+    """Return the names of the workers from which a pool was imported."""
+    return set(_description(pool).removeprefix("like ").split(", "))
+
+
 def _stands_for(stored: Manifest, imported: Manifest, same_class: str) -> bool:
     """Return whether a stored pool was imported from the same workers, or makes the same nodes of ``same_class``."""
     old = parse_node_pool(stored)
     new = parse_node_pool(imported)
-    workers = [set(_description(pool).removeprefix("like ").split(", ")) for pool in (stored, imported)]
     # The imported pool has no floor of memory yet, and whichever the stored one has is its user's choice.
     without_floor = tuple(one for one in old.requirements if one.key != names.INSTANCE_MEMORY)
     is_equal = (old.labels, old.taints, without_floor) == (new.labels, new.taints, new.requirements)
-    return workers[0] >= workers[1] or (is_equal and old.node_class == same_class)
+    return _workers(stored) >= _workers(imported) or (is_equal and old.node_class == same_class)
 
 
 def _launches_the_same(stored: Manifest, imported: Manifest) -> bool:
     """Return whether a stored class makes the same machines as an imported one, in at least its subnets.
 
-    A class that was imported before classes had a reserve counts as the same.
+    A class that was imported before classes had a reserve, or room for images, counts as the same.
     """
     old = parse_node_class(stored)
-    reserving = parse_node_class(stored | {"spec": with_reserve(stored["spec"])})
+    roomy = with_room_for_images(stored["spec"]) if old.spec is not None else stored["spec"]
+    hashes = {parse_node_class(stored | {"spec": spec}).hash for spec in (roomy, with_reserve(roomy))}
     new = parse_node_class(imported)
     subnets = stored["spec"].get("subnetSelectorTerms") or ()
     return (
-        new.hash in {old.hash, reserving.hash}
+        new.hash in hashes
         and target_groups_in(old.meta) == target_groups_in(new.meta)
         and all(stored["spec"].get(field) == imported["spec"].get(field) for field in _SELECTORS)
         and all(term in subnets for term in imported["spec"]["subnetSelectorTerms"])

@@ -333,3 +333,37 @@ def test_pools_are_named_by_what_tells_them_apart(cluster: Cluster, tmp_path: Pa
 def test_labels_stay_text_for_kubectl(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a", {"n": "y", "commit": "1234e56", "rack": "089", "version": "1.2.3"})
     assert "{commit: '1234e56', 'n': 'y', rack: '089', version: 1.2.3}" in import_node(tmp_path).stdout
+
+
+def test_a_small_root_disk_grows_only_in_a_new_class(cluster: Cluster, tmp_path: Path) -> None:
+    def add(name: str, gib: int, kind: str = "t3.medium", **labels: str) -> None:
+        disks = [
+            {"DeviceName": device, "Ebs": {"VolumeSize": size, "DeleteOnTermination": True}}
+            for device, size in (("/dev/sda1", gib), ("/dev/sdf", 10))
+        ]
+        add_worker(cluster, name, labels, InstanceType=kind, BlockDeviceMappings=disks)
+
+    add("a", 20)
+    add("b", 30, "m5.large")
+    done = import_node(tmp_path)
+    [pool], [node_class] = manifests(done, "NodePool").values(), manifests(done, "EC2NodeClass").values()
+    disks = node_class["spec"]["blockDeviceMappings"]
+    assert [one["ebs"]["volumeSize"] for one in disks] == ["40Gi", "10Gi"]
+    assert "a, b: a new class gets a disk of 40 GiB" in done.stderr
+
+    disks[0]["ebs"]["volumeSize"] = "20Gi"  # as 0.8.0 wrote it, with a pool for each worker
+    cluster.api.create(paths.node_classes(), node_class)
+    for name, family in (("a", "t3"), ("b", "m5")):
+        pool["spec"]["template"]["spec"]["requirements"][0]["values"] = [family]
+        about = {"name": name, "annotations": {"kubernetes.io/description": f"like {name}"}}
+        cluster.api.create(paths.node_pools(), pool | {"metadata": about})
+    assert import_node(tmp_path).stdout == ""
+    add("c", 20, role="queue")
+    assert apply(cluster, import_node(tmp_path)) == ["NodePool/queue"]
+
+
+def test_the_taint_of_a_full_worker_is_in_no_pool(cluster: Cluster, tmp_path: Path) -> None:
+    add_worker(cluster, "a")
+    add_worker(cluster, "full", taints=({"key": "joinery.sh/memory-full", "effect": "PreferNoSchedule"},))
+    [pool] = manifests(import_node(tmp_path), "NodePool").values()
+    assert "taints" not in pool["spec"]["template"]["spec"]
