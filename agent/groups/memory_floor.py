@@ -37,8 +37,9 @@ class MemoryFloor(msgspec.Struct, frozen=True):
         if self.mib > self.measured_mib:
             return (
                 f"Nodes have at least {self.mib / 1024:g} GiB, like the workers, because "
-                f"{request_no_memory(self.unmeasured)} and no metrics API tells Joinery what is used. Once "
-                f"metrics-server runs, or all pods have requests, lower this value to {self.measured_mib - 1}. "
+                f"{request_no_memory(self.unmeasured)} and Joinery cannot measure what is used. Once "
+                f"`kubectl top nodes` has figures for all nodes, or all pods have requests, "
+                f"lower this value to {self.measured_mib - 1}. "
                 "See docs/memory.md."
             )
         return (
