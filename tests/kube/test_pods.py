@@ -293,3 +293,23 @@ def test_a_page_of_pods_is_read_at_once() -> None:
     page = {"items": [{"metadata": {"name": "a"}}, {"metadata": {"name": "b"}}]}
     assert [p.meta.name for p in wire.pods(json.dumps(page).encode())] == ["a", "b"]
     assert wire.pods(b'{"items": null}') == ()
+
+
+LOW_ON_MEMORY = (
+    "The node was low on resource: memory. Threshold quantity: 100Mi, available: 82339Ki. "
+    "Container main was using 1545800Ki, request is 0, has larger consumption of memory. "
+)
+
+
+@pytest.mark.parametrize(
+    ("reason", "message", "eviction"),
+    [
+        ("TerminationByKubelet", LOW_ON_MEMORY, LOW_ON_MEMORY),
+        ("TerminationByKubelet", "Pod was terminated in response to imminent node shutdown.", ""),
+        ("EvictionByEvictionAPI", "Eviction API: evicting", ""),
+    ],
+)
+def test_a_kubelets_eviction_is_known_although_the_pod_has_exited_cleanly(reason, message, eviction) -> None:
+    """The first status is that of a real kubelet 1.34."""
+    target = {"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message}
+    assert pod({}, {"phase": "Succeeded", "conditions": [target]}).eviction == eviction
