@@ -134,16 +134,17 @@ def test_an_expendable_pod_that_waits_is_no_trouble(it: Story) -> None:
     it.assert_silent()
 
 
-def test_evictions_are_told_although_each_node_takes_its_evicted_pod_with_it(it: Story) -> None:
+def test_the_first_eviction_for_the_disk_is_told_although_its_node_takes_the_pod_with_it(it: Story) -> None:
     failures.evict_for_disk(it.world, pods_of(it.world, "web")[0])
     it.wait(1)
     it.remove("evicted")
-    it.wait(9)
-    it.assert_silent()
+    it.wait(4)
+    it.assert_told("pods were evicted on", "low on resource: ephemeral-storage", "larger disk")
+    it.wait(5)
     failures.evict_for_disk(it.world, pods_of(it.world, "web")[0])
     it.wait(4)
 
-    it.assert_told("evicted again and again", "low on resource: ephemeral-storage", "larger disk")
+    assert "evicted again and again" in str(it.reporting.published())
     it.assert_all_clear(63)
 
 
