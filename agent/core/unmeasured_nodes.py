@@ -55,11 +55,11 @@ def likely_cause(nodes: Sequence[str], requests: Iterable[CertificateRequest]) -
     waiting, others = [node for node in nodes if node in pending], [node for node in nodes if node not in pending]
     clauses = list[str]()
     if waiting:
-        asked = shell(*(pending[node] for node in waiting[:_NAMED]))
+        asked = [pending[node] for node in waiting[:_NAMED]]
         clauses.append(
             f"nobody has approved the request for a serving certificate of {_listed(waiting)}; check that it has only "
-            f"its machine's names and addresses: `kubectl describe csr {asked}`; "
-            f"then approve it: `kubectl certificate approve {asked}`"
+            f"its machine's names and addresses: `kubectl describe csr {shell(*asked)}`; "
+            f"then approve it: `kubectl certificate approve {shell(*asked)}`"
         )
     if others:
         clauses.append(

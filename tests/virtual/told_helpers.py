@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.report.fleet import Running, Trouble
+from agent.report.fleet import Running
 from agent.report.reporting import Reporting
 from tests.chat import Chat
 from tests.virtual.kubernetes import CLAIMS
@@ -34,9 +34,6 @@ class Watched:
             told = tuple(f"{what} cannot be read: {fault}" for what, fault in faults.items() if fault)
             return Running("1", leading=process.leadership.leading(), faults=told)
 
-        def troubles() -> list[Trouble]:
-            return [*process.chores.troubles(), *process.actor.troubles(), *process.interruptions.troubles()]
-
         def report() -> None:
             while True:
                 reporting.look_at_lease()
@@ -47,7 +44,7 @@ class Watched:
         process.line.mishap = lambda call: self.mishap(call)  # noqa: PLW0108 - it changes
         settings = self.world.settings
         self.reporting = reporting = Reporting(
-            settings, process.journal, process.api, running, troubles, clock=process.clock
+            settings, process.journal, process.api, running, process.troubles, clock=process.clock
         )
         process.spawn(report, "reporting")
 
