@@ -17,6 +17,7 @@ from agent.aws.session import AwsSession
 from agent.core.cluster import ClusterState
 from agent.core.decide import decide
 from agent.core.lifecycle.draining import patience
+from agent.core.lifecycle.fixed_drains import DRAIN_MARKS, is_emptied
 from agent.core.lifecycle.halted_moves import halted_moves
 from agent.core.lifecycle.hand_over import cancellations
 from agent.kube import paths
@@ -68,7 +69,11 @@ class Replacing:
         Without a daemon, the steps of the drains are carried out here. ``ask_daemon`` returns the daemon's snapshot,
         or None if it does not answer. Raises ``Halted``.
         """
-        for one in (node for node in self._current_snapshot(None).nodes if node.name in chosen):
+        before = self._current_snapshot(None)
+        in_use = {pod.node_name for pod in before.pods if not (pod.goes_with_node or pod.is_finished)}
+        for one in (node for node in before.nodes if node.name in chosen):
+            if is_emptied(one) and one.name not in in_use:
+                continue  # a new drain would make its machine seem freshly emptied
             # The time of a cordon that is gone would tell the daemon that a person has undone the drain.
             stale = {} if one.unschedulable else {names.CORDONED_AT: None}
             value = names.WAITING if one.meta.labels.get(names.REPLACE) == names.WAITING else ""
@@ -107,7 +112,7 @@ class Replacing:
         labels: dict[str, str | None] = {names.REPLACE: None}
         if names.EXCLUDED_AT in node.meta.annotations:
             labels[names.EXCLUDE_FROM_LOAD_BALANCERS] = None
-        annotations = dict.fromkeys((names.CORDONED_AT, names.EXCLUDED_AT))
+        annotations = dict.fromkeys(DRAIN_MARKS)
         self._patch_node(node.name, {"unschedulable": None}, labels=labels, annotations=annotations)
         # The daemon would do the same, but it may be down.
         for action in cancellations(ClusterState.of(self._current_snapshot(None))):
@@ -145,7 +150,7 @@ class Replacing:
                 labels = {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}
                 self._patch_node(node.name, labels=labels, annotations={names.EXCLUDED_AT: time})
             case RelabelNode(node=node) if node.name in nodes:
-                self._patch_node(node.name, labels=action.labels, annotations=dict.fromkeys(action.removed_annotations))
+                self._patch_node(node.name, labels=action.labels, annotations=action.annotations)
             case EvictPod() if action.node in nodes:
                 with suppress(Retryable):
                     if not (answer := evict(self._api, action.pod)).done:

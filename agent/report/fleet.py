@@ -96,6 +96,29 @@ class FleetNode(_Part, frozen=True):
     labels: dict[str, str] = {}
     startup: NodeStartup | None = None
     """None if Joinery did not launch it, or has not yet."""
+    used_memory: int | None = None
+    """What its pods use at present; None if that is not known."""
+
+    @property
+    def used_share(self) -> float | None:
+        """The used memory as a fraction of the allocatable; None if either is not known."""
+        allocatable = self.resources.get("memory", Amount()).allocatable
+        return self.used_memory / allocatable if self.used_memory is not None and allocatable else None
+
+
+class UsedMemory(_Part, frozen=True):
+    """What the pods of the measured nodes use at present."""
+
+    used: int
+    allocatable: float
+    """Of those nodes only."""
+    unmeasured_nodes: int = 0
+    """The number of nodes that run pods, and that both amounts lack."""
+
+    @property
+    def share(self) -> float:
+        """The used memory as a fraction of the allocatable."""
+        return self.used / self.allocatable
 
 
 class Limit(_Part, frozen=True):
@@ -264,6 +287,10 @@ class Money(_Part, frozen=True):
     shares: tuple[Share, ...] = ()
     namespaces: dict[str, float] = {}
     """The hourly cost of each namespace's pods, highest first."""
+    emptied_nodes: int = 0
+    """The number of fixed machines that `joinery replace` has emptied, and that still run."""
+    emptied_per_hour: float = 0
+    """The part of the cost that is for those, as far as their prices are known."""
 
     @property
     def is_known(self) -> bool:
@@ -346,6 +373,8 @@ class Fleet(_Part, frozen=True):
     """None if no daemon answered and the status was read directly from the cluster."""
     api_version: str = API_VERSION
     kind: str = "Status"
+    used_memory: UsedMemory | None = None
+    """None if no node is measured."""
 
 
 STUCK_SECONDS: Final = 60.0
@@ -360,6 +389,8 @@ DAEMON_DOWN: Final = "daemon"
 """The topic of all troubles that mean that no daemon makes decisions."""
 NO_POOL: Final = "NoNodePool"
 """The code of the note that there is no NodePool. Nobody is alarmed, because every installation begins so."""
+EMPTIED: Final = frozenset({"MachinesEmptied", "MachinesKept", "MachinesOff"})
+"""The codes of the troubles about machines that `joinery replace` has emptied."""
 API_UNREADABLE: Final = "the API server cannot be read"
 _NEED_RIGHTS: Final = frozenset({"Unreadable", "PricesUnreadable", "TokenNotRenewed"})
 """The codes of the troubles that a daemon without rights in AWS has."""
@@ -391,6 +422,11 @@ def next_steps(fleet: Fleet) -> list[Trouble]:
         title = "the daemon has no rights in AWS yet"
         return [Trouble("Daemon", "rights", denial.code, f"{title}: {denial.message}", title, handled=True), *steps]
     return steps
+
+
+def emptied_notes(fleet: Fleet) -> list[Trouble]:
+    """Return what is said of emptied machines while they need nobody. It stands beside the cost."""
+    return [trouble for trouble in fleet.trouble if trouble.handled and trouble.code in EMPTIED]
 
 
 def _awaits_rights(fleet: Fleet) -> bool:

@@ -25,6 +25,7 @@ _PHASES: Final = (
 )
 WELL_PACKED, MIDDLING = 0.9, 0.6
 """The requested shares from which a bar is green and yellow. Idle capacity costs money, so full is good."""
+_PAID_FOR: Final = frozenset({"cpu", "memory"})
 
 
 class Screen(msgspec.Struct, frozen=True):
@@ -40,11 +41,17 @@ class Screen(msgspec.Struct, frozen=True):
 
 
 FULL_WIDTH: Final = 100
-"""On a screen narrower than this, the node table drops the PODS column to make room for USE."""
+"""On a screen narrower than this, the node table has fewer columns, and only shares of memory."""
 
 
 def _resource_amount(node: f.FleetNode, resource: str) -> f.Amount:
     return node.resources.get(resource, f.Amount())
+
+
+def _memory(size: float | None, share: float | None) -> str:
+    return (
+        "?" if size is None or share is None else f"{percent(share)} {amount('memory', size) if size else ''}".rstrip()
+    )
 
 
 def _ready_in(startup: f.NodeStartup | f.PoolStartup | None) -> str:
@@ -61,15 +68,18 @@ _NODE: Final[tuple[Column, ...]] = (
     ("PRICE", lambda n, _: "?" if n.price_per_hour is None else usd(n.price_per_hour)),
     ("PODS", lambda n, _: amount("pods", _resource_amount(n, "pods").requested)),
     ("PHASE", lambda n, fleet: f"{n.phase} {lasted(n.since, fleet.at)}".rstrip()),
-)
-_USE: Final[Column] = (
-    "USE",
-    lambda n, _: percent(max(r.share for r in (_resource_amount(n, "cpu"), _resource_amount(n, "memory")))),
-)
-"""The requested share of CPU or memory, whichever is higher, since that one limits further pods."""
-_WIDE: Final[tuple[Column, ...]] = (
     ("CPU", lambda n, _: percent(_resource_amount(n, "cpu").share)),
-    ("MEMORY", lambda n, _: percent(_resource_amount(n, "memory").share)),
+    ("REQUESTED", lambda n, _: _memory(_resource_amount(n, "memory").requested, _resource_amount(n, "memory").share)),
+    ("USED", lambda n, _: _memory(n.used_memory, n.used_share)),
+)
+_NARROW: Final[tuple[Column, ...]] = (
+    *(column for column in _NODE if column[0] in {"NAME", "POOL"}),
+    ("TYPE", lambda n, _: f"{n.instance_type or '<unknown>'}{' spot' * (n.capacity_type == 'spot')}"),
+    *(column for column in _NODE if column[0] in {"PRICE", "PHASE"}),
+    ("REQUESTED", lambda n, _: percent(_resource_amount(n, "memory").share)),
+    ("USED", lambda n, _: "?" if n.used_share is None else percent(n.used_share)),
+)
+_WIDE: Final[tuple[Column, ...]] = (
     ("ZONE", lambda n, _: n.zone or "<none>"),
     ("NODECLAIM", lambda n, _: n.node_claim or "<none>"),
     ("AGE", lambda n, fleet: lasted(n.created_at, fleet.at)),
@@ -80,7 +90,7 @@ _WIDE: Final[tuple[Column, ...]] = (
 def status(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
     """Return the text of `joinery status`: headline, costs, resource use, troubles, nodes, starts, pending pods."""
     lines = [*_headline_lines(fleet, screen), "", *_cost_lines(fleet.money), *_resource_lines(fleet, screen), ""]
-    first_steps = f.next_steps(fleet)
+    first_steps = [*f.next_steps(fleet), *f.emptied_notes(fleet)]
     for message in f.laid_out((*f.needs_attention(fleet), *first_steps)):
         lines += [*_message_lines(message, screen), ""]
     lines += nodes(_without_repeated_troubles(fleet), screen, wide=wide).splitlines()
@@ -194,19 +204,31 @@ def _cost_lines(money: f.Money) -> list[str]:
 
 
 def _resource_lines(fleet: f.Fleet, screen: Screen) -> list[str]:
-    """Return one line per resource with its requested and allocatable amounts, plus a bar on a terminal."""
-    held = {name: amounts for name, amounts in fleet.resources.items() if amounts.allocatable}
-    of = {name: f"{amount(name, a.requested)} of {amount(name, a.allocatable)}" for name, a in held.items()}
-    first, second = (max(map(len, column), default=0) for column in (of.keys(), of.values()))
+    """Return a line for what is requested of each resource, and one for used memory, with bars on a terminal."""
+    rows = list[tuple[str, str, float | None, str]]()
+    for name, held in fleet.resources.items():
+        if not held.allocatable:
+            continue
+        code = _GREEN if held.share >= WELL_PACKED else _YELLOW if held.share >= MIDDLING else _RED
+        of = f"{amount(name, held.requested)} of {amount(name, held.allocatable)}"
+        rows.append((f"{name} requested" if name in _PAID_FOR else name, of, held.share, code * (name in _PAID_FOR)))
+        if name == "memory" and (used := fleet.used_memory) is not None:
+            rows.append(
+                ("memory used", f"{amount(name, used.used)} of {amount(name, used.allocatable)}", used.share, "")
+            )
+        elif name == "memory":
+            rows.append(("memory used", "not known", None, ""))
+    first, second = max((len(row[0]) for row in rows), default=0), max((len(row[1]) for row in rows), default=0)
     lines = []
-    for name, amounts in held.items():
-        line = f"{name:{first}}{GAP}{of[name]:>{second}}{GAP}{percent(amounts.share):>4}"
-        if screen.width is not None:
-            full = round(BAR * min(1.0, amounts.share))
-            code = _GREEN if amounts.share >= WELL_PACKED else _YELLOW if amounts.share >= MIDDLING else _RED
-            code = code if name in {"cpu", "memory"} else ""
-            line += GAP + screen.paint("█" * full, code) + "░" * (BAR - full)
+    for label, of, share, code in rows:
+        line = f"{label:{first}}{GAP}{of:>{second}}"
+        if share is not None:
+            full = round(BAR * min(1.0, share))
+            line += f"{GAP}{percent(share):>4}"
+            line += GAP + screen.paint("█" * full, code) + "░" * (BAR - full) if screen.width is not None else ""
         lines.append(line)
+    if fleet.used_memory is not None and (unmeasured := fleet.used_memory.unmeasured_nodes):
+        lines.append(f"used memory leaves out {count(unmeasured, 'node')} without figures")
     return lines
 
 
@@ -216,7 +238,7 @@ def nodes(fleet: f.Fleet, screen: Screen, *, wide: bool = False) -> str:
     On a terminal, a node's ``reason`` is printed below its row. In a pipe, it is an extra column.
     """
     narrow = not wide and screen.width is not None and screen.width < FULL_WIDTH
-    columns = (*_NODE, *_WIDE) if wide else (*(c for c in _NODE if not narrow or c[0] != "PODS"), _USE)
+    columns = (*_NODE, *_WIDE) if wide else _NARROW if narrow else _NODE
     rows = [[cell(node, fleet) for _, cell in columns] for node in fleet.nodes]
     painted = [_PHASES.get(node.phase, "") for node in fleet.nodes]
     return _table([heading for heading, _ in columns], rows, [n.reason for n in fleet.nodes], painted, screen)
@@ -291,7 +313,7 @@ def _table(
     """
     widths = [max(len(cell) for cell in column) for column in zip(headings, *rows, strict=True)]
     if screen.width is not None:
-        widths = _fit_widths(widths, screen.width)
+        widths = _fit_widths(widths, headings, screen.width)
     notes_beside = screen.width is None and any(notes)
     lines = [f"{_row(headings, widths, whole=notes_beside)}{GAP}REASON" if notes_beside else _row(headings, widths)]
     for number, (row, note) in enumerate(zip(rows, notes, strict=True)):
@@ -304,16 +326,19 @@ def _table(
     return "\n".join(lines) + "\n"
 
 
-def _fit_widths(widths: list[int], most: int) -> list[int]:
+def _fit_widths(widths: list[int], headings: Sequence[str], most: int) -> list[int]:
     """Return the column widths, narrowed so that a row fits in ``most`` characters if possible.
 
-    Each step narrows the widest column, down to ``LEAST`` characters. The first column keeps its width, because people
-    copy the names in it.
+    Each step narrows the widest column, down to its heading or ``LEAST`` characters. The first column keeps its width,
+    because people copy the names in it.
     """
-    name, *others = widths
-    while name + sum(others) + len(GAP) * len(others) > most and max(others, default=0) > LEAST:
-        others[others.index(max(others))] -= 1
-    return [name, *others]
+    fitted = list(widths)
+    while sum(fitted) + len(GAP) * (len(fitted) - 1) > most:
+        narrowable = [at for at in range(1, len(fitted)) if fitted[at] > max(LEAST, len(headings[at]))]
+        if not narrowable:
+            break
+        fitted[max(narrowable, key=fitted.__getitem__)] -= 1
+    return fitted
 
 
 def _row(cells: Sequence[str], widths: Sequence[int], *, whole: bool = False) -> str:

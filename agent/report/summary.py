@@ -28,6 +28,7 @@ from agent.model.reasons import count, why_kept
 from agent.model.resources import ALLOCATIONS, ZERO, Resources
 from agent.report import baking
 from agent.report import fleet as f
+from agent.report.emptied_machines import running_emptied_nodes
 from agent.report.json_text import dollars
 from agent.report.pending_pods import pending_pods
 from agent.report.plan_json import disruptions
@@ -56,6 +57,7 @@ def summary(snapshot: Snapshot, plan: Plan, listed: PriceTable, unled: str = "")
     priced = {name for name, instance in snapshot.fixed_instances.items() if instance.price_nano_usd}
     unsure = (node for node in nodes if node.name not in priced)
     own_prices = {} if snapshot.prices_of else offered
+    staying = [node for node in nodes if node.phase not in f.GOING]
     return f.Fleet(
         at=snapshot.now,
         cluster=snapshot.cluster.name,
@@ -64,7 +66,8 @@ def summary(snapshot: Snapshot, plan: Plan, listed: PriceTable, unled: str = "")
         money=msgspec.structs.replace(
             _fleet_costs(cluster, nodes, prices), **_estimated_price_fields(unsure, own_prices, listed)
         ),
-        resources=_total_resources(node.resources for node in nodes if node.phase not in f.GOING),
+        resources=_total_resources(node.resources for node in staying),
+        used_memory=_total_used_memory(staying),
         nodes=nodes,
         pools=tuple(_fleet_pools(cluster, nodes)),
         pending_pods=tuple(pending_pods(cluster, plan, nodes, unled)),
@@ -207,6 +210,7 @@ def _claimed_node(
         resources=resources,
         labels=labels,
         startup=f.NodeStartup(started.steps, started.ready_seconds, started.baked) if started is not None else None,
+        used_memory=_used_memory(cluster, node) if node is not None else None,
     )
 
 
@@ -277,7 +281,26 @@ def _fixed_node(cluster: ClusterState, node: Node, machine: Machine | None, pric
         created_at=node.meta.created_at,
         resources=resources,
         labels=labels,
+        used_memory=_used_memory(cluster, node),
     )
+
+
+def _used_memory(cluster: ClusterState, node: Node) -> int | None:
+    """Return the bytes that the node's pods use at present, or None if that is not known."""
+    measured = cluster.snapshot.used_memory
+    if not measured:
+        return None
+    running = [pod for pod in cluster.pods_on.get(node.name, ()) if pod.phase == "Running"]
+    return (sum(measured.get(pod.key, 0) for pod in running) or None) if running else 0
+
+
+def _total_used_memory(nodes: Sequence[f.FleetNode]) -> f.UsedMemory | None:
+    """Add up the used and the allocatable memory of the measured nodes. Returns None if there are none."""
+    measured = [node for node in nodes if node.used_share is not None]
+    used = sum(node.used_memory or 0 for node in measured)
+    allocatable = sum(node.resources["memory"].allocatable for node in measured)
+    unmeasured = sum(n.used_memory is None and n.resources.get("pods", f.Amount()).requested > 0 for n in nodes)
+    return f.UsedMemory(used, allocatable, unmeasured) if used else None
 
 
 def _resources(pods: Iterable[Pod], allocatable: Resources) -> dict[str, f.Amount]:
@@ -334,6 +357,7 @@ def _fleet_costs(cluster: ClusterState, nodes: Sequence[f.FleetNode], prices: Pr
     )
     whole = _cost(bought)
     cap = cluster.snapshot.settings.max_price_nano_usd
+    emptied = {node.name for node in running_emptied_nodes(cluster.snapshot)}
     return f.Money(
         per_hour=whole,
         per_month=round(whole * f.HOURS_PER_MONTH, 2),
@@ -347,6 +371,8 @@ def _fleet_costs(cluster: ClusterState, nodes: Sequence[f.FleetNode], prices: Pr
             for (pool, capacity), group in sorted(groups.items(), key=lambda g: (-_cost(g[1]), g[0]))
         ),
         namespaces=_namespace_costs(cluster, bought),
+        emptied_nodes=len(emptied),
+        emptied_per_hour=_cost(n for n in bought if n.name in emptied),
     )
 
 

@@ -52,6 +52,14 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
         node = json.loads(sandbox.api.get(paths.nodes(OLD)))
         assert (node["metadata"]["labels"][names.REPLACE], node["spec"]["unschedulable"]) == (names.DRAINED, True)
 
+        # The status names the machine. Its advice prints the last step again, and changes nothing.
+        status = ("status", "--settings", str(sandbox.settings))
+        wait_until("a note", lambda: f"joinery replace {OLD}\n" in sandbox.joinery(*status))
+        sandbox.api.merge_patch(paths.nodes(OLD), {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
+        assert f"kubectl delete node {OLD}" in sandbox.joinery("replace", OLD, "--settings", str(sandbox.settings))
+        annotations = json.loads(sandbox.api.get(paths.nodes(OLD)))["metadata"]["annotations"]
+        assert annotations[names.DRAINED_AT] == node["metadata"]["annotations"][names.DRAINED_AT]
+
         with pytest.raises(SandboxFailed, match=r"Error: there is no node given-back\. Keep"):
             sandbox.joinery("replace", "--undo", "given-back", OLD, "--settings", str(sandbox.settings))
         node = json.loads(sandbox.api.get(paths.nodes(OLD)))

@@ -374,3 +374,21 @@ def test_disks_are_priced_by_type_size_speed_and_region():
     assert monthly("ap-northeast-2", VolumeType="gp3", Size=100, Iops=3000, Throughput=125) == 9.12
     assert monthly("us-east-1", VolumeType="gp3", Size=100, Iops=4000, Throughput=225) == 8 + 5 + 4
     assert monthly("us-east-1", VolumeType="gp2", Size=100, Iops=300) == 10
+
+
+def test_an_emptied_machine_is_told_of_and_is_part_of_no_new_saving():
+    team = Team()
+    for name in ("a", "b", "old"):
+        team.worker(name)
+    team.run("web", "a")
+    old = team.nodes.pop()
+    about = replace(old.meta, labels=old.meta.labels | {names.REPLACE: names.DRAINED})
+    team.nodes.append(replace(old, meta=about, unschedulable=True))
+    report = team.report()
+
+    assert not any("old" in step.found.nodes for step in steps(report).values())
+    assert report.advice.first.saving == MEDIUM
+    lines = advice_text.screen(report)
+    assert any(line.startswith("1 emptied machine still runs, for $38 a month.") for line in lines)
+    assert "  joinery replace old" in lines
+    assert any(line.startswith("1 worker remains.") for line in lines)

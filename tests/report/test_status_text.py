@@ -20,15 +20,15 @@ def test_money_comes_first_then_bars_then_a_row_for_each_node() -> None:
     assert lines[3] == "$0.294/h  $214.62/month  94% idle  spot saves $0.070/h"
     assert lines[4] == "$0.242/h of that is for nodes that Joinery bought"
     assert lines[5] == "list prices, with the control plane, without disks and CPU credits"
-    assert re.fullmatch(r"cpu +1 of 6 +17%  █{4}░{20}", lines[6])
+    assert re.fullmatch(r"cpu requested +1 of 6 +17%  █{4}░{20}", lines[6])
     assert next(line for line in lines if line.startswith("NAME")).split() == [
         "NAME",
         "POOL",
         "TYPE",
-        "CAPACITY",
         "PRICE",
         "PHASE",
-        "USE",
+        "REQUESTED",
+        "USED",
     ]
     at = next(n for n, line in enumerate(lines) if "Draining 90s" in line)
     assert lines[at + 1] == "  node i-2 has been empty for 31 s"
@@ -41,7 +41,7 @@ def test_a_terminal_of_eighty_columns_is_never_wrapped_by_itself() -> None:
     fleet = msgspec.structs.replace(fleet, trouble=(Trouble("NodePool", "workers", "x", long),))
     for draw in (status_text.status, status_text.nodes, status_text.pools, status_text.pending):
         for wide in (False, True):
-            assert max(map(len, draw(fleet, TERMINAL, wide=wide).splitlines())) <= 80 + 40 * wide
+            assert max(map(len, draw(fleet, TERMINAL, wide=wide).splitlines())) <= 80 + 45 * wide
 
 
 def test_names_which_people_copy_are_never_cut() -> None:

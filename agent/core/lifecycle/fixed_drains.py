@@ -1,7 +1,10 @@
 """Decides the next step of a fixed node that `joinery replace` empties. It is drained, and never terminated."""
 
+from datetime import datetime
+from typing import Final
+
 from agent.core.cluster import ClusterState, target
-from agent.core.departures import REPLACED
+from agent.core.departures import REPLACED, annotated_time
 from agent.core.lifecycle import delays, draining, load_balancers, turns
 from agent.core.lifecycle.claims import Step
 from agent.core.lifecycle.drain_steps import Drains, pause_step
@@ -22,6 +25,20 @@ from agent.model.messages import shell
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.times import earliest_after
+
+DRAIN_MARKS: Final = (names.CORDONED_AT, names.EXCLUDED_AT, names.DRAINED_AT)
+"""The annotations that a fixed node loses when its replacement is undone."""
+
+
+def is_emptied(node: Node) -> bool:
+    """Return whether `joinery replace` has emptied the node, so that its machine may be given back."""
+    return node.meta.labels.get(names.REPLACE) == names.DRAINED and node.unschedulable
+
+
+def emptied_at(node: Node) -> datetime | None:
+    """Return when the node was emptied, or None if that is not known. Up to version 0.8, only its cordon has a time."""
+    times = (annotated_time(node.meta, mark) for mark in (names.CORDONED_AT, names.DRAINED_AT))
+    return max(filter(None, times), default=None)
 
 
 def next_step(cluster: ClusterState, drains: Drains, node: Node) -> Step:
@@ -70,7 +87,8 @@ def _last_step(cluster: ClusterState, drain: Drain) -> Step:
         next_at = earliest_after(cluster.snapshot.now, wait.overdue_at)
         return Step((), delays.notices(cluster, drain, [wait]), next_at=next_at)
     reason = Reason(REPLACED, f"node {node.name} is drained")
-    return Step((RelabelNode(reason, None, target(node.meta), {names.REPLACE: names.DRAINED}),))
+    noted = {names.DRAINED_AT: cluster.snapshot.now.isoformat(timespec="seconds")}
+    return Step((RelabelNode(reason, None, target(node.meta), {names.REPLACE: names.DRAINED}, (), noted),))
 
 
 def _open_node_step(cluster: ClusterState, places: Places, node: Node) -> Step:
@@ -81,7 +99,7 @@ def _open_node_step(cluster: ClusterState, places: Places, node: Node) -> Step:
         if names.EXCLUDED_AT in node.meta.annotations:
             labels[names.EXCLUDE_FROM_LOAD_BALANCERS] = None
         reason = Reason(REPLACED, f"node {node.name} was uncordoned, which undoes joinery replace")
-        return Step((RelabelNode(reason, None, named, labels, (names.CORDONED_AT, names.EXCLUDED_AT)),))
+        return Step((RelabelNode(reason, None, named, labels, DRAIN_MARKS),))
     reason = Reason(REPLACED, f"node {node.name} is being drained")
     if node.meta.labels[names.REPLACE] != names.WAITING:
         return Step((CordonNode(reason, None, named, cluster.snapshot.now),))

@@ -156,8 +156,8 @@ def label_initialized(context: EffectContext, action: InitializeNode) -> None:
 def relabel_node(context: EffectContext, action: RelabelNode) -> None:
     """Change labels of the node."""
     metadata: dict[str, object] = {"uid": action.node.uid, "labels": action.labels}
-    if action.removed_annotations:
-        metadata["annotations"] = dict.fromkeys(action.removed_annotations)
+    if action.annotations:
+        metadata["annotations"] = action.annotations
     _patch_node(context, action.node.name, {"metadata": metadata})
 
 

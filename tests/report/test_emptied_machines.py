@@ -1,0 +1,89 @@
+"""What is said of machines that `joinery replace` has emptied is true in each of their states."""
+
+from datetime import timedelta
+
+import pytest
+
+from agent.aws.shipped import PriceTable
+from agent.model import names
+from agent.model.kubernetes import Node
+from agent.model.plan import FixedInstance, Plan
+from agent.report import status_text
+from agent.report.fleet import EMPTIED, needs_attention, verdict
+from agent.report.page import page
+from agent.report.summary import summary
+from tests.build import NOW, ZONE_A, meta, snapshot
+
+KEPT = {names.DO_NOT_DISRUPT: "true"}
+
+
+def ago(days):
+    return (NOW - timedelta(days=days)).isoformat()
+
+
+def emptied(name="old", days=3, kind="t3.medium", ready="True", marks=None):
+    """Return a node as version 0.8 leaves it: only its cordon has a time."""
+    labels = {names.REPLACE: names.DRAINED, names.INSTANCE_TYPE: kind}
+    about = meta(name, labels=labels, annotations={names.CORDONED_AT: ago(days)} | (marks or {}))
+    return Node(about, unschedulable=True, ready=ready)
+
+
+def fleet_of(*nodes, **fields):
+    seen = snapshot(nodes=nodes, instance_types={}, **fields)
+    return summary(seen, Plan(NOW), PriceTable("", "", "", on_demand={"t3.medium": 52_000_000}, exact=True))
+
+
+def told(fleet):
+    """Return each title, and whether it is a warning."""
+    return {one.title: one in needs_attention(fleet) for one in fleet.trouble if one.code in EMPTIED}
+
+
+def test_the_status_and_the_page_say_at_once_what_they_cost_and_how_to_give_them_back():
+    fleet = fleet_of(emptied("a", days=0), emptied("b", days=1.9))
+    assert told(fleet) == {"2 emptied machines still run, for $76 a month": False}
+    assert (fleet.money.emptied_nodes, fleet.money.emptied_per_hour) == (2, 0.104)
+    for text in (status_text.status(fleet, status_text.Screen(80)), page(fleet, verdict(fleet), (), {}, None)):
+        assert [str(text).count(words) for words in ("for $76 a month", "joinery replace a b")] == [1, 1]
+
+
+def test_after_two_days_one_warning_names_them_all():
+    fleet = fleet_of(emptied("a", days=2), emptied("b", days=1))
+    assert told(fleet) == {"2 emptied machines seem forgotten, for $76 a month": True}
+
+
+def test_the_two_days_begin_when_a_slow_drain_ends():
+    fleet = fleet_of(emptied(days=5, marks={names.DRAINED_AT: ago(1)}))
+    assert told(fleet) == {"1 emptied machine still runs, for $38 a month": False}
+
+
+def test_a_machine_that_is_kept_shows_its_price_and_excuses_no_other():
+    assert told(fleet_of(emptied("a", marks=KEPT), emptied("b"))) == {
+        "you keep 1 emptied machine as your way back, for $38 a month": False,
+        "1 emptied machine seems forgotten, for $38 a month": True,
+    }
+
+
+@pytest.mark.parametrize(
+    ("kinds", "cost"),
+    [(["x9.new"], "at a price that is not known"), (["x9.new", "t3.medium"], "more than $38 a month")],
+)
+def test_a_price_that_is_not_known_does_not_count_as_zero(kinds, cost):
+    [title] = told(fleet_of(*(emptied(kind, kind=kind) for kind in kinds)))
+    assert title.endswith(cost)
+
+
+def test_a_machine_that_is_off_is_not_said_to_run():
+    fleet = fleet_of(emptied(ready="Unknown"))
+    assert told(fleet) == {"1 emptied machine seems to be stopped or terminated": False}
+    assert fleet.money.emptied_nodes == 0
+    assert "kubectl delete node old" in status_text.status(fleet, status_text.Screen())
+
+
+def test_a_machine_that_runs_without_its_kubelet_is_still_paid_for():
+    fleet = fleet_of(emptied(ready="Unknown"), fixed_instances={"old": FixedInstance("i-1", "t3.medium", ZONE_A)})
+    assert told(fleet) == {"1 emptied machine seems forgotten, for $38 a month": True}
+
+
+def test_a_node_that_is_still_being_drained_is_not_to_be_given_back():
+    about = meta("old", labels={names.REPLACE: ""}, annotations={names.CORDONED_AT: ago(3)})
+    assert told(fleet_of(Node(about, unschedulable=True, ready="True"))) == {}

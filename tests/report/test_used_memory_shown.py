@@ -1,0 +1,54 @@
+"""The status and the page show used memory beside requested memory. What is not measured does not count as zero."""
+
+import json
+import re
+
+import msgspec
+
+from agent.model.kubernetes import Node
+from agent.report import status_text
+from agent.report.fleet import verdict
+from agent.report.page import page
+from tests.build import amounts, meta, pod, snapshot
+from tests.report.fleets import drawn
+
+GIB = 1 << 30
+
+
+def fleet_with(used):
+    nodes = tuple(Node(meta(name), allocatable=amounts("2", "4Gi"), ready="True") for name in ("full", "unread", "new"))
+    pods = (pod("chart", memory="0", node="full"), pod("web", memory="1Gi", node="unread"))
+    return drawn(snapshot(nodes=nodes, pods=pods, used_memory=used))[2]
+
+
+def last_cells(fleet, width):
+    rows = (re.split(r"  +", line) for line in status_text.nodes(fleet, status_text.Screen(width)).splitlines())
+    return {row[0]: row[-2:] for row in rows}
+
+
+def test_each_node_shows_both_on_any_screen():
+    fleet = fleet_with({"default/chart": 3 * GIB})
+    alike = {"NAME": ["REQUESTED", "USED"], "new": ["0%", "0%"]}
+    assert last_cells(fleet, 80) == alike | {"full": ["0%", "75%"], "unread": ["25%", "?"]}
+    assert last_cells(fleet, None) == alike | {"full": ["0%", "75% 3Gi"], "unread": ["25% 1Gi", "?"]}
+
+
+def test_the_sum_leaves_out_the_nodes_without_figures_and_says_so():
+    fleet = fleet_with({"default/chart": 3 * GIB})
+    text, html = (
+        status_text.status(fleet, status_text.Screen()),
+        page(fleet, verdict(fleet), (), {}, None).decode(),
+    )
+    assert re.search(r"memory requested +1Gi of 12Gi +8%\nmemory used +3Gi of 8Gi +38%\n", text)
+    assert "3Gi of 8Gi (38%)" in html
+    assert all("memory leaves out 1 node without figures" in one for one in (text, html))
+    document = json.loads(msgspec.json.encode(fleet))
+    assert document["usedMemory"] == {"used": 3 * GIB, "allocatable": 8 * GIB, "unmeasuredNodes": 1}
+    assert [node["usedMemory"] for node in document["nodes"]] == [3 * GIB, None, 0]
+
+
+def test_without_metrics_the_use_is_not_known():
+    fleet = fleet_with({})
+    assert re.search(r"memory used +not known\n", status_text.status(fleet, status_text.Screen()))
+    assert {cells[1] for cells in last_cells(fleet, 80).values()} == {"USED", "?"}
+    assert fleet.used_memory is None

@@ -1,0 +1,95 @@
+"""The way from fixed machines, with and without its last step. The daemon posts to a webhook on loopback."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from agent.model import names
+from agent.report.fleet import Running
+from agent.report.reporting import Reporting
+from tests.chat import Chat
+from tests.virtual.kubernetes import NODES
+from tests.virtual.process import Process
+from tests.virtual.world import ZONES, World
+
+HOUR = 3600.0
+
+
+class Team:
+    """A team whose three fixed workers `joinery replace` has just emptied."""
+
+    def __init__(self, world: World, chat: Chat) -> None:
+        self.world, self.chat = world, chat
+        world.listing_seconds = world.chore_seconds = HOUR
+        world.watch_seconds = 4 * HOUR
+        world.supervise("one", self._report)
+        world.run(60)
+        kind = world.types()["t3.xlarge"]
+        self.machines = [world.cloud.start(kind.name, ZONES[0], {}) for _ in range(3)]
+        for one in self.machines:
+            world.land.add_node(one.id, f"aws:///{one.zone}/{one.id}", [], (kind.capacity, kind.allocatable), one)
+            world.cluster.change(f"/{NODES}/{one.id}", {"metadata": {"labels": {names.INSTANCE_TYPE: kind.name}}})
+            world.land.make_ready(one.id)
+            world.land.deploy(f"app-{one.id}", 1, cpu="500m", memory="500Mi")
+        world.run(60)
+        self.nodes = [f"/{NODES}/{one.id}" for one in self.machines]
+        for node in self.nodes:
+            world.cluster.change(node, {"metadata": {"labels": {names.REPLACE: ""}}})
+        world.until(self._are_all_emptied, HOUR, step=20)
+
+    def give_back(self, number: int) -> None:
+        self.world.cloud.end(self.machines[number])
+        self.world.run(HOUR)
+        self.world.cluster.remove(self.nodes[number])
+
+    def titles(self) -> list[str]:
+        return [line.partition("\n")[0] for line in self.chat.lines]
+
+    def _are_all_emptied(self) -> bool:
+        return all(self.world.cluster.get(n)["metadata"]["labels"][names.REPLACE] == names.DRAINED for n in self.nodes)
+
+    def _report(self, process: Process) -> None:
+        def running() -> Running:
+            return Running("1", leading=process.leadership.leading())
+
+        def report() -> None:
+            while True:
+                reporting.tell()
+                self.world.fibers.sleep(HOUR / 4)
+
+        settings = self.world.settings
+        reporting = Reporting(settings, process.journal, process.api, running, process.troubles, clock=process.clock)
+        process.spawn(report, "reporting")
+
+
+@pytest.fixture
+def team(tmp_path: Path) -> Iterator[Team]:
+    settings = {"listenAddress": "none", "observeRecord": str(tmp_path / "record"), "leaseDurationSeconds": 300}
+    with Chat() as chat, World(1, idle_seconds=HOUR, webhookUrl=chat.url, **settings) as world:
+        yield Team(world, chat)
+
+
+def test_a_team_that_forgets_the_last_step_gets_exactly_one_warning_even_if_the_daemon_restarts(team: Team) -> None:
+    for hours in (24, 23):
+        team.world.run(hours * HOUR)
+        team.world.processes[-1].kill()
+    assert team.titles() == []
+    for hours in (3, 12):
+        team.world.run(hours * HOUR)
+        team.world.processes[-1].kill()
+    team.world.run(2 * HOUR)
+
+    assert team.titles() == ["3 emptied machines seem forgotten, for $456 a month"]
+    assert f"`joinery replace {' '.join(sorted(one.id for one in team.machines))}`" in team.chat.lines[0]
+
+
+def test_a_team_that_gives_its_machines_back_or_keeps_one_on_purpose_gets_no_warning(team: Team) -> None:
+    team.world.run(24 * HOUR)
+    team.give_back(0)
+    team.give_back(1)
+    team.world.cluster.change(team.nodes[2], {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
+    team.world.run(26 * HOUR)
+    team.give_back(2)
+
+    assert team.titles() == []
