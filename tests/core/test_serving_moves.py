@@ -523,6 +523,25 @@ def test_after_a_notice_a_worker_ends_before_its_database_which_has_time_to_deta
     assert evicted(noticed(database, seconds=65)) == ["db"]
 
 
+def queue_worker(name, grace):
+    about = meta(name, namespace="default", created_at=at(LONG_AGO))
+    return web(name, termination_grace_seconds=grace, meta=about)
+
+
+def test_after_a_notice_a_worker_leaves_a_slow_database_all_of_its_time():
+    database = web("db", owner_kind="StatefulSet", owner_uid="db", claims=("data",), termination_grace_seconds=70)
+    assert evicted(noticed(queue_worker("a", 10), database, seconds=14)) == []
+    assert evicted(noticed(queue_worker("a", 10), database, seconds=15)) == ["a"]
+
+
+@pytest.mark.parametrize(("of_workers", "of_database"), [(30, 1800), (900, 1800), (3600, 30), (3600, 3600)])
+def test_workers_take_turns_however_long_their_shutdown_and_that_of_a_database_are(of_workers, of_database):
+    old = annotated(going(OLD), **{names.TERMINATION_TIMESTAMP: at(1800).isoformat()})
+    database = web("db", owner_kind="StatefulSet", owner_uid="db", termination_grace_seconds=of_database)
+    workers = [queue_worker(name, of_workers) for name in "abc"]
+    assert [name for name in evicted(world(*workers, database, old=old, seconds=400)) if name != "db"] == ["a"]
+
+
 def test_a_node_that_still_serves_is_repaired_with_care_until_its_deadline():
     old = annotated(going(OLD, "Unhealthy"), **{names.TERMINATION_TIMESTAMP: at(600).isoformat()})
     assert evicted(world(web("a"), web("b"), web("c"), old=old)) == ["a"]

@@ -26,7 +26,10 @@ def waits_end_at(cluster: ClusterState, drain: Drain, pod: Pod) -> datetime | No
     needed = _time_to_stop(cluster, pod, whole_drain, is_reclaimed)
     if not (services_of(cluster, pod) or is_single_database(cluster, pod)):
         # No request fails if a worker leaves earlier, and its last writes then reach the database beside it.
-        needed += cluster.once(_time_to_stop_databases, drain.node.name, whole_drain, is_reclaimed)
+        for_databases = cluster.once(_time_to_stop_databases, drain.node.name, whole_drain, is_reclaimed)
+        # Except after a spot notice, half of the rest is kept for the workers' turns. CloudNativePG's half hour would
+        # else use it up: stopDelay in https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0.
+        needed += for_databases if is_reclaimed else min(for_databases, max(whole_drain - needed, timedelta()) / 2)
     return deadline - needed - EVICTED_WITHIN
 
 
@@ -64,12 +67,6 @@ def _time_to_stop(cluster: ClusterState, pod: Pod, whole_drain: timedelta, is_re
 def _time_to_stop_databases(
     cluster: ClusterState, node: NodeName, whole_drain: timedelta, is_reclaimed: bool
 ) -> timedelta:
-    """Return the longest time that one of the node's single databases needs to stop; zero if it has none.
-
-    Except after a spot notice, that is at most half of the drain. CloudNativePG's grace period of half an hour could
-    otherwise fill it, and the replicas beside the database would take no turns. That default is in
-    https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0, as ``stopDelay``.
-    """
+    """Return the longest time that one of the node's single databases needs to stop; zero if it has none."""
     databases = (pod for pod in cluster.pods_on.get(node, ()) if is_single_database(cluster, pod))
-    longest = max((_time_to_stop(cluster, pod, whole_drain, is_reclaimed) for pod in databases), default=timedelta())
-    return longest if is_reclaimed else min(longest, whole_drain / 2)
+    return max((_time_to_stop(cluster, pod, whole_drain, is_reclaimed) for pod in databases), default=timedelta())
