@@ -156,6 +156,7 @@ def mesh(*others, ready_for=10, marks=BGP, daemonsets=None):
         pytest.param(mesh(silent(600, VXLAN), marks=VXLAN), False, id="VXLAN"),
         pytest.param(mesh(silent(600, {})), False, id="never was a peer"),
         pytest.param(mesh(silent(600), daemonsets=network("canal")), False, id="only policies"),
+        pytest.param(mesh(peer(own(3, agent(3), ready="False", ready_since=ago(30)))), False, id="only not ready"),
     ],
 )
 def test_a_node_stays_cordoned_while_calico_waits_for_a_dead_peer(cluster, waits):

@@ -14,6 +14,7 @@ from agent.model.actions import DeletePod, EvictPod, OpenNode, RegisterNode
 from agent.model.kubernetes import DISRUPTED, Condition, Taint, Toleration, VolumeAttachment, Workload
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
 from tests.build import NOW, conditions, meta, pod
+from tests.core.disruption.repair_helpers import reporting
 from tests.core.rules_disruption_helpers import READY, going, kept, own, small, world
 
 EBS, EFS, SECRETS = "ebs.csi.aws.com", "efs.csi.aws.com", "secrets-store.csi.k8s.io"
@@ -275,3 +276,17 @@ def test_no_drain_begins_beside_a_node_that_has_long_lacked_the_driver(is_new):
 
 def test_a_controller_that_fails_does_not_keep_its_own_node():
     assert going(decide(cluster(expired(DB, controller(ready=False))))) == {"workers-1": "Expired"}
+
+
+@pytest.mark.parametrize(("tolerations", "waits"), [((), True), ((Toleration(operator="Exists"),), False)])
+def test_a_pod_waits_for_an_ending_controller_unless_its_successor_could_come_back(tolerations, waits):
+    old = controller("old", tolerations=tolerations)
+    other = own(3, replace(old, meta=replace(old.meta, deleted_at=ago(-25))))
+    deleted = replace(other.claim.meta, deleted_at=ago(20), finalizers=(names.TERMINATION_FINALIZER,))
+    other = other._replace(claim=replace(other.claim, meta=deleted))
+    assert ("db-0" not in evicted(cluster(draining(DB), own(2, controller()), other))) == waits
+
+
+def test_a_node_that_has_lost_its_driver_is_repaired():
+    sick = own(1, DB, **reporting("StorageReady", "False"))
+    assert going(decide(cluster(sick, own(2), lacking=[sick])))["workers-1"] == "Unhealthy"
