@@ -1,30 +1,44 @@
-"""Disrupts all nodes of pools that are closed now (``joinery.sh/closed``). Their pods wait until the pool opens."""
+"""Disrupts all nodes of pools that are closed now (``joinery.sh/closed``). Their pods wait until the pool opens.
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
+No successor without a place becomes ready meanwhile, so a PodDisruptionBudget does not open again. A node therefore
+goes only if its pods can all be down at once, or if those that cannot find room outside the closed pools. A plan does
+not bind kube-scheduler, so a node that needs such room goes first, and alone.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from itertools import islice
+from typing import Final
 
 from agent.core.cluster import ClusterState
-from agent.core.disruption.candidates import Candidate
-from agent.core.disruption.holds import Hold, HoldKind
+from agent.core.departures import CLOSED
+from agent.core.disruption.candidates import LONG, Candidate
+from agent.core.disruption.holds import Hold, HoldKind, held_by_volume_driver, hold_deadline
 from agent.core.disruption.method import Method
 from agent.core.disruption.planning import Planning
-from agent.core.lifecycle.replicas import is_replica
-from agent.core.scheduling.pods import budgets_of
+from agent.core.lifecycle.volume_drivers import serving_controllers
+from agent.core.scheduling.pods import guarded_pods, is_reschedulable, overspent_budget
 from agent.core.windows import next_buying_time
 from agent.model.kubernetes import Pod
-from agent.model.names import PodKey
 from agent.model.reasons import count
+
+_MOST_TRIED: Final = 8
+"""Room is sought for so many nodes in a cycle: those whose pods ask for least."""
 
 
 class Closed(Method):
     """Disrupts the nodes of pools that are closed by their schedule, as many at a time as the budgets allow."""
 
-    reason = "Closed"
+    reason = CLOSED
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a sentence with the time when the node's pool opens again, or None if it is open."""
         opens = next_buying_time(candidate.pool, cluster.snapshot.now)
         return f"NodePool {candidate.pool.name} is closed until {opens:%Y-%m-%d %H:%M} UTC" if opens else None
+
+    def hold(self, cluster: ClusterState, candidate: Candidate) -> Hold | None:
+        """Return what keeps the node, or None. Unless a deadline would end its drain, a broken volume driver does."""
+        hold = super().hold(cluster, candidate)
+        return hold if hold or hold_deadline(cluster, candidate, CLOSED) else held_by_volume_driver(cluster, candidate)
 
     def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
         """Disrupt the nodes of closed pools, even if their pods have no other place.
@@ -33,59 +47,102 @@ class Closed(Method):
         """
         cluster = planning.cluster
         sentences = self._explanations(cluster, candidates)
+        if not sentences:
+            return
         held = {one: self.hold(cluster, one) for one in candidates if one.claim.name in sentences}
-        pod_budgets = _PodBudgets(planning, [one for one, hold in held.items() if hold is None])
-        going = []
+        free = [one for one, hold in held.items() if hold is None]
+        leaving = _Leaving(planning)
+        first = None if leaving.needs_room else _first_with_room(planning, free, leaving)
+        going = list[Candidate]()
         for candidate, own_hold in held.items():
-            hold = own_hold or pod_budgets.hold(candidate) or planning.budgets.hold(candidate.pool, self.reason)
-            if hold is not None:
+            hold = own_hold
+            if hold is None and candidate is not first:
+                hold = _held_all_night(cluster, candidate, candidate.pods) or leaving.hold(candidate, first)
+            if hold := hold or planning.budgets.hold(candidate.pool, self.reason):
                 planning.hold(candidate.node.name, hold, self.reason)
                 continue
             planning.budgets.take(candidate.pool)
-            pod_budgets.take(candidate)
+            leaving.add(candidate.pods)
             going.append(candidate)
         planning.disrupt(going, self.reason, sentences, planning.simulate(going, self.reason))
 
 
-class _PodBudgets:
-    """Counts the replicas that would be down until their pool opens against their PodDisruptionBudgets.
+class _Leaving:
+    """The pods that are about to leave their nodes. A drain that has hung for ``LONG`` holds up no other."""
 
-    No successor becomes ready meanwhile, so a budget does not open again. A drain that needed more evictions than it
-    allows would hang all night, and then move the pods to a new node for nothing.
-    """
-
-    def __init__(self, planning: Planning, free: Sequence[Candidate]) -> None:
+    def __init__(self, planning: Planning) -> None:
         self._cluster = cluster = planning.cluster
-        self._placeless = frozenset[PodKey]()
-        self._taken = Counter[str]()
-        if any(budgets_of(cluster, pod) for candidate in free for pod in candidate.pods):
-            self._placeless = planning.simulate(free, Closed.reason).homeless
-            # A busy claim may be getting its mark at this moment.
-            busy = (cluster.node_of(claim) for claim in cluster.snapshot.claims if claim.name in cluster.snapshot.busy)
-            leaving = {node.name for node in busy if node} | {node.name for _, node in cluster.departures()}
-            self._taken = self._count(pod for node in leaving for pod in cluster.pods_on.get(node, ()))
+        now = cluster.snapshot.now
+        nodes = {node.name for departure, node in cluster.departures() if now - (departure.since or now) < LONG}
+        # A busy claim may be getting its mark at this moment.
+        busy = (cluster.node_of(claim) for claim in cluster.snapshot.claims if claim.name in cluster.snapshot.busy)
+        nodes |= {node.name for node in busy if node} | planning.gone
+        pods = [pod for node in sorted(nodes) for pod in cluster.pods_on.get(node, ()) if is_reschedulable(pod)]
+        self.needs_room = overspent_budget(cluster, pods) is not None
+        """Whether some of them can only go once others have started elsewhere."""
+        self.guarded = dict[str, list[Pod]]()
+        self._keys = set[str]()
+        self.add(pods)
 
-    def hold(self, candidate: Candidate) -> Hold | None:
-        """Return a hold if a budget cannot spare the node's replicas too, and no deadline would override it."""
-        if candidate.claim.termination_grace_seconds is not None:
-            return None
-        needed = self._needed(candidate)
-        for budget in (budget for pod in candidate.pods for budget in budgets_of(self._cluster, pod)):
-            down = self._taken[budget.key] + needed[budget.key]
-            if needed[budget.key] and down > budget.disruptions_allowed:
-                name = f"PodDisruptionBudget {budget.key}"
-                sentence = f"{name} does not allow {count(down, 'pod')} to be down until the pool opens"
-                return Hold(name, sentence, kind=HoldKind.POD_BUDGET)
+    def add(self, pods: Collection[Pod]) -> None:
+        """Note that these pods leave too."""
+        self._keys.update(pod.key for pod in pods)
+        for key, guarded in guarded_pods(self._cluster, pods).items():
+            self.guarded.setdefault(key, []).extend(guarded)
+
+    def hold(self, candidate: Candidate, first: Candidate | None) -> Hold | None:
+        """Return a hold if the node has to wait for those that leave, or for the one that goes ``first``; else None."""
+        cluster = self._cluster
+        waits = first is not None or self.needs_room or overspent_budget(cluster, candidate.pods, self.guarded)
+        waits = waits and not hold_deadline(cluster, candidate, CLOSED)
+        staying = [pod for pod in cluster.once(serving_controllers) if pod.key not in self._keys]
+        if waits or _held_by_controller(cluster, candidate.pods, staying):
+            sentence = "the pods of other nodes move first"
+            return Hold(f"NodePool {candidate.pool.name}", sentence, kind=HoldKind.REPLICAS)
         return None
 
-    def take(self, candidate: Candidate) -> None:
-        """Note that the node goes."""
-        self._taken += self._needed(candidate)
 
-    def _needed(self, candidate: Candidate) -> Counter[str]:
-        return self._count(pod for pod in candidate.pods if pod.key in self._placeless)
+def _first_with_room(planning: Planning, free: Sequence[Candidate], leaving: _Leaving) -> Candidate | None:
+    """Return a node that can go only because some of its pods find room beside the ``free`` nodes, or None."""
+    cluster = planning.cluster
+    closing = {one.node.name for one in free}
+    needy = (one for one in free if _held_all_night(cluster, one, one.pods) and _may_try(planning, one, leaving))
+    for candidate in islice(sorted(needy, key=lambda one: one.disturbance), _MOST_TRIED):
+        homeless = planning.simulate([candidate], CLOSED, closed=closing).homeless
+        if not _held_all_night(cluster, candidate, [pod for pod in candidate.pods if pod.key in homeless]):
+            return candidate
+    return None
 
-    def _count(self, pods: Iterable[Pod]) -> Counter[str]:
-        """Return how many of the pods serve, by budget."""
-        replicas = (pod for pod in pods if is_replica(self._cluster, pod))
-        return Counter(budget.key for pod in replicas for budget in budgets_of(self._cluster, pod))
+
+def _may_try(planning: Planning, candidate: Candidate, leaving: _Leaving) -> bool:
+    """Return whether the node could go now. A claim from this night is that of a drain which was called off."""
+    now = planning.cluster.snapshot.now
+    is_from_tonight = (next_buying_time(candidate.pool, candidate.claim.meta.created_at or now) or now) > now
+    is_shared = not leaving.guarded.keys().isdisjoint(guarded_pods(planning.cluster, candidate.pods))
+    return not (is_from_tonight or is_shared or planning.budgets.hold(candidate.pool, CLOSED))
+
+
+def _held_all_night(cluster: ClusterState, candidate: Candidate, down: Collection[Pod]) -> Hold | None:
+    """Return a hold if these pods of the node cannot all be down until its pool opens, else None."""
+    overspent = overspent_budget(cluster, down)
+    if overspent is None or hold_deadline(cluster, candidate, CLOSED):
+        return _held_by_controller(cluster, down, cluster.once(serving_controllers))
+    budget, lost = overspent
+    name = f"PodDisruptionBudget {budget.key}"
+    sentence = f"{name} does not allow {count(len(lost), 'pod')} to be down until the pool opens"
+    return Hold(name, sentence, kind=HoldKind.POD_BUDGET)
+
+
+def _held_by_controller(cluster: ClusterState, down: Iterable[Pod], serving: Sequence[Pod]) -> Hold | None:
+    """Return a hold if all ``serving`` EBS controllers would be down while a drain still needs one, else None."""
+    is_last = bool(serving) and {pod.key for pod in down}.issuperset(pod.key for pod in serving)
+    if not (is_last and cluster.once(_closed_pools_have_volumes)):
+        return None
+    sentence = f"pod {serving[0].key} is needed to detach EBS volumes, and has no other place"
+    return Hold(f"Pod {serving[0].key}", sentence, kind=HoldKind.NO_PLACE)
+
+
+def _closed_pools_have_volumes(cluster: ClusterState) -> bool:
+    closed = {pool.name for pool in cluster.snapshot.pools if next_buying_time(pool, cluster.snapshot.now)}
+    claims = (cluster.claim_of(attachment.node_name) for attachment in cluster.snapshot.attachments)
+    return any(claim is not None and claim.pool in closed for claim in claims)

@@ -22,7 +22,7 @@ from agent.core.disruption.simulation import simulate
 from agent.core.disruption.stranded import stranded_pod
 from agent.core.lifecycle.drain_steps import holds_up_no_other
 from agent.core.provisioning.provisioner import may_launch, scheduling_input
-from agent.core.scheduling.pods import budgets_of
+from agent.core.scheduling.pods import overspent_budget
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import InstanceType
@@ -137,14 +137,9 @@ def _why_not_emptied(planning: Planning, candidate: Candidate, method: Method) -
     if hold := held_by_other_pods(cluster, candidate) or held_by_work(cluster, candidate):
         return hold.message
     homeless = planning.simulate([candidate], method.reason, into_promised=not method.is_voluntary).homeless
-    budgets = {budget.key: budget for pod in candidate.pods for budget in budgets_of(cluster, pod)}
-    for budget in budgets.values():
-        guarded = [pod.key for pod in candidate.pods if pod.ready and budget in budgets_of(cluster, pod)]
-        # Those without a place are away together, while the others move one at a time.
-        away = min(len(guarded), len(homeless.intersection(guarded)) + 1)
-        if away > budget.disruptions_allowed:
-            name = f"PodDisruptionBudget {budget.key}"
-            return f"{name} does not let {count(away, 'pod')} be away at once"
+    if overspent := overspent_budget(cluster, (pod for pod in candidate.pods if pod.key in homeless)):
+        budget, away = overspent
+        return f"PodDisruptionBudget {budget.key} does not let {count(len(away), 'pod')} be away at once"
     return ""
 
 

@@ -4,13 +4,14 @@ from collections.abc import Iterator, Sequence
 from datetime import MAXYEAR, UTC, datetime, timedelta
 
 from agent.core.cluster import ClusterState
-from agent.core.departures import Departure
+from agent.core.departures import CLOSED, Departure
 from agent.core.lifecycle.draining import (
     Drain,
     Wait,
     came_back,
     deletion_requested_at,
     deletion_time,
+    outlasts_night,
     patience,
     tolerates_drain_taint,
 )
@@ -112,6 +113,8 @@ def notices(cluster: ClusterState, drain: Drain, waits: Sequence[Wait]) -> tuple
     deadline = drain.departure.deadline
     if deadline is not None and abs(deadline - cluster.snapshot.now) <= patience(cluster):
         overdue = []  # it ends within minutes in any case
+    elif deadline is not None and drain.departure.reason.code == CLOSED and not outlasts_night(cluster, drain):
+        overdue = []  # the pool's terminationGracePeriod is meant to end such waits, night after night
     if not waits:
         return ()
     # The count has a clause of its own, because the wait may end with a command that is to be copied.

@@ -17,12 +17,14 @@ from agent.core.scheduling.must_finish import came_too_late, must_finish
 from agent.core.scheduling.pods import (
     budgets_of,
     budgets_refusing_eviction,
+    can_spare,
+    guarded_pods,
     is_active,
     pods_of_budget,
     protected_until,
-    selects,
 )
 from agent.core.scheduling.taints import tolerates
+from agent.core.windows import next_buying_time
 from agent.model import names
 from agent.model.actions import Action, DeletePod, EvictPod
 from agent.model.kubernetes import DISRUPTED, Node, Pod, PodDisruptionBudget, Taint
@@ -102,6 +104,13 @@ def patience(cluster: ClusterState) -> timedelta:
     """Return how long a drain waits, such as for a successor, before a person is told: handOverSeconds."""
     # Zero turns the waits for successors off. Other waits still need a limit.
     return timedelta(seconds=cluster.snapshot.settings.hand_over_seconds or 600)
+
+
+def outlasts_night(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the node's pool is closed, and no deadline ends the drain before it opens."""
+    pool = cluster.pool_of(drain.departure.claim) if drain.departure.claim is not None else None
+    opens = next_buying_time(pool, cluster.snapshot.now) if pool is not None else None
+    return opens is not None and (drain.departure.deadline is None or drain.departure.deadline > opens)
 
 
 def tolerates_drain_taint(pod: Pod, taint: Taint = DISRUPTED) -> bool:
@@ -203,12 +212,12 @@ def _budgets_spare_all(cluster: ClusterState, pod: Pod, ending: Sequence[Pod]) -
     """
     if budgets_refusing_eviction(cluster, pod):
         return False
-    ready = [other for other in ending if other.ready and other.meta.namespace == pod.meta.namespace]
+    guarded = guarded_pods(cluster, ending)
     for budget in budgets_of(cluster, pod):
         # The budget's status may lag behind its pods, and still count a replica that has just gone.
         if pod.ready and budget.is_met and not _serves_elsewhere(cluster, budget, pod.node_name):
             return False
-        if sum(selects(budget, other) for other in ready) > budget.disruptions_allowed:
+        if not can_spare(budget, guarded.get(budget.key, ())):
             return False
     return True
 

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle import load_balancers
 from agent.core.lifecycle.draining import Drain, Wait
-from agent.core.scheduling.pods import budgets_of, is_active
+from agent.core.scheduling.pods import budgets_of, guarded_pods, is_active, overspent_budget
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.names import NodeName
 
@@ -19,8 +19,8 @@ class EndingPods:
 
     def __init__(self, cluster: ClusterState, drains: Collection[Drain]) -> None:
         self._cluster = cluster
-        self._ending = defaultdict[str, list[NodeName]](list)
-        """The node of each such pod, by budget."""
+        self._ending = defaultdict[str, list[Pod]](list)
+        """Those pods, by budget."""
         self.node_waits = dict[NodeName, Wait]()
         """The wait of each drained node whose end would overspend a budget."""
         ended = {drain.node.name for drain in drains if _has_ended(cluster, drain)}
@@ -43,27 +43,23 @@ class EndingPods:
         charged = (budget for budget in budgets_of(self._cluster, pod) if budget.key in self._ending)
         return next((self._wait(budget) for budget in charged), None)
 
-    def _budgets_on(self, node: NodeName) -> list[PodDisruptionBudget]:
-        """Return the budgets of the pods that serve on the node, once for each pod."""
-        serving = filter(_serves, self._cluster.pods_on.get(node, ()))
-        return [budget for pod in serving for budget in budgets_of(self._cluster, pod)]
+    def _guarded_on(self, node: NodeName) -> dict[str, list[Pod]]:
+        return guarded_pods(self._cluster, filter(_serves, self._cluster.pods_on.get(node, ())))
 
     def _charge(self, node: NodeName) -> None:
-        for budget in self._budgets_on(node):
-            self._ending[budget.key].append(node)
+        for key, pods in self._guarded_on(node).items():
+            self._ending[key] += pods
 
     def _overspent(self, drain: Drain) -> PodDisruptionBudget | None:
         """Return a budget that cannot spare the node's pods besides those that end already, or None."""
-        budgets = self._budgets_on(drain.node.name) if _may_wait(self._cluster, drain) else []
-        for budget in budgets:
-            spent = len(self._ending.get(budget.key, ()))
-            if spent and spent + budgets.count(budget) > budget.disruptions_allowed:
-                return budget
-        return None
+        guarded = self._guarded_on(drain.node.name) if _may_wait(self._cluster, drain) else {}
+        shared = (pod for key, pods in guarded.items() if key in self._ending for pod in pods)
+        overspent = overspent_budget(self._cluster, shared, self._ending)
+        return overspent[0] if overspent and overspent[0].key in self._ending else None
 
     def _wait(self, budget: PodDisruptionBudget) -> Wait:
         """Return the wait for the budget's ending pod. If that takes long, the drain of its node tells why."""
-        node = self._ending[budget.key][0]
+        node = self._ending[budget.key][0].node_name
         return Wait(f"PodDisruptionBudget {budget.key} still counts a pod that ends with node {node}")
 
 

@@ -29,7 +29,7 @@ def halted_moves(cluster: ClusterState, *, with_pending: bool = False) -> Iterat
     snapshot = cluster.snapshot
     if not snapshot.settings.hand_over_seconds or not snapshot.stored.moved:
         return
-    nodes = {node.name for node in snapshot.nodes}
+    joined: dict[str | None, datetime | None] = {node.name: node.meta.created_at for node in snapshot.nodes}
     for uid in sorted({workload_of(cluster, owner) for owner in snapshot.stored.moved}):
         replicas = replicas_of(cluster, uid)
         if replicas.moved is None or not replicas.lacks_successor:
@@ -38,11 +38,12 @@ def halted_moves(cluster: ClusterState, *, with_pending: bool = False) -> Iterat
         pod = failed or next(filter(is_active, replicas.pods), None)
         if pod is None or pod.restart_policy != "Always":
             continue
-        if not with_pending and not nodes.issuperset(replicas.per_node):
+        if not with_pending and not replicas.per_node.keys() <= joined.keys():
             continue
         since = last_change(replicas, replicas.moved[0])
         if failed is not None:
             since = failed.ready_since or failed.meta.created_at or since
+            since = max(since, joined.get(failed.node_name) or since)  # it may have waited all night for that node
         due = since + patience(cluster)
         if failed is not None and failed.started_at is not None and _error(cluster, failed):
             due = min(due, failed.started_at + AFTER_AN_ERROR)

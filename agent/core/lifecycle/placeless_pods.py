@@ -4,15 +4,14 @@ Normally a pod stays until its place is ready. The exceptions are a node that a 
 whose replacement is refused by maxNodes or maxPricePerHour until the node itself has ended.
 """
 
-from collections import Counter
 from collections.abc import Collection, Sequence
 
 from agent.core.cluster import ClusterState
 from agent.core.lifecycle.deadlines import has_time_to_save_data
 from agent.core.lifecycle.draining import Drain
-from agent.core.lifecycle.replicas import is_replica, replicas_of, workload_of
+from agent.core.lifecycle.replicas import replicas_of
 from agent.core.lifecycle.services import available_at
-from agent.core.scheduling.pods import budgets_of
+from agent.core.scheduling.pods import guarded_pods, overspent_budget
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 
@@ -22,11 +21,12 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
     draining = {drain.node.name for drain in drains}
     unhurried = [drain for drain in drains if not drain.departure.is_hurried]
     candidates = [drain for drain in unhurried if not has_time_to_save_data(cluster, drain)]
-    away = _count_placeless_replicas(cluster, drains)
+    # No successor becomes ready, so a budget will not open again. A drain would get stuck with half the pods down.
+    away = guarded_pods(cluster, (pod for drain in drains for pod in placeless_pods(drain)))
     nodes = set[NodeName]()
     for drain in candidates:
         must_go = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
-        if must_go and _budgets_allow(cluster, drain, away):
+        if must_go and not overspent_budget(cluster, placeless_pods(drain), away):
             nodes.add(drain.node.name)
     if nodes:
         return nodes
@@ -35,7 +35,7 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
     ending = {drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline}
     for drain in candidates:
         must_go = drain.departure.is_ordered and _frees_cap(cluster, drain, ending)
-        if must_go and _budgets_allow(cluster, drain, _count_placeless_replicas(cluster, [drain])):
+        if must_go and not overspent_budget(cluster, placeless_pods(drain)):
             return {drain.node.name}
     return set()
 
@@ -43,30 +43,6 @@ def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -
 def placeless_pods(drain: Drain) -> list[Pod]:
     """Return the node's pods for which no other place will come by itself."""
     return [pod for pod in drain.moving if pod.key in drain.places.nowhere]
-
-
-def _count_placeless_replicas(cluster: ClusterState, drains: Sequence[Drain]) -> Counter[str]:
-    """Return, by workload, how many replicas on these nodes have no other place."""
-    counts = Counter[str]()
-    for drain in drains:
-        for pod in placeless_pods(drain):
-            if is_replica(cluster, pod):
-                counts[workload_of(cluster, pod.owner_uid)] += 1
-    return counts
-
-
-def _budgets_allow(cluster: ClusterState, drain: Drain, away: Counter[str]) -> bool:
-    """Return whether the budgets of the node's placeless replicas let as many go at once as ``away`` has by workload.
-
-    No successor becomes ready, so a budget will not open again. The drain would get stuck with half the pods down.
-    """
-    for pod in placeless_pods(drain):
-        if not is_replica(cluster, pod):
-            continue
-        needed = away[workload_of(cluster, pod.owner_uid)]
-        if any(needed > budget.disruptions_allowed for budget in budgets_of(cluster, pod)):
-            return False
-    return True
 
 
 def _frees_cap(cluster: ClusterState, drain: Drain, leaving: Collection[NodeName]) -> bool:

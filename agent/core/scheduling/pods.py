@@ -1,7 +1,7 @@
 """Classifies pods: whether they need a node, may be evicted, and what moving them costs."""
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -265,7 +265,41 @@ def budgets_refusing_eviction(cluster: ClusterState, pod: Pod) -> list[PodDisrup
     budgets = budgets_of(cluster, pod)
     if len(budgets) > 1:
         return budgets
-    return [budget for budget in budgets if not budget.disruptions_allowed and not _exempts_unready(budget, pod)]
+    return [budget for budget in budgets if not can_spare(budget, [pod])]
+
+
+def can_spare(budget: PodDisruptionBudget, pods: Collection[Pod]) -> bool:
+    """Return whether the budget lets all of these pods of its own be down at once, beside those that are down already.
+
+    Every rule about a budget's room asks this. A pod that is listed twice counts once.
+    """
+    if not budget.disruptions_allowed:
+        return all(_exempts_unready(budget, pod) for pod in pods)
+    return len({pod.key for pod in pods if pod.ready}) <= budget.disruptions_allowed
+
+
+def guarded_pods(cluster: ClusterState, pods: Iterable[Pod]) -> dict[str, list[Pod]]:
+    """Return those of the pods that a budget counts as healthy, by the budget's key."""
+    guarded = dict[str, list[Pod]]()
+    for pod in pods:
+        for budget in budgets_of(cluster, pod) if pod.ready and is_active(pod) else ():
+            guarded.setdefault(budget.key, []).append(pod)
+    return guarded
+
+
+def overspent_budget(
+    cluster: ClusterState, pods: Iterable[Pod], others: Mapping[str, list[Pod]] | None = None
+) -> tuple[PodDisruptionBudget, list[Pod]] | None:
+    """Return a budget of the pods that cannot spare them all at once, with the pods that it would lose; or None.
+
+    ``others`` are the ``guarded_pods`` that go at the same time.
+    """
+    for key, own in guarded_pods(cluster, pods).items():
+        budget = next(one for one in budgets_of(cluster, own[0]) if one.key == key)
+        lost = [*own, *(others or {}).get(key, ())]
+        if not can_spare(budget, lost):
+            return budget, lost
+    return None
 
 
 def budgets_ahead_of_pods(cluster: ClusterState) -> set[str]:

@@ -96,6 +96,7 @@ def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() 
     ]
     assert going(plan_for(2)) == {"workers-1": "Closed"}
     assert going(plan_for(1, termination_grace_seconds=600)) == {"workers-1": "Closed"}
+    assert going(plan_for(1, termination_grace_seconds=48 * 3600)) == {}
     assert going(plan_for(1, msgspec.structs.replace(ANY, meta=meta("open")))) == {"workers-1": "Closed"}
 
 
@@ -127,3 +128,19 @@ def test_a_budget_that_a_starting_replica_will_open_is_no_warning() -> None:
     both = own(1, small("a", owner_uid="web"), starting)
     plan = decide(world(both, pdbs=(guard(),), pools=closed(Closed("0 0 * * *", 86400))))
     assert (going(plan), [one for one in plan.notices if one.reason.code == "NodeKept"]) == ({}, [])
+
+
+def test_of_two_nodes_that_share_a_budget_only_one_goes() -> None:
+    nodes = (own(number, running(f"p{number}", cpu="1900m", owner_uid="web")) for number in (1, 2))
+    assert going(decide(world(*nodes, pdbs=(guard(1),), pools=closed()))) == {"workers-1": "Closed"}
+
+
+def test_a_node_whose_replicas_need_room_elsewhere_goes_first_and_alone() -> None:
+    other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
+    both = own(2, *(small(name, owner_uid="web") for name in "ab"))
+    about = {"pdbs": (guard(1),), "pools": (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))}
+    assert going(decide(world(other, both, **about))) == {"workers-2": "Closed"}
+    draining = msgspec.structs.replace(both.claim, meta=msgspec.structs.replace(both.claim.meta, deleted_at=NOW))
+    for minutes, goes in ((14, False), (15, True)):
+        plan = decide(world(other, both._replace(claim=draining), now=NOW + timedelta(minutes=minutes), **about))
+        assert (going(plan).get("workers-1") == "Closed") is goes

@@ -1,0 +1,33 @@
+"""Ordinary nights of a pool that closes end without a hanging drain, and without a message."""
+
+import pytest
+
+from tests.virtual.nights import CLOSES, App, Night, draw, play
+
+ONE_AT_A_TIME = {"maxUnavailable": 1}
+GUARDED, PLAIN = App(2, "800m", ONE_AT_A_TIME), App(2, "800m")
+REGULAR = (10, 12, 13)
+NIGHTS = {
+    "a period that ends after the opening": (Night((GUARDED,), grace="48h"), 1),
+    "a period that ends at night": (Night((GUARDED,), grace="35m"), 0),
+    "a kept node drifts": (Night((App(2, "1500m", ONE_AT_A_TIME),), drifts_at=CLOSES + 15), 1),
+    "guarded pods get the room": (Night((PLAIN, GUARDED), fixed_workers=1, at_once="2"), 0),
+    "a new pod takes the room": (Night((App(3, "600m", ONE_AT_A_TIME),), fixed_workers=1, newcomer="1200m"), 1),
+    "the only EBS controller": (Night(databases=3, controllers=1, grace="15m"), 1),
+    "the EBS controller has room": (Night(databases=2, controllers=1, fixed_workers=1), 0),
+    "no turns": (Night((GUARDED,), hand_over_seconds=0), 1),
+}
+"""Each with the number of nodes that have to stay."""
+
+
+@pytest.mark.parametrize("name", NIGHTS)
+def test_only_the_nodes_stay_whose_drain_could_not_end(name):
+    night, staying = NIGHTS[name]
+    assert play(night) == ([], staying)
+
+
+@pytest.mark.parametrize(
+    "seed", [seed if seed in REGULAR else pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 17)]
+)
+def test_a_random_night_needs_nobody(seed):
+    assert play(draw(seed), seed).faults == []
