@@ -115,6 +115,7 @@ def test_a_drain_does_not_count_on_an_old_node_whose_network_has_failed(works):
 
 
 BGP = {names.CALICO_ADDRESS: "10.0.0.1/24"}
+IPIP = BGP | {names.CALICO_IPIP: "10.244.0.1"}
 VXLAN = BGP | {names.CALICO_VXLAN: "10.244.0.1"}
 
 
@@ -163,6 +164,22 @@ def test_a_node_stays_cordoned_while_calico_waits_for_a_dead_peer(cluster, waits
     assert any(isinstance(action, OpenNode) for action in decide(cluster).actions) != waits
     blocker = initialization_blocker(ClusterState.of(cluster), cluster.claims[0], cluster.nodes[0])
     assert (blocker is not None and f"waits for node {own(3).node.name}" in blocker.message) == waits
+
+
+@pytest.mark.parametrize(
+    ("image", "marks", "waits"),
+    [
+        ("quay.io/calico/node:v3.32.1", IPIP, True),
+        ("quay.io/calico/node:v3.33.0", IPIP, False),
+        ("mirror.example:5000/calico-node:v4.0.0@sha256:0a1b", IPIP, False),
+        pytest.param("quay.io/calico/node:v3.33.0", BGP, True, id="no tunnel"),
+        pytest.param("quay.io/calico/node@sha256:0a1b", IPIP, True, id="no tag"),
+    ],
+)
+def test_only_a_calico_whose_routes_come_from_bgp_is_waited_for(image, marks, waits):
+    cluster = mesh(silent(600, marks), marks=marks, daemonsets=(replace(network()[0], images=(image,)),))
+    assert any(isinstance(action, OpenNode) for action in decide(cluster).actions) != waits
+    assert any(dead_peer_notices(ClusterState.of(cluster))) == waits
 
 
 @pytest.mark.parametrize("ready_for", [10, 240])

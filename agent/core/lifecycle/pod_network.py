@@ -5,8 +5,11 @@ runs, which is later or never.
 
 With Calico's BGP, even that is too early while another node is down. BIRD then writes and announces no route for four
 minutes, although calico-node is ready after 30 seconds (github.com/projectcalico/calico/issues/2211 and 7144).
+From Calico 3.33 on, Felix writes the routes of IP-in-IP instead, and waits for no peer
+(https://github.com/projectcalico/calico/pull/13470).
 """
 
+import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
@@ -33,6 +36,8 @@ PLUGINS: Final = {
 """The known pod networks, by the name of the DaemonSet in their official manifests."""
 _WITHOUT_PROBE: Final = frozenset({"canal", "kube-flannel-ds"})
 """Flannel's container counts as ready between its crashes. Only the condition that it sets on its node is evidence."""
+_FELIX_ROUTES_IPIP_FROM: Final = (3, 33)
+_CALICO_VERSION: Final = re.compile(r"calico[^:@]*:v(\d{1,9})\.(\d{1,9})\.")
 _WAIT_FOR_PEERS: Final = timedelta(minutes=4)
 """How long BIRD waits at its start for a peer that does not answer."""
 _READY_WITHOUT_PEER: Final = timedelta(seconds=25)
@@ -82,7 +87,7 @@ def nodes_with_broken_network(cluster: ClusterState) -> frozenset[str]:
 def routes_due_at(cluster: ClusterState, node: Node) -> datetime | None:
     """Return until when a new node has no routes because Calico waits for a node that is down, or None."""
     now = cluster.snapshot.now
-    if not (_uses_bgp(node) and is_new(node, now)) or not (dead := cluster.once(_dead_peers)):
+    if not (_uses_bgp(cluster, node) and is_new(node, now)) or not (dead := cluster.once(_dead_peers)):
         return None
     claim = cluster.claim_of(node.name)
     if claim is not None and claim.is_trial:
@@ -121,7 +126,7 @@ def dead_peer_notices(cluster: ClusterState) -> Iterator[Notice]:
 def _dead_peers(cluster: ClusterState) -> list[tuple[datetime, Node]]:
     """Return the nodes of Calico's mesh that are down, each with the earliest time of its failure, oldest first."""
     dead = list[tuple[datetime, Node]]()
-    for node in filter(_uses_bgp, cluster.snapshot.nodes):
+    for node in (node for node in cluster.snapshot.nodes if _uses_bgp(cluster, node)):
         claim = cluster.claim_of(node.name)
         times = [claim.changed_at("InstanceTerminating")] if claim and claim.is_true("InstanceTerminating") else []
         if node.ready == "Unknown" and node.ready_since is not None:
@@ -134,8 +139,19 @@ def _dead_peers(cluster: ClusterState) -> list[tuple[datetime, Node]]:
     return sorted(dead, key=lambda entry: (entry[0], entry[1].name))
 
 
-def _uses_bgp(node: Node) -> bool:
-    return names.CALICO_ADDRESS in node.meta.annotations and names.CALICO_VXLAN not in node.meta.annotations
+def _uses_bgp(cluster: ClusterState, node: Node) -> bool:
+    """Return whether the node gets its routes to the pods of other nodes from Calico's BGP."""
+    marks = node.meta.annotations
+    if names.CALICO_ADDRESS not in marks or names.CALICO_VXLAN in marks:
+        return False
+    return names.CALICO_IPIP not in marks or cluster.once(_calico_version) < _FELIX_ROUTES_IPIP_FROM
+
+
+def _calico_version(cluster: ClusterState) -> tuple[int, int]:
+    """Return the version in the tags of calico-node's images. One that is not known counts as old."""
+    images = (image for one in cluster.snapshot.daemonsets if one.meta.name == "calico-node" for image in one.images)
+    tags = filter(None, map(_CALICO_VERSION.search, images))
+    return min(((int(tag[1]), int(tag[2])) for tag in tags), default=(0, 0))
 
 
 def _networks(cluster: ClusterState) -> list[_Network]:
