@@ -8,6 +8,7 @@ import argparse
 import math
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -26,9 +27,15 @@ from tests.virtual.ordinary.weeks import DAEMONS, DAY, STORIES, daily_bills, wee
 MOST_DOLLARS = {"shop": (90, 99), "ci": (55, 55)}
 """The bounds of the first week's bill and of a later week's, with a new installation's settings."""
 MOST_GROWTH_PERCENT = 10
-CHARTS = {"charts": {}, "charts-without-metrics": {"has_metrics": False}, "charts-by-requests": {"by_requests": True}}
+CHARTS = {
+    "charts": {},
+    "charts-beside-a-worker": {"is_mixed": True},
+    "charts-without-metrics": {"has_metrics": False},
+    "charts-by-requests": {"by_requests": True},
+}
 """The stories in which pods use memory. Each is played for one week, with three seeds."""
-MOST_EVICTIONS = 2
+MOST_EVICTIONS = 3
+"""The bound of one workload's evictions for memory in a week."""
 
 
 class Recording(Recorder):
@@ -106,6 +113,7 @@ def play(story: str, count: int, seed: int, *, hand_over: bool) -> list[Row]:
             *stopwatch.rows(story),
             Row(f"{story}: outages, lost Jobs and errors", (harm,), "in all", 0, digits=0),
             Row(f"{story}: evictions", (len(evictions) / count,), "a week", digits=0),
+            Row(f"{story}: a Service's replicas on one node", (cluster.hours_on_one_node(),), "hours", digits=1),
             Row(f"{story}: messages", (len(cluster.chat.lines),), "in all", digits=0),
             Row(f"{story}: error of the replay", (100 * error,), "%", digits=1),
         ]
@@ -118,10 +126,15 @@ def play_charts(story: str, seed: int) -> list[Row]:
         cluster.run(7 * DAY - cluster.now)
         _print_messages(name, cluster)
         most = None if story == "charts-by-requests" else MOST_EVICTIONS
+        evictions = Counter(one.app for one in played.kubelets.evictions)
+        # The story with one fixed worker and a later chart may need two evictions to learn that chart's size.
+        most_in_all = None if story in {"charts-by-requests", "charts-beside-a-worker"} else 2
         return [
             Row(f"{name}: the bill", (played.bill(),), "$"),
             Row(f"{name}: on fixed machines", (played.fixed_bill(),), "$"),
-            Row(f"{name}: evictions for memory", (len(played.kubelets.evictions),), "a week", most, digits=0),
+            Row(f"{name}: evictions for memory", (evictions.total(),), "a week", most_in_all, digits=0),
+            Row(f"{name}: the most of one workload", (max(evictions.values(), default=0),), "a week", most, digits=0),
+            Row(f"{name}: a Service's replicas on one node", (cluster.hours_on_one_node(),), "hours", digits=1),
             Row(f"{name}: messages", (len(cluster.chat.lines),), "in all", digits=0),
             Row(f"{name}: errors and workers left", (len(cluster.failures() + played.workers()),), "in all", 0, 0),
         ]

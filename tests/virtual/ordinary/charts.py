@@ -13,7 +13,7 @@ from agent.groups.memory_floor import memory_floor
 from agent.model import names
 from tests.virtual import cloud
 from tests.virtual.histories.controllers import label
-from tests.virtual.kubernetes import NODES, POOLS, Json
+from tests.virtual.kubernetes import NODES, POOLS, Json, time_of
 from tests.virtual.ordinary.kubelets import Kubelets
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, Site, site
 from tests.virtual.ordinary.weeks import DAY, PLATFORM, Calendar, shop, with_imported_pool
@@ -24,6 +24,7 @@ WORKER, WORKER_MIB, WORKERS = "t3.large", 8192, 8
 AVERAGE_MIB = {
     "daemons": 300,
     "prometheus": 1290,
+    "search": 1300,
     "argo-controller": 600,
     "grafana": 340,
     "loki": 280,
@@ -39,12 +40,16 @@ ADD_ONS = (
     App("argo-controller", kind="StatefulSet", service=None),
     App("loki", kind="StatefulSet", storage="ebs"),
 )
+LATER = App("search", kind="StatefulSet", storage="ebs", start_seconds=40)
+"""A chart that is installed on the third day, on nodes that were bought without it."""
 
 
 class Charts:
     """The cluster, what its pods use, and its team's move to Joinery on the first morning."""
 
-    def __init__(self, cluster: Site, days: int, seed: int, *, has_metrics: bool, has_floor: bool) -> None:
+    def __init__(
+        self, cluster: Site, days: int, seed: int, *, has_metrics: bool, has_floor: bool, is_mixed: bool
+    ) -> None:
         self.cluster, self._seed, self._has_metrics, self._has_floor = cluster, seed, has_metrics, has_floor
         self._averages = dict[str, float]()
         self.kubelets = Kubelets(cluster, self._mib_of, metrics_status=200 if has_metrics else 404)
@@ -52,14 +57,19 @@ class Charts:
         cluster.cluster.remove(f"/{POOLS}/{POOL}")
         self._ends = {cluster.add_fixed_worker(WORKER): math.inf for _ in range(WORKERS)}
         """When each fixed worker was terminated."""
+        self._staying = list(self._ends)[:is_mixed]
         calendar = Calendar(cluster, days, seed)
         shop(calendar, platform=ADD_ONS)
         calendar.add(0, 10.5, self._import_pool)
         calendar.add(0, 11, self._replace_workers)
+        if is_mixed:
+            calendar.add(2, 15, cluster.install, LATER)
 
     def _mib_of(self, pod: Json) -> float:
         """Return the application's average, with a swing of a tenth over the day."""
         name = label(pod, "app")
+        if name == LATER.name and self.cluster.now - time_of(pod["status"]["startTime"]) < 3 * MINUTE:
+            return 300  # it loads its data first
         if name not in self._averages:
             self._averages[name] = self._average(name)
         return self._averages[name] * (1 + 0.1 * math.sin(math.tau * (self.cluster.now - 2 * HOUR) / DAY))
@@ -82,7 +92,7 @@ class Charts:
         self.cluster.cluster.put(f"/{POOLS}/{POOL}", pool)
 
     def _replace_workers(self) -> None:
-        for worker in self._ends:
+        for worker in self.workers():
             self.cluster.cluster.change(f"/{NODES}/{worker}", {"metadata": {"labels": {names.REPLACE: ""}}})
         self._terminate_drained_workers()
 
@@ -95,8 +105,8 @@ class Charts:
             self.cluster.world.fibers.after(10 * MINUTE, self._terminate_drained_workers)
 
     def workers(self) -> list[str]:
-        """Return the fixed workers that are left."""
-        return [worker for worker, end in self._ends.items() if end > self.cluster.now]
+        """Return the fixed workers that are still to be replaced."""
+        return [worker for worker, end in self._ends.items() if end > self.cluster.now and worker not in self._staying]
 
     def bill(self) -> float:
         """Return the dollars of Joinery's nodes and of the fixed workers so far."""
@@ -112,8 +122,14 @@ class Charts:
 
 
 @contextmanager
-def charts(days: int, seed: int = 1, *, has_metrics: bool = True, by_requests: bool = False) -> Iterator[Charts]:
-    """Yield the cluster before its first day. ``by_requests`` turns countUsedMemory off, and drops the floor."""
+def charts(
+    days: int, seed: int = 1, *, has_metrics: bool = True, by_requests: bool = False, is_mixed: bool = False
+) -> Iterator[Charts]:
+    """Yield the cluster before its first day.
+
+    ``by_requests`` turns countUsedMemory off, and drops the floor. With ``is_mixed``, one fixed worker stays, and a
+    chart is installed later.
+    """
     with site("t3", seed=seed, handOver=True, countUsedMemory=not by_requests) as cluster:
         with_imported_pool(cluster)
-        yield Charts(cluster, days, seed, has_metrics=has_metrics, has_floor=not by_requests)
+        yield Charts(cluster, days, seed, has_metrics=has_metrics, has_floor=not by_requests, is_mixed=is_mixed)

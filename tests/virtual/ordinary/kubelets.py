@@ -1,14 +1,16 @@
-"""The memory that pods use, the kubelet's evictions when a node has too little, and the metrics API.
+"""The memory that pods use, the evictions and kills when a node has too little, and the metrics API.
 
-https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/ describes the evictions. The model is
-kinder than a real node, where the kernel may kill a process first, or the machine may hang.
+https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/ describes the evictions, and whom the
+kernel kills if it is faster. The model is kinder than a real node, which may also hang.
 """
 
+from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
 
+from agent.model import names
 from agent.model.ec2 import InstanceType
 from tests.virtual.histories.controllers import is_deleted, label, name_of
 from tests.virtual.kubernetes import GONE, NODES, PODS, Json, path_of, stamp
@@ -23,6 +25,11 @@ PRESSURE = {"key": "node.kubernetes.io/memory-pressure", "effect": "NoSchedule"}
 PRESSURE_SECONDS = 5 * MINUTE
 SCORED_CPU_MILLI, SCORED_BYTES = 100, 200 * MIB
 """What kube-scheduler's score assumes of a pod without requests."""
+NO_ZONE_SCORE = 2.7
+"""What a worker gains by lacking a zone label, as kubeadm's do. kube-scheduler's default spreading gives it 100 points
+against 33, with a weight of two. On real nodes, such a worker got eight of eight pods beside an empty node."""
+GROWS_IN_SECONDS = 20
+"""How long a restarted container takes to use its memory again."""
 
 
 class Eviction(NamedTuple):
@@ -41,7 +48,15 @@ class Kubelets:
         """Whether the daemon has the right. The API server refuses it first, even without metrics-server."""
         self.is_scraped: Callable[[str], bool] = lambda _: True
         """Tells whether metrics-server can read the named node. It leaves out the pods of the others."""
+        self.is_sudden: Callable[[Json], bool] = lambda _: False
+        """Tells whether a pod grows faster than its kubelet and metrics-server look. The kernel then kills."""
+        self.look_seconds = 5 * MINUTE
         self.evictions = list[Eviction]()
+        self.kills = list[Eviction]()
+        self._restarts = Counter[str]()
+        self._backing_off = set[str]()
+        self._fitted_mib = dict[str, float]()
+        """By UID: what a pod used when its node last had room for all."""
         self._site, self._cluster, self._fibers = site, site.cluster, site.world.fibers
         self._running = set[str]()
         self._pressed_until = dict[str, float]()
@@ -72,17 +87,22 @@ class Kubelets:
     def _look_at_all(self) -> None:
         for node in self._cluster.items(NODES):
             self._look_at(name_of(node))
-        self._fibers.after(5 * MINUTE, self._look_at_all)
+        self._fibers.after(self.look_seconds, self._look_at_all)
 
     def _look_at(self, node: str) -> None:
         """Evict the pods that are furthest above their request, until the others fit. DaemonSets' pods are critical."""
         if self._cluster.get(f"/{NODES}/{node}") is None:
             return
-        pods = list(filter(_is_running, self._site.controllers.pods_on(node)))
+        pods = list(filter(self._uses_memory, self._site.controllers.pods_on(node)))
         lacking = sum(map(self.mib_of, pods)) - self.room_mib(node)
         if lacking <= 0:
+            self._fitted_mib |= {_uid(pod): self.mib_of(pod) for pod in pods if self.is_sudden(pod)}
             return
-        evictable = (pod for pod in pods if _owner_kind(pod) != "DaemonSet")
+        evictable = [pod for pod in pods if _owner_kind(pod) != "DaemonSet"]
+        if any(map(self.is_sudden, evictable)):
+            self._kill(max(evictable, key=lambda pod: self._oom_score(pod, node)), node)
+            self._look_at(node)
+            return
         for pod in sorted(evictable, key=lambda pod: requests_of(pod).memory_bytes / MIB - self.mib_of(pod)):
             if lacking > 0:
                 lacking -= self.mib_of(pod)
@@ -107,6 +127,43 @@ class Kubelets:
         else:  # the models of controllers go by this label, and would still count the pod
             self._cluster.change(path_of(PODS, pod), {"metadata": {"labels": {"app": "evicted"}}})
 
+    def _uses_memory(self, pod: Json) -> bool:
+        return _is_running(pod) and _uid(pod) not in self._backing_off
+
+    def _oom_score(self, pod: Json, node: str) -> float:
+        """Return the pod's share of the node, less the share that it requests. The kernel kills the highest."""
+        return (self.mib_of(pod) - requests_of(pod).memory_bytes / MIB) / self.room_mib(node)
+
+    def _kill(self, pod: Json, node: str) -> None:
+        """Kill the pod's container. It restarts in place after a growing back-off, and the node reports no pressure."""
+        uid = _uid(pod)
+        self.kills.append(Eviction(self._fibers.now, label(pod, "app"), node))
+        self._backing_off.add(uid)
+        ended = {"terminated": {"exitCode": 137, "reason": "OOMKilled", "finishedAt": stamp(self._cluster.now())}}
+
+        def report(state: Json, *, is_ready: bool) -> None:
+            if uid in self._running and not is_deleted(self._cluster.get(path_of(PODS, pod))):
+                container = {"name": "main", "restartCount": self._restarts[uid], "state": state, "lastState": ended}
+                ready = condition("Ready", str(is_ready)) | {"lastTransitionTime": stamp(self._cluster.now())}
+                status = {"containerStatuses": [container], "conditions": [condition("PodScheduled", "True"), ready]}
+                self._cluster.change(path_of(PODS, pod), {"status": status})
+
+        def restart() -> None:
+            self._restarts[uid] += 1
+            report({"running": {"startedAt": stamp(self._cluster.now())}}, is_ready=True)
+            self._fibers.after(GROWS_IN_SECONDS, grown)
+
+        def grown() -> None:
+            self._backing_off.discard(uid)
+            self._look_at(node)
+
+        report({"waiting": {"reason": "CrashLoopBackOff"}}, is_ready=False)
+        self._fibers.after(min(10 * 2 ** self._restarts[uid], 5 * MINUTE), restart)
+
+    def _reading_mib(self, pod: Json) -> float:
+        """Return what metrics-server says of the pod. It never sees the use at which the kernel kills."""
+        return self._fitted_mib.get(_uid(pod), 0) if self.is_sudden(pod) else self.mib_of(pod)
+
     def _update_taint(self, name: str) -> None:
         if (node := self._cluster.get(f"/{NODES}/{name}")) is not None:
             taints = [taint for taint in node["spec"].get("taints") or () if taint != PRESSURE]
@@ -119,7 +176,9 @@ class Kubelets:
         requests = [requests_of(one) for one in (pod, *self._site.controllers.pods_on(name_of(node)))]
         cpu = SCORED_CPU_MILLI * sum(one.pods for one in requests if not one.cpu_milli)
         memory = SCORED_BYTES * sum(one.pods for one in requests if not one.memory_bytes)
-        return self._plugins(node, pod) - cpu / size.cpu_milli - memory / size.memory_bytes
+        is_spread = _owner_kind(pod) in {"ReplicaSet", "StatefulSet"}
+        no_zone = NO_ZONE_SCORE * (is_spread and label(node, names.NODEPOOL) is None)
+        return self._plugins(node, pod) - cpu / size.cpu_milli - memory / size.memory_bytes + no_zone
 
     def _answer(self, method: str, url: str, body: bytes | None, bearer: str = "") -> tuple[int, bytes]:
         if not url.startswith(METRICS_API):
@@ -134,12 +193,16 @@ class Kubelets:
         items = [
             {
                 "metadata": {"namespace": "default", "name": name_of(pod)},
-                "containers": [{"name": "main", "usage": {"memory": f"{round(self.mib_of(pod) * 1024)}Ki"}}],
+                "containers": [{"name": "main", "usage": {"memory": f"{round(self._reading_mib(pod) * 1024)}Ki"}}],
             }
-            for pod in filter(_is_running, self._cluster.objects[PODS].values())
+            for pod in filter(self._uses_memory, self._cluster.objects[PODS].values())
             if self.is_scraped(pod["spec"]["nodeName"])
         ]
         return 200, msgspec.json.encode({"metadata": {}, "items": items})
+
+
+def _uid(pod: Json) -> str:
+    return pod["metadata"]["uid"]
 
 
 def _is_running(pod: Json) -> bool:

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 
 from agent.aws.shipped import shipped_catalog
 from agent.model import names
@@ -225,6 +226,14 @@ class Site:
         """Return on how few nodes the application has served since then. Zero is an outage."""
         before = [count for at, count in self._serving[name] if at <= since][-1:]
         return min([*before, *(count for at, count in self._serving[name] if at > since)], default=0)
+
+    def hours_on_one_node(self) -> float:
+        """Return the hours in which a Service's several replicas have all served on one node, summed over Services."""
+        seconds = 0.0
+        for name in (name for name, app in self.apps.items() if app.replicas > 1 and app.service is not None):
+            changes = [*self._serving[name], (self.now, 0)]
+            seconds += sum(end - at for (at, count), (end, _) in pairwise(changes) if count == 1)
+        return seconds / HOUR
 
     def outages(self, since: float) -> Counter[str]:
         """Return how often each application with a Service has stopped serving since then."""
