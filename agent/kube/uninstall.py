@@ -44,7 +44,7 @@ def uninstall(api: KubeApi, *, delete_crds: Sequence[str] = (), force: bool = Fa
     replaced = [node["metadata"]["name"] for node in items(api, paths.nodes()) if _is_replaced(node)]
     if not force:
         _refuse_in_use(api, claims, replaced)
-    lines = _uncordon_nodes(api, claims) + _remove_finalizers(api, ours, claims)
+    lines = _uncordon_nodes(api, claims) + _lift_memory_taints(api) + _remove_finalizers(api, ours, claims)
     for kind in reversed(KINDS):
         if kind is not CRD:
             lines += _delete_our_objects(api, kind)
@@ -115,6 +115,18 @@ def _uncordon_nodes(api: KubeApi, claims: Sequence[Manifest]) -> list[str]:
         with suppress(NotFound):
             api.merge_patch(paths.nodes(name), {"metadata": metadata, "spec": spec})
             lines.append(f"node/{name} uncordoned")
+    return lines
+
+
+def _lift_memory_taints(api: KubeApi) -> list[str]:
+    """Take the taint of full nodes off every node, also off fixed ones. Returns a line for each."""
+    lines = []
+    for node in items(api, paths.nodes()):
+        taints = (node.get("spec") or {}).get("taints") or []
+        if (kept := [taint for taint in taints if taint["key"] != names.MEMORY_TAINT]) != taints:
+            with suppress(NotFound):
+                api.merge_patch(paths.nodes(node["metadata"]["name"]), {"spec": {"taints": kept}})
+                lines.append(f"node/{node['metadata']['name']} untainted")
     return lines
 
 

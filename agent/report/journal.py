@@ -32,6 +32,7 @@ LOGGED_AT_INFO = (
     a.DisruptNode,
     a.UndisruptNode,
     a.SetFinishing,
+    a.SetMemoryFull,
     a.CordonNode,
     a.HandOverPod,
     a.ReturnPod,

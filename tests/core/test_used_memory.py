@@ -27,7 +27,7 @@ from tests.core.rules_disruption_helpers import ANY, OLD, READY, going, own, run
 TODAY, DAY = NOW.date(), timedelta(days=1)
 DRIFTED = {"conditions": conditions(*READY, "Drifted", at=OLD)}
 ONLY_MEDIUM = replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.medium",)),))
-EVICTED = "The node was low on resource: memory. Container main was using {}Ki, request is 0, has larger consumption"
+EVICTED = "The node was low on resource: memory. Container main was using {}Ki, request is {}, has larger consumption"
 
 
 def replica(name, memory="0", **fields):
@@ -105,7 +105,7 @@ def test_one_leaking_replica_counts_only_for_itself(replicas):
 
 
 def test_one_evicted_replica_of_three_does_not_speak_for_the_others():
-    gone = replica("web-v1-9", node="gone", eviction=EVICTED.format(5000 << 10), ready_since=NOW)
+    gone = replica("web-v1-9", node="gone", eviction=EVICTED.format(5000 << 10, 0), ready_since=NOW)
     cluster = world(own(1, *(replica(f"web-v1-{number}") for number in range(3))), evicted_pods=(gone,))
     assert set(counted(cluster).values()) == {0}
 
@@ -120,7 +120,7 @@ def test_one_killed_replica_does_not_speak_for_the_others(replicas):
 
 @pytest.mark.parametrize(("seconds_older", "mib"), [(3600, 256), (-5, 6272)], ids=["another replica", "its successor"])
 def test_an_evicted_pod_speaks_for_its_successor_but_not_for_another_replica(seconds_older, mib):
-    gone = replica("web-v1-9", node="gone", eviction=EVICTED.format(5000 << 10), ready_since=NOW)
+    gone = replica("web-v1-9", node="gone", eviction=EVICTED.format(5000 << 10, 0), ready_since=NOW)
     about = meta("web-v1-0", namespace="default", created_at=NOW - timedelta(seconds=seconds_older))
     cluster = world(own(1, replica("web-v1-0", meta=about)), evicted_pods=(gone,), used_memory=using(web_v1_0=200))
     assert counted(replace(cluster, now=NOW + timedelta(minutes=1))) == {"web-v1-0": mib}
@@ -191,7 +191,7 @@ def test_a_new_limit_or_a_request_that_covers_the_peak_applies_at_once():
 
 
 def test_a_pod_that_has_outgrown_its_node_gets_a_larger_one():
-    gone = replica("db-v1-0", node="gone", eviction=EVICTED.format(3500 << 10), ready_since=NOW)
+    gone = replica("db-v1-0", node="gone", eviction=EVICTED.format(3500 << 10, 0), ready_since=NOW)
     assert bought(decide(world(pods=[waiting("db-v1-1")], evicted_pods=(gone,)))) == ["t3.large"]
 
 
@@ -288,7 +288,7 @@ def killed(limit=None):
 
 
 def test_the_first_eviction_is_trouble_for_an_hour():
-    gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10), ready_since=NOW)
+    gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10, "128Mi"), ready_since=NOW)
     (message,) = troubles(world(evicted_pods=(gone,)))
     assert "Deployment default/web used 1280Mi and requests 128Mi, so set its memory request to 1600Mi" in message
     assert not troubles(world(evicted_pods=(gone,), now=NOW + timedelta(hours=1)))
@@ -296,7 +296,7 @@ def test_the_first_eviction_is_trouble_for_an_hour():
 
 @pytest.mark.parametrize(("request_now", "is_trouble"), [("128Mi", True), ("1Gi", True), ("1600Mi", False)])
 def test_the_trouble_ends_when_the_request_covers_what_was_used(request_now, is_trouble):
-    gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10), ready_since=NOW)
+    gone = replica("web-v1-0", "128Mi", node="worker", eviction=EVICTED.format(1280 << 10, "128Mi"), ready_since=NOW)
     cluster = world(evicted_pods=(gone,), pods=[waiting("web-v2-0", request_now)])
     assert bool(troubles(cluster)) is is_trouble
 
@@ -316,7 +316,7 @@ def test_a_kill_is_trouble_unless_the_container_has_only_hit_its_limit(limit, ta
 
 
 def test_the_advised_request_stays_within_the_limit():
-    gone = replace(killed("1Gi"), node_name="worker", eviction=EVICTED.format(900 << 10), ready_since=NOW)
+    gone = replace(killed("1Gi"), node_name="worker", eviction=EVICTED.format(900 << 10, "128Mi"), ready_since=NOW)
     assert "set its memory request to 1024Mi" in troubles(world(evicted_pods=(gone,)))[0]
 
 

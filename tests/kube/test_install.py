@@ -376,6 +376,16 @@ def test_force_lifts_the_cordons_of_joinery_and_no_others(server: InstallServer,
     assert [node["spec"].get("unschedulable") for node in nodes] == [None, None, True]
 
 
+def test_no_fixed_worker_keeps_the_taint_of_full_nodes(server: InstallServer, api: KubeApi) -> None:
+    install(api, all_objects())
+    own = {"key": "domain", "effect": "NoSchedule"}
+    taints = [own, {"key": "joinery.sh/memory-full", "effect": "PreferNoSchedule"}]
+    server.store("/api/v1/nodes/worker", {"metadata": {"name": "worker"}, "spec": {"taints": taints}})
+
+    assert uninstall(api)[0] == "node/worker untainted"
+    assert server.objects["/api/v1/nodes/worker"]["spec"]["taints"] == [own]
+
+
 def test_claims_of_karpenter_itself_are_not_touched(server: InstallServer, api: KubeApi) -> None:
     server.store(f"{CRDS}/nodeclaims.karpenter.sh", crd())
     path = claim(server)

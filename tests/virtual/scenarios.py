@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from agent.kube.approvals import PEAK_MEMORY
 from agent.model import names
 from tests.virtual.baking import ON, rebaked
 from tests.virtual.drift_helpers import as_before_the_upgrade
@@ -233,6 +234,18 @@ def finished(world: World) -> None:
     world.run(900)
 
 
+def overfilled(world: World) -> None:
+    """A pod without requests uses most of its node, which gets the soft taint."""
+    node = _with_a_pod(world)
+    assert node is not None
+    world.land.deploy("chart", 1, cpu="0", memory="0")
+    peaks = {"Deployment default/chart": [[world.cluster.now().date().isoformat(), 1600, 2016]]}
+    data = {"data": {PEAK_MEMORY: msgspec.json.encode(peaks).decode()}}
+    world.cluster.put(f"/api/v1/namespaces/{names.NAMESPACE}/configmaps/joinery-approvals", {"metadata": {}} | data)
+    world.run(150)
+    assert any(taint["key"] == names.MEMORY_TAINT for node in world.cluster.items(NODES) for taint in _taints(node))
+
+
 def taken_back(world: World) -> None:
     """EC2 takes a spot instance back two minutes after its notice."""
     types = {"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}
@@ -292,6 +305,7 @@ SCENARIOS: dict[str, Scenario] = {
     "unguarded": Scenario(unguarded),
     "replaced": Scenario(replaced),
     "finished": Scenario(finished),
+    "overfilled": Scenario(overfilled),
     "taken_back": Scenario(taken_back, {"interruptionQueue": "notices"}),
     "crashed": Scenario(crashed),
     "handed_over": Scenario(handed_over, HANDING_OVER),

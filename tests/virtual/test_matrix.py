@@ -39,6 +39,7 @@ CASES = {
     ),
     "at_quota": "return_pod",
     "finished": "taint_finishing",
+    "overfilled": "set_memory_full",
     "protected": "protect_pool write_holds",
     "rewritten": "delete_template",
     "rebaked": (

@@ -2,8 +2,12 @@
 
 from contextlib import contextmanager
 
+import pytest
+
+from agent.model import names
 from tests.virtual import history as h
-from tests.virtual.histories.controllers import label
+from tests.virtual.histories.controllers import label, name_of
+from tests.virtual.kubernetes import NODES, PODS, path_of, time_of
 from tests.virtual.ordinary.charts import charts
 from tests.virtual.ordinary.kubelets import Kubelets
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
@@ -95,3 +99,129 @@ def test_pods_that_the_scheduler_packs_by_their_requests_buy_no_nodes_in_a_loop(
         bought, since = launches(cluster), cluster.now
         cluster.run(3 * HOUR)
         assert (launches(cluster), cluster.evictions(since), len(cluster.nodes_of("web"))) == (bought, [], 9)
+
+
+def tainted(cluster):
+    nodes = cluster.cluster.items(NODES)
+    return {name_of(n) for n in nodes if any(t["key"] == names.MEMORY_TAINT for t in n["spec"].get("taints") or ())}
+
+
+def age(cluster, pod):
+    return cluster.now - time_of(pod["status"]["startTime"])
+
+
+def watch_closely(cluster, kubelets):
+    """Let the daemon and the kubelets look as often as real ones."""
+    world = cluster.world
+    world.cycle_seconds, world.stretch_seconds, world.idle_seconds, world.chore_seconds = 3.0, 10.0, MINUTE, MINUTE
+    kubelets.look_seconds = MINUTE
+
+
+def test_pods_pass_a_fixed_worker_whose_requests_hide_that_it_is_full():
+    use = {"prometheus": 2900} | {f"chart{n}": 600 for n in range(4)}
+    with measured(use) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        staying = cluster.add_fixed_worker("t3.medium")
+        cluster.install(PROMETHEUS)
+        cluster.run(10 * MINUTE)
+        assert tainted(cluster) == {staying}
+        going = cluster.add_fixed_worker("t3.large")
+        cluster.install(*(App(f"chart{n}") for n in range(4)))
+        cluster.run(10 * MINUTE)
+        cluster.cluster.change(f"/{NODES}/{going}", {"metadata": {"labels": {names.REPLACE: ""}}})
+        cluster.run(20 * MINUTE)
+        assert not cluster.upgrade(30 * MINUTE)
+        assert {node for n in range(4) for node in cluster.nodes_of(f"chart{n}")} <= cluster.nodes().keys()
+        assert (kubelets.evictions, cluster.nodes_of("prometheus")) == ([], [staying])
+
+
+def test_a_drain_does_not_go_whole_to_the_one_small_node_without_the_taint():
+    use = {"prometheus": 4200} | {f"chart{n}": 300 for n in range(12)}
+    with measured(use) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        large = cluster.add_fixed_worker("t3.large")
+        cluster.install(PROMETHEUS)
+        cluster.run(10 * MINUTE)
+        going = cluster.add_fixed_worker("t3.large")
+        cluster.install(*(App(f"chart{n}") for n in range(12)))
+        cluster.run(10 * MINUTE)
+        small = cluster.add_fixed_worker("t3.medium")
+        cluster.cluster.change(f"/{NODES}/{going}", {"metadata": {"labels": {names.REPLACE: ""}}})
+        cluster.run(20 * MINUTE)
+        assert {node for n in range(12) for node in cluster.nodes_of(f"chart{n}")} == {large, small}
+        assert (kubelets.evictions, launches(cluster)) == ([], 0)
+
+
+@pytest.mark.parametrize("is_sudden", [False, True], ids=["evicted", "killed"])
+@pytest.mark.parametrize("workers", [0, 1], ids=["own nodes", "fixed worker"])
+def test_a_chart_that_is_installed_on_full_nodes_gets_one_new_node(workers, is_sudden):
+    with measured({}, sizes=("medium", "large")) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        use = {"web": lambda _: 2200, "prometheus": lambda pod: 1300 if age(cluster, pod) >= 3 * MINUTE else 300}
+        kubelets.mib_of = lambda pod: use[label(pod, "app")](pod)
+        kubelets.is_sudden = lambda pod: is_sudden and label(pod, "app") == "prometheus"
+        for _ in range(workers):
+            cluster.add_fixed_worker("t3.large")
+        cluster.install(App("web", 3, 500, 2250) if workers else App("web", 4, 1100, 2400))
+        cluster.run(15 * MINUTE)
+        before = launches(cluster)
+        cluster.install(PROMETHEUS)
+        cluster.run(30 * MINUTE)
+        victims = [*kubelets.evictions, *kubelets.kills]
+        assert len(kubelets.evictions) <= 3
+        assert {one.app for one in victims} == {"prometheus"}
+        cluster.run(HOUR)
+        assert (len(kubelets.evictions + kubelets.kills), launches(cluster)) == (len(victims), before + 1)
+        assert cluster.nodes_of("prometheus")
+
+
+@contextmanager
+def outgrowing(**settings):
+    """Yield a cluster whose Prometheus has just grown beyond its node, faster than the kubelet looks."""
+    use = {"prometheus": 1500, "side": 500}
+    with measured(use, **settings) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        kubelets.is_sudden = lambda pod: label(pod, "app") == "prometheus"
+        cluster.install(App("prometheus", 1, 0, 1500, "StatefulSet", storage="ebs"), App("side", 1, 0, 500))
+        cluster.run(15 * MINUTE)
+        assert types(cluster) == ["t3.medium"]
+        use["prometheus"] = 3200
+        yield cluster, kubelets
+
+
+def test_a_container_that_the_kernel_keeps_killing_runs_on_a_larger_node_within_ten_minutes():
+    with outgrowing() as (cluster, kubelets):
+        cluster.run(10 * MINUTE)
+        (node,), kills = cluster.nodes_of("prometheus"), len(kubelets.kills)
+        assert cluster.nodes()[node] == "t3.large"
+        cluster.run(2 * HOUR)
+        assert [one.app for one in kubelets.kills] == kills * ["prometheus"]
+        assert launches(cluster) == 2
+
+
+def test_a_protected_container_is_not_moved_and_gets_no_node():
+    with outgrowing() as (cluster, _):
+        (pod,) = cluster.controllers.pods_of("prometheus")
+        cluster.cluster.change(path_of(PODS, pod), {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
+        cluster.run(30 * MINUTE)
+        assert (launches(cluster), cluster.evictions(0)) == (1, [])
+        said = [one.message for one in cluster.world.processes[-1].status().trouble]
+        assert any("is not moved: an annotation or a PodDisruptionBudget protects it" in one for one in said)
+
+
+def test_a_cap_refuses_the_room_and_is_named():
+    with outgrowing(maxNodes=1) as (cluster, _):
+        cluster.run(30 * MINUTE)
+        assert (launches(cluster), cluster.evictions(0)) == (1, [])
+        said = [one.message for one in cluster.world.processes[-1].status().trouble]
+        assert any("no node can be bought for pod default/prometheus-0: " in one for one in said)
+
+
+def test_a_daemon_that_dies_after_the_purchase_still_moves_the_pod_there():
+    with outgrowing() as (cluster, _):
+        while launches(cluster) < 2:
+            cluster.run(10)
+        cluster.world.processes[-1].kill()
+        cluster.run(20 * MINUTE)
+        (node,) = cluster.nodes_of("prometheus")
+        assert (cluster.nodes()[node], launches(cluster)) == ("t3.large", 2)

@@ -14,6 +14,7 @@ from agent.core.disruption.emptiness import Empty, going_empty
 from agent.core.disruption.expiration import Expired, expires_soon
 from agent.core.disruption.holds import TIMING, holds
 from agent.core.disruption.planning import Planning, moving_pods
+from agent.core.lifecycle.crowded_out import pods_to_make_room_for
 from agent.core.lifecycle.load_balancers import is_target, why_last_target
 from agent.core.lifecycle.replicas import savings_wait_until
 from agent.core.scheduling.pods import promised_pods
@@ -50,8 +51,9 @@ def _spare_nodes(planning: Planning) -> set[str]:
     """Return the names of the nodes that keep spare room, and either have no pod or could get an evicted one."""
     moving = moving_pods(planning.cluster)
     are_pods_moving = bool(moving or planning.actions)
+    awaited = {pod.key for pod in pods_to_make_room_for(planning.cluster)}
     spare = (c for c in planning.candidates if c.headroom and moving.isdisjoint(promised_pods(c.claim)))
-    return {c.node.name for c in spare if are_pods_moving or not c.pods}
+    return {c.node.name for c in spare if (are_pods_moving or not c.pods) and awaited.isdisjoint(c.headroom)}
 
 
 def _outdated_nodes(planning: Planning) -> set[str]:

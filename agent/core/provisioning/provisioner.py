@@ -12,6 +12,7 @@ from agent.core.cluster import ClusterState, StateNode
 from agent.core.departures import policy_of
 from agent.core.lifecycle import failed_joins, launch_backoff, unforeseen
 from agent.core.lifecycle.bakes import builders
+from agent.core.lifecycle.crowded_out import pods_to_make_room_for
 from agent.core.lifecycle.node_pools import protection
 from agent.core.lifecycle.observed import corrected_types
 from agent.core.lifecycle.orphans import homeless, untagged_nodes
@@ -40,7 +41,7 @@ from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Node, NodeClaim, Pod, Toleration
 from agent.model.names import ClassName, PodKey, PoolName
 from agent.model.plan import Notice, Placement, Snapshot
-from agent.model.reasons import Reason, Refusal
+from agent.model.reasons import Reason, Refusal, count
 from agent.model.resources import Resources
 
 
@@ -69,10 +70,11 @@ def provision(cluster: ClusterState) -> Provisioned:
 
 
 def _provision(cluster: ClusterState) -> Provisioned:
-    # Who wants room: pending pods, pods of nodes that go, and the placeholders of ProvisioningRequests and headroom.
+    # Who wants room: pending pods, pods that have to move, and the placeholders of ProvisioningRequests and headroom.
     requests = active_requests(cluster)
     booked = (pod for request in requests for pod in request.placeholders)
-    moving = list({pod.key: pod for pod in (*displaced(cluster), *ending_without_successor(cluster))}.values())
+    leaving = (*pods_to_make_room_for(cluster), *displaced(cluster), *ending_without_successor(cluster))
+    moving = list({pod.key: pod for pod in leaving}.values())
     pods = [*pending(cluster.snapshot), *moving, *booked, *headroom(cluster)]
     taint_notices, taint_counts = undeclared_taints(cluster, pods)
     pool_notices = (*taint_notices, *failed_joins.notices(cluster), *unforeseen.notices(cluster))
@@ -100,12 +102,22 @@ def _provision(cluster: ClusterState) -> Provisioned:
     result, gang_backoffs = schedule_gangs(cluster, inputs)
     result = replace(
         result,
-        launches=tuple(as_written(launch, cluster.pool[launch.draft.pool]) for launch in result.launches),
+        launches=tuple(as_written(_explained(cluster, one), cluster.pool[one.draft.pool]) for one in result.launches),
         refusals=(*_with_late_replicas(result.refusals, static_notices), *on_ready.refusals),
         next_at=min(filter(None, (result.next_at, next_change(cluster))), default=None),
     )
     notices = (*static_notices, *pool_notices)
     return Provisioned(_without(pods, left_out), result, notices, taint_counts | gang_backoffs)
+
+
+def _explained(cluster: ClusterState, launch: Launch) -> Launch:
+    """Return the launch with a reason that names its crowded-out pod, if it has one. That pod is not pending."""
+    pod = next((pod for pod in pods_to_make_room_for(cluster) if pod.key in launch.pods), None)
+    if pod is None:
+        return launch
+    others = f", and for {count(len(launch.pods) - 1, 'other pod')}" if len(launch.pods) > 1 else ""
+    sentence = f"room for pod {pod.key}, which has run out of memory again{others}"
+    return replace(launch, reason=replace(launch.reason, message=sentence))
 
 
 def _with_late_replicas(refusals: Iterable[Refusal], notices: Iterable[Notice]) -> Iterator[Refusal]:

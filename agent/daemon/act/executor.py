@@ -50,6 +50,7 @@ CARRIERS: dict[type, Callable[..., None]] = {
     a.UndisruptNode: nodes.undisrupt,
     a.SetFinishing: disrupting.set_finishing,
     a.SetIdle: disrupting.set_idle,
+    a.SetMemoryFull: disrupting.set_memory_full,
     a.CordonNode: disrupting.cordon,
     a.DeleteClaim: nodes.give_up,
     a.BeginTermination: terminating.begin,
@@ -365,6 +366,8 @@ def object_of(action: Action) -> str:
             return f"hand-over/{action.pod.uid}"
         case a.SetTargetGroups():
             return f"nodeclaim/{action.claim.name}/target-groups"
+        case a.SetMemoryFull():
+            return f"node/{action.node.name}/memory"
         case a.TerminateMachine(claim=None):
             return action.instance
         case (
@@ -454,6 +457,8 @@ def event_object(action: Action) -> tuple[str, str]:
             return "", ""
         case a.EvictPod() | a.DeletePod() | a.HandOverPod() | a.ReturnPod():
             return "Node", action.node
+        case a.SetMemoryFull():
+            return "Node", action.node.name
         case (
             a.DeleteNode()
             | a.CordonNode(claim=None)

@@ -1,0 +1,138 @@
+"""Finds the pods that run out of their node's memory again and again, so that room is found or bought for them.
+
+Such a pod is never pending, because its requests fit. It counts as a pod that has to move, from its workload's second
+eviction or kill until a successor has a node with room.
+"""
+
+from collections import defaultdict
+from datetime import datetime, timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from agent.core.cluster import ClusterState
+from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, has_run_out, usable_bytes
+from agent.core.lifecycle.pod_data import Data, data_of
+from agent.core.memory_peaks import pods_by_workload
+from agent.core.scheduling.must_finish import must_finish
+from agent.core.scheduling.node_fit import room_of
+from agent.core.scheduling.pods import is_expendable, is_pending, local_volumes_of, may_be_evicted
+from agent.model import names
+from agent.model.constraints import Requirement
+from agent.model.kubernetes import Node, Pod
+from agent.model.plan import KubeletEviction
+
+CLOCKS_DIFFER: Final = timedelta(seconds=5)
+"""A kubelet dates an eviction, and the API server dates the successor."""
+
+
+def crowded_out(cluster: ClusterState) -> dict[str, tuple[datetime, Pod]]:
+    """Return, by workload, the pod that needs another node, and when it was last seen. For ``ClusterState.once``.
+
+    Only an eviction or a kill begins this, so a neighbour that comes and goes buys no nodes.
+    """
+    snapshot, now = cluster.snapshot, cluster.snapshot.now
+    victims = defaultdict[str, list[KubeletEviction]](list)
+    for one in sorted(filter(has_run_out, snapshot.memory.kubelet_evictions.values()), key=lambda one: one.at):
+        victims[one.workload_key].append(one)
+    known = snapshot.memory.crowded_out
+    due = {
+        key: series[-1]
+        for key, series in victims.items()
+        if (len(series) > 1 or series[-1].is_repeated) and (key in known or now - series[-1].at < BETWEEN_CRASHES)
+    }
+    if not (due and snapshot.settings.count_used_memory and snapshot.pools):
+        return {}
+    workloads, found = pods_by_workload(snapshot), dict[str, tuple[datetime, Pod]]()
+    for key, last in due.items():
+        heirs = [pod for pod in workloads.get(key, ()) if pod.node_name and _follows(pod, last)]
+        if crowded := [pod for pod in heirs if _lacks_room(cluster, pod, last)]:
+            if movable := [pod for pod in crowded if not why_it_stays(cluster, pod)]:
+                found[key] = now, max(movable, key=lambda pod: (pod.key == last.pod, pod.key))
+        elif not heirs and key in known and now - known[key][0] < BETWEEN_CRASHES:
+            found[key] = known[key]  # its successor is about to be created and scheduled
+    # Once the largest pod has left a node, the others may have room there.
+    by_size = sorted(found, key=lambda key: (found[key][1].requests.memory_bytes, key))
+    return {key: found[key] for key in {found[key][1].node_name: key for key in by_size}.values()}
+
+
+def pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
+    """Return the crowded-out pods, each barred from its present node. A pending successor asks for room by itself."""
+    return cluster.once(_pods_to_make_room_for)
+
+
+def _pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
+    pods = [pod for _, pod in cluster.once(crowded_out).values()]
+    unbound = {pod.key for pod in cluster.unbound} if pods else set()
+    pending = {pod.owner_uid for pod in cluster.unbound if is_pending(pod)} if pods else set()
+    return [_elsewhere(cluster, pod) for pod in pods if pod.owner_uid not in pending and pod.key not in unbound]
+
+
+def _elsewhere(cluster: ClusterState, pod: Pod) -> Pod:
+    """Return the pod with a requirement that rules out its node. As a node affinity, that would change its spread."""
+    node = cluster.once(nodes_by_name).get(pod.node_name)
+    if node is None:
+        return pod
+    away = Requirement(names.HOSTNAME, "NotIn", (node.meta.labels.get(names.HOSTNAME, node.name),))
+    return replace(pod, volume_terms=((away,),))
+
+
+def _follows(pod: Pod, victim: KubeletEviction) -> bool:
+    """Return whether the pod is the victim itself, restarted in place, or was created after it."""
+    is_restarted = victim.message == OOM_KILLED and pod.key == victim.pod
+    return is_restarted or (pod.meta.created_at or victim.at) >= victim.at - CLOCKS_DIFFER
+
+
+def is_due_for_eviction(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod has just been killed in place again. One that has recovered is not interrupted."""
+    kill = cluster.snapshot.memory.kubelet_evictions.get(pod.meta.uid)
+    if kill is None or not kill.is_repeated or pod.meta.deleted_at is not None:
+        return False
+    return cluster.snapshot.now - kill.at < BETWEEN_CRASHES
+
+
+def _lacks_room(cluster: ClusterState, pod: Pod, victim: KubeletEviction) -> bool:
+    """Return whether the pods of this pod's node count for more memory than it has.
+
+    The victim's node must also hold the page cache and the system. Any other is good enough if a plan would choose
+    it, or if its pods leave enough of their requests unused.
+    """
+    node, used = cluster.once(nodes_by_name).get(pod.node_name), cluster.snapshot.used_memory
+    if node is None:
+        return False
+    if node.name != victim.node:
+        return room_of(cluster, node).memory_bytes < 0 and not fits_by_use(cluster, pod, node)
+    pods = (one for one in cluster.pods_on[node.name] if not one.is_finished)
+    return sum(max(one.requests.memory_bytes, used.get(one.key, 0)) for one in pods) > usable_bytes(node)
+
+
+def fits_by_use(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+    """Return whether the node has room for the pod, if pods that keep to their requests count for what they use."""
+    used, needed = cluster.snapshot.used_memory, pod.requests.memory_bytes
+    for other in cluster.pods_on.get(node.name, ()):
+        if not other.is_finished and other.meta.uid != pod.meta.uid:
+            counted = other.requests.memory_bytes
+            needed += max(used.get(other.key, counted), counted if other.excess_bytes else 0)
+    return needed <= usable_bytes(node)
+
+
+def why_it_stays(cluster: ClusterState, pod: Pod) -> str:
+    """Return a clause on why no other node would help the pod, or "" if one would."""
+    snapshot = cluster.snapshot
+    if not pod.owner_kind or pod.goes_with_node or must_finish(snapshot, pod):
+        return "nothing would create it again on another node"
+    if is_expendable(snapshot, pod):
+        return "its priority is too low to buy a node for it"
+    data = data_of(cluster, pod)
+    if data is Data.NODE_DISK or local_volumes_of(cluster, pod):
+        return "its data is on its node's disk"
+    if pod.meta.uid not in snapshot.memory.kubelet_evictions:
+        return ""  # its kubelet evicts it, whatever protects it
+    if data.may_be_lost:
+        return "a move may lose its data"
+    return "" if may_be_evicted(cluster, pod) else "an annotation or a PodDisruptionBudget protects it"
+
+
+def nodes_by_name(cluster: ClusterState) -> dict[str | None, Node]:
+    """Return all nodes by name. For ``ClusterState.once``."""
+    return {node.name: node for node in cluster.snapshot.nodes}
