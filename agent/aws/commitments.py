@@ -1,6 +1,6 @@
 """Reads what the account has already paid for: Reserved Instances and Savings Plans.
 
-Only `joinery prices` reads them, with an administrator's credentials. The daemon lacks the permissions.
+Only commands read them, with the user's own credentials. The daemon lacks the permissions.
 """
 
 from collections.abc import Callable, Iterator
@@ -54,6 +54,8 @@ class RunningInstance(msgspec.Struct, frozen=True):
     zone: str
     platform: str = LINUX
     tenancy: str = "default"
+    price_nano_usd: int = 0
+    """Per hour, without commitments; 0 if it is not known."""
 
 
 def reserved_instances(session: AwsSession) -> list[ReservedInstances]:
@@ -95,11 +97,16 @@ def savings_plans(session: AwsSession) -> list[SavingsPlan]:
 
 def other_instances(session: AwsSession) -> list[RunningInstance]:
     """Return the region's running on-demand instances that Joinery did not launch. Raises ``AwsError``."""
+    return list(running_instances(session, without_tag=names.TAG_MANAGED).values())
+
+
+def running_instances(session: AwsSession, without_tag: str = "") -> dict[str, RunningInstance]:
+    """Return the region's running on-demand instances by ID, except those with this tag. Raises ``AwsError``."""
     with mapped("ec2:DescribeInstances"):
         describe = session.client("ec2").get_paginator("describe_instances")
         pages = list(describe.paginate(Filters=[{"Name": "instance-state-name", "Values": ["pending", "running"]}]))
-    return [
-        RunningInstance(
+    return {
+        one["InstanceId"]: RunningInstance(
             one["InstanceType"],
             one["Placement"]["AvailabilityZone"],
             one.get("PlatformDetails", LINUX),
@@ -108,8 +115,8 @@ def other_instances(session: AwsSession) -> list[RunningInstance]:
         for page in pages
         for group in page["Reservations"]
         for one in group.get("Instances", ())
-        if not one.get("InstanceLifecycle") and names.TAG_MANAGED not in tags_of(one.get("Tags", ()))
-    ]
+        if not one.get("InstanceLifecycle") and without_tag not in tags_of(one.get("Tags", ()))
+    }
 
 
 def plan_rates(session: AwsSession, plan: SavingsPlan) -> dict[str, int]:

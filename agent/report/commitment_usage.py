@@ -1,9 +1,11 @@
 """Works out how much of each Reserved Instance and Savings Plan the running instances use, in the order that AWS bills.
 
-Rules: docs.aws.amazon.com/AWSEC2/latest/UserGuide/apply_ri.html.
+Rules: docs.aws.amazon.com/AWSEC2/latest/UserGuide/apply_ri.html and
+docs.aws.amazon.com/savingsplans/latest/userguide/sp-applying.html.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fractions import Fraction
 from typing import Final
@@ -20,34 +22,58 @@ _FIXED_SIZE: Final = re.compile(r"g4|g5|g6|gr6|hpc7a|p5|inf")
 """Families whose regional Reserved Instances cover only their own size."""
 
 
+class Applied(msgspec.Struct, frozen=True):
+    """What commitments pay for in one hour."""
+
+    used: Mapping[str, float] = {}
+    """By the ID of a commitment, the part of it that is used, from 0 to 1."""
+    covered_nano_usd: float = 0
+    """What the usage that they cover would cost without them."""
+
+
 def with_usage(
     reserved: Sequence[ReservedInstances],
     plans: Sequence[SavingsPlan],
     running: Sequence[RunningInstance],
     rates: Rates,
 ) -> list[ReservedInstances | SavingsPlan]:
-    """Return the commitments in their order, each with the part of it that the running instances use.
+    """Return the commitments in their order, each with the part of it that the running instances use."""
+    used = apply_commitments(reserved, plans, Counter(running), rates).used
+    every: list[ReservedInstances | SavingsPlan] = [*reserved, *plans]
+    return [msgspec.structs.replace(one, used=used[one.id]) for one in every]
+
+
+def apply_commitments(
+    reserved: Sequence[ReservedInstances],
+    plans: Sequence[SavingsPlan],
+    running: Mapping[RunningInstance, int],
+    rates: Rates,
+) -> Applied:
+    """Return what the commitments pay for if so many of each instance run.
 
     Zonal Reserved Instances are used first, then regional ones, EC2 Instance Savings Plans and Compute Savings Plans.
+    A plan pays first for the instances with the highest discount.
     """
-    unpaid, used = [Fraction(1)] * len(running), dict[str, float]()
+    unpaid = {instance: Fraction(number) for instance, number in running.items()}
+    used = dict[str, float]()
 
-    def spend(amount: Fraction, costs: Iterable[Fraction | int]) -> float:
+    def spend(amount: Fraction, costs: Iterable[tuple[RunningInstance, Fraction | int]]) -> float:
         """Pay for instances until the amount is spent, and return the part spent. A cost of 0 means: not covered."""
         left = amount
-        for number, cost in enumerate(costs):
+        for instance, cost in costs:
             if cost:
-                paid = min(left, unpaid[number] * cost)
-                left, unpaid[number] = left - paid, unpaid[number] - paid / cost
+                paid = min(left, unpaid[instance] * cost)
+                left, unpaid[instance] = left - paid, unpaid[instance] - paid / cost
         return float(1 - left / amount) if amount else 0
 
     for one in sorted(reserved, key=lambda one: not one.zone):
-        used[one.id] = spend(Fraction(one.count), (_reservations_taken(one, instance) for instance in running))
+        used[one.id] = spend(Fraction(one.count), ((each, _reservations_taken(one, each)) for each in running))
     for plan in sorted(plans, key=lambda plan: not plan.family):
-        listed = rates(plan) if any(unpaid) else {}
-        used[plan.id] = spend(Fraction(plan.commitment_nano_usd), (listed.get(i.instance_type, 0) for i in running))
-    every: list[ReservedInstances | SavingsPlan] = [*reserved, *plans]
-    return [msgspec.structs.replace(one, used=used[one.id]) for one in every]
+        listed = rates(plan) if any(unpaid.values()) else {}
+        costs = [(each, listed[each.instance_type]) for each in running if listed.get(each.instance_type)]
+        costs.sort(key=lambda pair: (-pair[0].price_nano_usd / pair[1], pair[1]))
+        used[plan.id] = spend(Fraction(plan.commitment_nano_usd), costs)
+    return Applied(used, float(sum((running[each] - left) * each.price_nano_usd for each, left in unpaid.items())))
 
 
 def _reservations_taken(reserved: ReservedInstances, instance: RunningInstance) -> Fraction:

@@ -50,7 +50,7 @@ class Coverage(msgspec.Struct, frozen=True):
 def table(commitments: Iterable[Commitment]) -> str:
     """Return a text table with one row per commitment."""
     rows = [("KIND", "AMOUNT", "COVERS", "IN USE", "ENDS", "ID")]
-    rows += [(*_describe(one), percent(one.used), _end_date(one), one.id) for one in commitments]
+    rows += [(*describe(one), percent(one.used), end_date(one), one.id) for one in commitments]
     return "\n".join(aligned(rows)) + "\n"
 
 
@@ -102,8 +102,8 @@ def manifests(source: Mapping[str, Any], coverages: Iterable[Coverage], share: f
         name = f"{source['metadata']['name']}-paid-{paid.suffix}".replace(".", "-")
         lines = [
             f"# {share:.0%} of {'the rest of ' * bool(c.commitment.used)}"
-            f"{' '.join(_describe(c.commitment)[:2])} ({c.commitment.id}): "
-            f"{count(int(c.vcpus * share), 'vCPU')}. Take them off the limit on {_end_date(c.commitment)}.\n"
+            f"{' '.join(describe(c.commitment)[:2])} ({c.commitment.id}): "
+            f"{count(int(c.vcpus * share), 'vCPU')}. Take them off the limit on {end_date(c.commitment)}.\n"
             for c in covering
         ]
         limit = sum(int(c.vcpus * share) for c in covering)
@@ -159,7 +159,7 @@ def _overlay(name: str) -> dict[str, Any]:
     return {"apiVersion": "karpenter.sh/v1alpha1", "kind": "NodeOverlay", "metadata": {"name": name}, "spec": spec}
 
 
-def _describe(commitment: Commitment) -> tuple[str, str, str]:
+def describe(commitment: Commitment) -> tuple[str, str, str]:
     """Return the kind of a commitment, its amount, and what it covers."""
     if isinstance(commitment, SavingsPlan):
         kind = "EC2 Instance Savings Plan" if commitment.family else "Compute Savings Plan"
@@ -170,5 +170,6 @@ def _describe(commitment: Commitment) -> tuple[str, str, str]:
     return "Reserved Instances", f"{commitment.count} {commitment.instance_type}", covers
 
 
-def _end_date(commitment: Commitment) -> str:
+def end_date(commitment: Commitment) -> str:
+    """Return the day on which a commitment ends."""
     return f"{commitment.ends_at:%Y-%m-%d}" if commitment.ends_at is not None else "an unknown day"

@@ -1,0 +1,147 @@
+"""Reads what the account has paid for already, for `joinery cost` and `joinery replace`. It only reads."""
+
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.aws import commitments
+from agent.aws.commitments import RunningInstance, SavingsPlan
+from agent.aws.errors import AwsError
+from agent.aws.session import AwsSession
+from agent.aws.shipped import price_table
+from agent.cli.fixed_access import NoRegion, opened
+from agent.cli.preview import short_reason
+from agent.cli.question import say
+from agent.core.forecast.outlook import Outlook
+from agent.core.lifecycle.fixed_drains import is_emptied
+from agent.groups.replacing import instance_of
+from agent.join.workers import own_machines
+from agent.kube.api import KubeApi
+from agent.kube.errors import KubeError
+from agent.model.kubernetes import Node
+from agent.model.names import PodKey
+from agent.model.plan import Plan, Snapshot
+from agent.report import invoice_text
+from agent.report.cpu_credits import Change, added_credits
+from agent.report.fleet import Fleet
+from agent.report.invoice import Account, effect_of
+from agent.report.paid_pools import Commitment
+from agent.report.summary import summary
+from agent.settings import SettingsError
+
+
+def read_account(
+    snapshot: Snapshot,
+    fleet: Fleet,
+    settings: str,
+    kubeconfig: str | None,
+    *,
+    region: str = "",
+    going: Collection[str] = (),
+) -> Account:
+    """Return the account's commitments and instances, as far as the user's credentials can read them.
+
+    Emptied machines are left out, unless they are among ``going``: they are about to be given back, and would seem to
+    take up the commitments that a change frees.
+    """
+    if not region and not Path(settings).is_file():
+        region = snapshot.cluster.region
+    try:
+        with opened(settings, kubeconfig, region) as (api, session):
+            running = commitments.running_instances(session)
+            ids = _instance_ids(snapshot, api, session)
+            if running.keys().isdisjoint(ids.values()) and any(one.capacity_type == "on-demand" for one in fleet.nodes):
+                return _unread("these AWS credentials see none of the cluster's machines; see to AWS_PROFILE")
+            account = _read_commitments(session)
+    except (AwsError, KubeError, SettingsError, NoRegion) as error:
+        return _unread(short_reason(error))
+
+    nodes, prices = dict[str, RunningInstance](), _list_prices(snapshot)
+    emptied = {node.name for node in filter(is_emptied, snapshot.nodes)}
+    for node in fleet.nodes:
+        instance = running.pop(ids.get(node.name, ""), None)
+        if instance is not None and (node.name in going or node.name not in emptied):
+            # The price that a saving counts, so that a NodeOverlay's discount is not taken off twice.
+            nodes[node.name] = replace(instance, price_nano_usd=round((node.price_per_hour or 0) * 1e9))
+    others = [replace(one, price_nano_usd=prices.get(one.instance_type, 0)) for one in running.values()]
+    return replace(account, nodes=nodes, others=others)
+
+
+def _unread(why: str) -> Account:
+    return Account(unread=f"Reserved Instances and Savings Plans cannot be read, because {why}")
+
+
+def _read_commitments(session: AwsSession) -> Account:
+    """Return the commitments that apply in the session's region. If one kind cannot be read, the other still counts."""
+    rates = dict[str, Mapping[str, int]]()
+
+    def savings_plans() -> list[SavingsPlan]:
+        plans = [plan for plan in commitments.savings_plans(session) if plan.region in {"", session.region}]
+        for plan in plans:
+            rates[plan.id] = commitments.plan_rates(session, plan)
+            if not rates[plan.id]:
+                raise AwsError(f"{plan.id} lists no rates for {session.region}")
+        return plans
+
+    readers: dict[str, Callable[[], Collection[Commitment]]] = {
+        "Reserved Instances": lambda: commitments.reserved_instances(session),
+        "Savings Plans": savings_plans,
+    }
+    found, failures = list[Commitment](), dict[str, str]()
+    for kind, read in readers.items():
+        try:
+            found += read()
+        except AwsError as error:
+            failures[kind] = short_reason(error)
+    why = " and ".join(dict.fromkeys(failures.values()))
+    return Account(found, rates, unread=f"{' and '.join(failures)} cannot be read, because {why}" if failures else "")
+
+
+def _instance_ids(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> dict[str, str]:
+    """Return the ID of each node's instance; "" if it has none. Raises ``AwsError`` or ``KubeError``."""
+    ids = {str(node.name): instance_of(node, snapshot.fixed_instances.get(node.name)) for node in snapshot.nodes}
+    if not all(ids.values()):
+        found = {node["metadata"]["name"]: instance["InstanceId"] for node, instance in own_machines(api, session)}
+        ids = {name: known or found.get(name, "") for name, known in ids.items()}
+    return ids
+
+
+def _list_prices(snapshot: Snapshot) -> dict[str, int]:
+    """Return the on-demand price of each instance type. The shipped prices stand in for those that no class has."""
+    prices = {str(name): price for name, price in price_table(snapshot.cluster.region).on_demand.items()}
+    for types in snapshot.instance_types.values():
+        for kind in types:
+            if offering := next((one for one in kind.offerings if one.capacity_type == "on-demand"), None):
+                prices[kind.name] = offering.list_price_nano_usd or offering.price_nano_usd
+    return prices
+
+
+def invoice_warnings(
+    snapshot: Snapshot,
+    going: Collection[Node],
+    ahead: Outlook,
+    cpu: Mapping[PodKey, int],
+    settings: str,
+    kubeconfig: str | None,
+) -> list[str]:
+    """Return warnings on what commitments and CPU credits make of replacing these nodes.
+
+    ``cpu`` has the measured millicores of pods. If commitments cannot be read, a note says so.
+    """
+    nodes = {node.name for node in going}
+    fleet = summary(snapshot, Plan(snapshot.now), price_table(snapshot.cluster.region))
+    account = read_account(snapshot, fleet, settings, kubeconfig, going=nodes)
+    say([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
+    change = Change(nodes, ahead.launches, ahead.placements)
+    prices = [node.price_per_hour for node in fleet.nodes if node.name in nodes]
+    saving = round(sum(price or 0 for price in prices) * 1e9) - sum(one.price_nano_usd for one in ahead.launches)
+    effect = replace(effect_of(account, change, saving), credits=added_credits(snapshot, fleet, cpu, change))
+    warnings = list(invoice_text.unused_commitments(effect))
+    if None in prices:
+        effect = replace(effect, saving=0)
+    elif warnings:
+        warnings.append(f"without disks, giving the machines back {invoice_text.course(effect)}")
+    if invoice_text.has_notable_credits(effect):
+        warnings.append(invoice_text.credits_clause(effect))
+    return warnings
