@@ -67,22 +67,22 @@ def has_notable_credits(effect: Effect) -> bool:
 
 def credits_clause(effect: Effect) -> str:
     """Return a clause on what CPU credits add, and on the rise of the invoice if they undo the saving."""
-    credits = effect.credits
-    clause = f"CPU credits of T instances add {_amount(credits)} a month {_IF[credits.basis]}"
-    if effect.saving > 0 and (rise := credits.nano_usd - effect.saving) >= DOLLAR_A_MONTH:
+    added = effect.credits
+    clause = f"CPU credits of T instances add {_amount(added)} a month {_IF[added.basis]}"
+    if effect.saving > 0 and (rise := added.nano_usd - effect.saving) >= DOLLAR_A_MONTH:
         clause += f", which raises the invoice by {_monthly(rise)}"
     return clause
 
 
 def credits_of_steps(by_step: Mapping[str, Credits]) -> str:
     """Return a sentence on what CPU credits take of the figures of these steps."""
-    amounts = ", ".join(f"{_amount(credits)} with {name}" for name, credits in by_step.items())
-    basis = max(credits.basis for credits in by_step.values())
+    amounts = ", ".join(f"{_amount(added)} with {name}" for name, added in by_step.items())
+    basis = max(added.basis for added in by_step.values())
     return f"CPU credits of T instances add {amounts}, {_IF[basis]}."
 
 
-def _amount(credits: Credits) -> str:
-    return f"{'up to ' * (credits.basis is not Basis.MEASURED)}{_monthly(credits.nano_usd)}"
+def _amount(added: Credits) -> str:
+    return f"{'up to ' * (added.basis is not Basis.MEASURED)}{_monthly(added.nano_usd)}"
 
 
 def fields(effect: Effect) -> Json:
