@@ -197,6 +197,18 @@ def test_a_drain_waits_for_the_routes_of_a_new_fixed_node(ready_for):
     assert not plan.launches
 
 
+@pytest.mark.parametrize("steps", [("Launched",), ("Launched", "Registered", "Initialized")])
+def test_a_drain_waits_for_a_node_that_is_ready_before_its_claim_names_it(steps):
+    """An image that brings its own CNI configuration makes a node ready within its first second."""
+    web = small("web", owner_uid="web", meta=meta("web", namespace="default", created_at=ago(3600)))
+    labels = {names.REPLACE: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "true"}
+    old = peer(own(1, web, unschedulable=True), {names.CORDONED_AT: ago(20).isoformat()}, labels=labels)
+    new = own(2, conditions=conditions(*steps))
+    claim = replace(new.claim, node_name=new.node.name if "Registered" in steps else None)
+    plan = decide(world(old, new, claims=(claim,)))
+    assert any(isinstance(action, EvictPod) for action in plan.actions) == ("Initialized" in steps)
+
+
 @pytest.mark.parametrize(
     ("cluster", "is_told"),
     [
