@@ -16,7 +16,7 @@ MODULES = sorted(
     if "\nkeep_old_names(" in path.read_text()
 )
 RELEASED = 57
-"""How many old names 415dc35d kept."""
+"""How many old names 9b29a002 kept."""
 UNUSED = (
     "agent.cli.reading:spread_by_default",
     "agent.core.lifecycle.bakes:why_rejected",
