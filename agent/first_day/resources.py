@@ -26,6 +26,7 @@ class Kind(NamedTuple):
 
 KINDS: Final = (
     Kind("NAT gateway", "ec2", "DescribeNatGateways", "NatGatewayId", "DeleteNatGateway"),
+    Kind("VPC endpoint", "ec2", "DescribeVpcEndpoints", "VpcEndpointId", "DeleteVpcEndpoints"),
     Kind("address", "ec2", "DescribeAddresses", "AllocationId", "ReleaseAddress"),
     Kind("volume", "ec2", "DescribeVolumes", "VolumeId", "DeleteVolume"),
     Kind("launch template", "ec2", "DescribeLaunchTemplates", "LaunchTemplateId", "DeleteLaunchTemplate"),
@@ -49,7 +50,7 @@ def list_resources(session: AwsSession, kind: Kind, cluster: str) -> list[str]:
         listed = _list_all(session, kind, Filters=tag_filters({names.TAG_CLUSTER: cluster}))
         # The tag is compared again, because a deletion must not depend on a filter alone.
         tagged = [one for one in listed if tags_of(one.get("Tags", ())).get(names.TAG_CLUSTER) == cluster]
-        return [one[kind.id_field] for one in tagged if one.get("State") not in _ENDED_STATES]
+        return [one[kind.id_field] for one in tagged if one.get("State", "").lower() not in _ENDED_STATES]
     prefix = _NAME_PREFIXES[kind.service].format(cluster=cluster)
     filters = {}
     if kind.service == "ssm":
@@ -60,9 +61,11 @@ def list_resources(session: AwsSession, kind: Kind, cluster: str) -> list[str]:
 def delete_resource(session: AwsSession, kind: Kind, resource: str) -> None:
     """Ask AWS to delete a resource. Raises ``AwsError``, also while another resource depends on it."""
     delete = getattr(session.client(kind.service), xform_name(kind.delete_action))
-    parameter = "Bucket" if kind.service == "s3" else kind.id_field
+    arguments: dict[str, object] = {"Bucket" if kind.service == "s3" else kind.id_field: resource}
+    if kind.delete_action == "DeleteVpcEndpoints":
+        arguments = {"VpcEndpointIds": [resource]}  # it raises nothing for one that stays, but the next list has that
     with mapped(f"{kind.service}:{kind.delete_action}"):
-        delete(**{parameter: resource})
+        delete(**arguments)
 
 
 def _list_all(session: AwsSession, kind: Kind, **filters: object) -> list[dict[str, Any]]:

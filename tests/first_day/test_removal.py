@@ -45,12 +45,18 @@ def test_what_no_state_lists_is_removed_and_other_clusters_keep_theirs(world, tm
     subnet = world.seed["subnets"][ZONE_A]
     for tags in ([], tagged("natgateway")):
         ec2.create_nat_gateway(SubnetId=subnet, ConnectivityType="private", TagSpecifications=tags)
+    [vpc] = (one["VpcId"] for one in ec2.describe_subnets(SubnetIds=[subnet])["Subnets"])
+    for tags in ([], tagged("vpc-endpoint")):
+        ec2.create_vpc_endpoint(
+            VpcId=vpc, VpcEndpointType="Gateway", ServiceName=f"com.amazonaws.{REGION}.s3", TagSpecifications=tags
+        )
 
     remove(world, tmp_path)
 
     assert alive(world) == {other}
     assert [one["AllocationId"] for one in ec2.describe_addresses()["Addresses"]] == [others_address]
     assert [one["State"] for one in ec2.describe_nat_gateways()["NatGateways"]] == ["available", "deleted"]
+    assert [one["State"] for one in ec2.describe_vpc_endpoints()["VpcEndpoints"]] == ["available", "deleted"]
 
 
 @pytest.mark.parametrize(

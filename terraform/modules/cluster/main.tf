@@ -20,10 +20,13 @@ module "network" {
   cidr          = var.network.cidr
   zones         = var.network.zones
   nat_per_zone  = var.network.nat_per_zone
+  s3_endpoint   = var.network.s3_endpoint
   api_cidrs     = var.network.api_cidrs
   discovery_tag = var.network.discovery_tag
   pod_network   = var.pod_network.name
   tags          = var.tags
+
+  defaults_version = module.ssm.defaults_version
 }
 
 module "ssm" {

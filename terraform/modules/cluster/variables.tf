@@ -22,6 +22,7 @@ variable "network" {
     cidr          = optional(string, "10.42.0.0/16")
     zones         = optional(list(string), [])
     nat_per_zone  = optional(bool, false)
+    s3_endpoint   = optional(bool)
     api_cidrs     = optional(list(string), [])
     discovery_tag = optional(string)
   })

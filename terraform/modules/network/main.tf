@@ -12,6 +12,7 @@ locals {
   # Eighths of the VPC for machines; the first eighth is cut up for the public subnets.
   private_cidrs = { for index, zone in local.zones : zone => cidrsubnet(var.cidr, 3, index + 1) }
   nat_zones     = var.nat_per_zone ? local.zones : slice(local.zones, 0, min(1, length(local.zones)))
+  s3_endpoint   = local.made && (var.s3_endpoint != null ? var.s3_endpoint : var.defaults_version >= 4)
 
   # What crosses between the two groups beside the API. All three networks encapsulate by default, so pods need no
   # ports of their own, and the source/destination check of EC2 may stay on.
@@ -160,6 +161,23 @@ resource "aws_route_table_association" "private" {
 
   subnet_id      = each.value.id
   route_table_id = aws_route_table.private[each.key].id
+}
+
+# The region is taken from its endpoint: version 5 of the provider lacks `region`, and version 6 warns of `name`.
+data "aws_region" "current" {}
+
+# ECR keeps the layers of images in S3. This free route takes them off the NAT gateway, which charges for each gigabyte.
+# Adding it cuts open connections to S3 and changes their source address, so an existing cluster gets it only on request:
+# https://docs.aws.amazon.com/vpc/latest/privatelink/vpc-endpoints-s3.html
+resource "aws_vpc_endpoint" "s3" {
+  count = local.s3_endpoint ? 1 : 0
+
+  vpc_id            = aws_vpc.this[0].id
+  vpc_endpoint_type = "Gateway"
+  service_name      = "com.amazonaws.${split(".", data.aws_region.current.endpoint)[1]}.s3"
+  route_table_ids   = [for table in aws_route_table.private : table.id]
+
+  tags = merge(local.tags, { Name = "${var.cluster}-s3" })
 }
 
 resource "aws_security_group" "nodes" {

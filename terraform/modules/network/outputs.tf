@@ -11,6 +11,7 @@ output "subnet_ids" {
   depends_on = [
     aws_route_table_association.private,
     aws_route_table_association.public,
+    aws_vpc_endpoint.s3,
     aws_vpc_security_group_egress_rule.out,
     aws_vpc_security_group_egress_rule.within,
     aws_vpc_security_group_ingress_rule.within,

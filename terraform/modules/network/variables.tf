@@ -59,6 +59,23 @@ variable "nat_per_zone" {
   default     = false
 }
 
+variable "s3_endpoint" {
+  description = "A gateway endpoint for S3 in the VPC that is made. It is free, and takes ECR's layers off the NAT gateway. Null leaves it to defaults_version."
+  type        = bool
+  default     = null
+
+  validation {
+    condition     = var.s3_endpoint != true || var.vpc_id == null
+    error_message = "s3_endpoint is only for a VPC that is made here. In an existing one, add the endpoint beside its route tables."
+  }
+}
+
+variable "defaults_version" {
+  description = "Output of the module ssm. From 4 on, a VPC that is made has the endpoint for S3."
+  type        = number
+  default     = 1
+}
+
 variable "api_cidrs" {
   description = "Addresses beside the nodes' own that may reach the API server, port 6443."
   type        = list(string)

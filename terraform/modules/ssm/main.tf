@@ -32,7 +32,7 @@ resource "aws_ssm_parameter" "control_plane_state" {
   value       = "new"
 
   # This tag is written only at the creation, so a cluster keeps its defaults when the modules are upgraded.
-  tags = merge(local.tags, { "joinery.sh/defaults" = "3" })
+  tags = merge(local.tags, { "joinery.sh/defaults" = "4" })
 
   lifecycle {
     ignore_changes = [value, description, tags["joinery.sh/defaults"]]

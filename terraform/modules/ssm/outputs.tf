@@ -17,6 +17,6 @@ output "kms_key_arn" {
 }
 
 output "defaults_version" {
-  description = "Version of the defaults with which the cluster was created, for the module manifests."
+  description = "Version of the defaults with which the cluster was created, for the modules manifests and network."
   value       = try(tonumber(aws_ssm_parameter.control_plane_state.tags["joinery.sh/defaults"]), 1)
 }

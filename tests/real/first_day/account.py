@@ -95,9 +95,11 @@ class Account(Cluster):
         with closing(s3.client()) as storage:
             buckets = storage.list_buckets()["Buckets"]
         gateways = [one for one in ec2.describe_nat_gateways()["NatGateways"] if one["State"] != "deleted"]
+        endpoints = [one for one in ec2.describe_vpc_endpoints()["VpcEndpoints"] if one["State"] != "deleted"]
         lists = {
             "id": aws.EC2.alive(),
             "NatGatewayId": gateways,
+            "VpcEndpointId": endpoints,
             "AllocationId": ec2.describe_addresses()["Addresses"],
             "VolumeId": ec2.describe_volumes()["Volumes"],
             "VpcId": ec2.describe_vpcs()["Vpcs"],

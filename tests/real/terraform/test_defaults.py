@@ -7,10 +7,10 @@ import subprocess
 import pytest
 import yaml
 
-from tests.real.terraform.tool import TREE, Terraform, outputs
+from tests.real.terraform.tool import TREE, Terraform, outputs, resources
 
 EXAMPLE = "examples/minimal"
-RELEASES = {"0.5.0": "e40714c7", "0.6.0": "7e2b4eed", "0.7.0": "415dc35d"}
+RELEASES = {"0.5.0": "e40714c7", "0.6.0": "7e2b4eed", "0.7.0": "415dc35d", "0.8.0": "9b29a002"}
 pytestmark = pytest.mark.timeout(1200)
 
 
@@ -25,8 +25,12 @@ def test_a_new_cluster_gets_todays_defaults_unless_others_are_given(tmp_path, gi
     terraform = Terraform(tmp_path)
     (terraform.tree / EXAMPLE / "override.tf.json").write_text(json.dumps({"module": {"cluster": {"joinery": given}}}))
 
-    told = outputs(terraform.tested(EXAMPLE))
+    tested = terraform.tested(EXAMPLE)
 
+    told = outputs(tested)
+    [endpoint] = resources(tested, "aws_vpc_endpoint")
+    private = [one for one in resources(tested, "aws_route_table") if one["name"] == "private"]
+    assert set(endpoint["values"]["route_table_ids"]) == {one["values"]["id"] for one in private}
     _, pool = yaml.safe_load_all(told["manifests_yaml"])
     times = pool["spec"]["template"]["spec"]["expireAfter"], pool["spec"]["disruption"]["consolidateAfter"]
     assert (yaml.safe_load(told["agent_yaml"])["handOver"], *times) == expected
@@ -54,7 +58,11 @@ def test_todays_modules_change_nothing_of_an_existing_cluster_but_one_right_of_t
 
     plan = json.loads(run("show", "-json", "plan"))
     assert {tuple(change["actions"]) for change in plan["output_changes"].values()} == {("no-op",)}
-    [changed] = (one for one in plan["resource_changes"] if one["change"]["actions"] != ["no-op"])
+    changes = [one for one in plan["resource_changes"] if one["change"]["actions"] != ["no-op"]]
+    if release == "0.8.0":  # it has that right already
+        assert changes == []
+        return
+    [changed] = changes
     assert changed["address"].endswith('aws_iam_role_policy.this["control-plane/agent"]')
     assert changed["change"]["actions"] == ["update"]
     before, after = (json.loads(changed["change"][when]["policy"]) for when in ("before", "after"))

@@ -26,6 +26,43 @@ run "subnets_do_not_overlap" {
   }
 }
 
+run "an_earlier_cluster_gets_no_endpoint_for_s3" {
+  command = plan
+  variables {
+    defaults_version = 3
+  }
+
+  assert {
+    condition     = length(aws_vpc_endpoint.s3) == 0
+    error_message = "An endpoint would cut its connections to S3."
+  }
+}
+
+run "an_earlier_cluster_can_ask_for_the_endpoint" {
+  command = plan
+  variables {
+    s3_endpoint = true
+  }
+
+  assert {
+    condition     = aws_vpc_endpoint.s3[0].service_name == "com.amazonaws.ap-northeast-2.s3" && aws_vpc_endpoint.s3[0].vpc_endpoint_type == "Gateway"
+    error_message = "Only a gateway is free, and it serves its own region."
+  }
+}
+
+run "a_new_cluster_can_decline_the_endpoint" {
+  command = plan
+  variables {
+    defaults_version = 4
+    s3_endpoint      = false
+  }
+
+  assert {
+    condition     = length(aws_vpc_endpoint.s3) == 0
+    error_message = "What is given wins over the default."
+  }
+}
+
 run "workers_do_not_reach_etcd" {
   command = plan
 
@@ -55,10 +92,12 @@ run "an_existing_network_is_used_and_tagged" {
     vpc_id     = "vpc-0123456789abcdef0"
     subnet_ids = ["subnet-0123456789abcdef0"]
     zones      = []
+
+    defaults_version = 4
   }
 
   assert {
-    condition     = length(aws_vpc.this) == 0 && length(aws_ec2_tag.discovery) == 1 && output.first_address == null
+    condition     = length(aws_vpc.this) == 0 && length(aws_vpc_endpoint.s3) == 0 && length(aws_ec2_tag.discovery) == 1 && output.first_address == null
     error_message = "An existing network gets a tag and nothing else."
   }
 }
