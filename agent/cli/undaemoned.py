@@ -1,5 +1,6 @@
 """The fallback for when no daemon answers: reads the cluster and computes the plan in this process."""
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from agent.cli.administrator import admin_kubeconfig
 from agent.cli.reading import ClusterUnreadable, plan_sources
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
+from agent.kube.usage import read_used_memory
 from agent.model import names
 from agent.model.plan import Cluster, Plan, Snapshot
 from agent.report import leading
@@ -71,6 +73,8 @@ def fleet_from_cluster(why: str, settings: str, kubeconfig: str | None) -> Fleet
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
             unled = leading.no_leader_since(api, namespace, snapshot.now)
+            with suppress(KubeError):  # the status then says that the use is not known
+                snapshot = msgspec.structs.replace(snapshot, used_memory=read_used_memory(api))
     except KubeError as error:
         raise click.ClickException(str(error)) from error
     fleet = summary(snapshot, plan, price_table(snapshot.cluster.region), unled)

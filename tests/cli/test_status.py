@@ -23,6 +23,7 @@ from agent.report.selecting import selector
 from agent.report.server import JSON, Answer, Server
 from agent.settings import DEFAULT_PATH, defaults
 from tests.build import ZONE_A
+from tests.cli.clusters import Shop
 from tests.kube.install_server import InstallServer
 from tests.report.fleets import drawn
 from tests.report.plans import claim, node, pod, pool, running
@@ -235,3 +236,14 @@ def test_plan_and_explain_ask_the_daemon_of_this_machine_so_that_prices_are_the_
     assert "1 pod refused" in run("plan").stdout
     # Another cluster than this machine's is read as its administrator.
     assert run("plan", "--kubeconfig", str(tmp_path / "none")).exit_code == 1
+
+
+def test_without_a_daemon_the_used_memory_is_read_from_the_metrics_api(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    try:
+        measured = {"metadata": {"name": "pg-1", "namespace": "shop"}, "containers": [{"usage": {"memory": "1Gi"}}]}
+        shop.store("/apis/metrics.k8s.io/v1beta1/namespaces/shop/pods/pg-1", measured)
+        done = shop.joinery("status", "-o", "json", "--address", NOBODY, "--settings", str(tmp_path / "none"))
+        assert {one["name"]: one["usedMemory"] for one in json.loads(done.stdout)["nodes"]}["i-1"] == 1 << 30
+    finally:
+        shop.close()
