@@ -1,0 +1,68 @@
+"""Tells the commands whether kube-scheduler is kept off the workers that are full by what their pods use.
+
+The daemon's plan avoids such a worker, but kube-scheduler takes it for empty unless the daemon taints it.
+"""
+
+from collections.abc import Collection, Sequence
+
+from agent.core.cluster import ClusterState
+from agent.core.forecast.safe_places import Measured, counting_use
+from agent.core.full_nodes import full_nodes
+from agent.core.used_memory import with_used_memory
+from agent.model import names
+from agent.model.kubernetes import Node
+from agent.model.plan import Snapshot
+
+_MOST_NAMES = 3
+
+
+def full_workers(counted: Snapshot) -> list[Node]:
+    """Return the full workers that take pods, by name. The snapshot's pods must count for their use."""
+    full = full_nodes(ClusterState.of(counted))
+    nodes = (node for node in counted.nodes if node.name in full and names.REPLACE not in node.meta.labels)
+    return sorted((node for node in nodes if node.ready == "True" and not node.unschedulable), key=lambda n: n.name)
+
+
+def why_untainted(
+    snapshot: Snapshot,
+    measured: Measured,
+    no_leader: str = "",
+    going: Collection[str] = (),
+    *,
+    is_preview: bool = False,
+) -> str:
+    """Return a clause on why the full workers that are not ``going`` do not get the taint, or "" if they do.
+
+    ``no_leader`` is a clause if no daemon leads. In a preview the daemon is yet to start, and will taint the workers
+    that it knows to be full. Otherwise the nodes must show it, since a daemon may be too old, or lack a right.
+    """
+    if not snapshot.settings.count_used_memory:
+        return "countUsedMemory is off"
+    if not is_preview and (no_leader or not snapshot.pools):
+        return no_leader or "there is no NodePool"
+    known = {node.name for node in full_workers(with_used_memory(snapshot))}
+    full = [
+        node for node in full_workers(counting_use(snapshot, measured)) if not node.is_full and node.name not in going
+    ]
+    if unknown := [node.name for node in full if node.name not in known]:
+        return f"the daemon cannot measure {_listed(unknown)}"
+    return f"the daemon has not tainted {_listed([node.name for node in full])}" if full and not is_preview else ""
+
+
+def staying_full(snapshot: Snapshot, measured: Measured, going: Collection[str]) -> str:
+    """Return a clause that names the full workers that stay, and says whether they are tainted. Empty without any."""
+    staying = [node for node in full_workers(counting_use(snapshot, measured)) if node.name not in going]
+    if not staying:
+        return ""
+    is_one = len(staying) == 1
+    full = f"{_listed([node.name for node in staying])} {'is' if is_one else 'are'} full by the memory that pods use"
+    if all(node.is_full for node in staying):
+        return f"{full}, and tainted {names.MEMORY_TAINT} to keep further pods away"
+    if measured.why_untainted:
+        return f"{full}, and no taint keeps further pods away: {measured.why_untainted}"
+    return f"{full}, and will be tainted {names.MEMORY_TAINT} to keep further pods away"
+
+
+def _listed(nodes: Sequence[str]) -> str:
+    more = f" and {len(nodes) - _MOST_NAMES} more" if len(nodes) > _MOST_NAMES else ""
+    return f"{'node' if len(nodes) == 1 else 'nodes'} {', '.join(nodes[:_MOST_NAMES])}{more}"
