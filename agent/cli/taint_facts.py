@@ -47,7 +47,8 @@ def with_awaited_taints(api: KubeApi, snapshot: Snapshot, settings: str, going: 
     The daemon sets none before the first NodePool, which a script creates just before `joinery replace`.
     """
     due = {node.name for node in full_workers(with_used_memory(snapshot)) if not node.is_full} - set(going)
-    if not due or not snapshot.pools or _no_leader(api, settings):
+    has_begun = any(names.REPLACE in node.meta.labels for node in snapshot.nodes if node.name in going)
+    if has_begun or not due or not snapshot.pools or _no_leader(api, settings):
         return snapshot
     say([f"waiting for the daemon to taint the full workers: {', '.join(sorted(due))}"])
     deadline = time.monotonic() + _TAINTED_WITHIN_SECONDS

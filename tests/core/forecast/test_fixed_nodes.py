@@ -5,10 +5,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from agent.core.cluster import ClusterState
 from agent.core.forecast.fixed_nodes import MOST_NODES, Cause, Facts, Replaceable, replaceable
 from agent.core.forecast.last_places import IdleWorkload
 from agent.core.forecast.outlook import outlook
-from agent.core.forecast.safe_places import Measured, crowded_pods
+from agent.core.forecast.safe_places import Measured, crowded_pods, launched_node
+from agent.core.scheduling.node_fit import suits
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Taint, Toleration
 from agent.model.resources import Resources
@@ -170,3 +172,11 @@ def test_disks_and_addresses_count_in_the_saving_and_can_undo_it() -> None:
     result = replaceable(world, Facts({"dear": LARGE}, node_extras={"dear": 5}, class_extras={"default": 2}))
     assert (result.saving, result.whole_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
     assert not replaceable(world, Facts({"dear": LARGE}, class_extras={"default": MEDIUM})).nodes
+
+
+def test_a_pod_that_selects_linux_may_move_to_a_new_node() -> None:
+    on_linux = pod("dns", cpu="1", node="old", node_selector={names.OS: "linux"})
+    world = snapshot(nodes=(fixed("old", **{names.OS: "linux"}),), pods=(on_linux,))
+    [launch] = outlook(world, ["old"]).launches
+    imported = replace(launch, draft=replace(launch.draft, requirements=()))
+    assert suits(ClusterState.of(world), on_linux, launched_node(imported))
