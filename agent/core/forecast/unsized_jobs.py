@@ -9,7 +9,7 @@ from typing import Final
 from agent.core.cluster import ClusterState
 from agent.core.failing_pods import top_owner
 from agent.core.forecast.last_places import IdleWorkload, is_place
-from agent.core.forecast.low_requests import low_requests, recurs, template_of
+from agent.core.forecast.low_requests import NOT_RECURRING, low_requests, recurs, template_of
 from agent.core.memory_peaks import pods_by_workload
 from agent.model.kubernetes import Pod
 
@@ -33,8 +33,9 @@ def unsized_jobs(cluster: ClusterState, idle: Sequence[IdleWorkload], going: Col
                 found.add(str(owner))
     running = pods_by_workload(snapshot)
     for low in low_requests(snapshot, idle):
-        has_no_template = template_of(low.workload, idle) is None
-        if str(low.workload) not in running and (low.requested_bytes or has_no_template):
+        is_server = any(pod.restart_policy == "Always" for pod in running.get(str(low.workload), ()))
+        is_named = not low.requested_bytes and template_of(low.workload, idle) is not None
+        if low.workload.kind not in NOT_RECURRING and not is_server and not is_named:
             found.add(str(low.workload))
     return sorted(found)
 

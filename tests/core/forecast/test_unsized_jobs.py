@@ -55,3 +55,11 @@ def test_a_job_that_was_never_measured_is_named_only_for_workers_that_could_run_
     cluster = ClusterState.of(world())
     assert unsized_jobs(cluster, idle, {"a"}) == ["CronJob default/report"]
     assert unsized_jobs(cluster, idle, {"b"}) == []
+
+
+@pytest.mark.parametrize("kind", ["ReplicaSet", "Cluster"])
+def test_a_server_that_uses_more_than_it_requests_is_no_job(kind):
+    server = pod("db-1", memory="0", node="a", owner_kind=kind, owner_uid="db")
+    known = snapshot(nodes=(fixed("a"),), pods=(server,), used_memory={server.key: 1 << 30})
+    assert low_requests(known, [])
+    assert unsized_jobs(ClusterState.of(known), [], {"a"}) == []
