@@ -25,7 +25,7 @@ EXTRA: Final = ("moto", "flask", "flask_cors")
 @click.command(name="sandbox")
 @click.option("--no-daemon", is_flag=True, help="Do not start the daemon; the output says how to start your own.")
 @click.option("--no-fixed-nodes", is_flag=True, help="Start with an empty cluster instead of eighteen fixed nodes.")
-@click.option("--bare", is_flag=True, help="Give Joinery no right and no tag in AWS, as right after its installation.")
+@click.option("--bare", is_flag=True, help="Rehearse a first saving: oversized workers, and no rights in AWS yet.")
 def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
     """Run a whole cluster on this machine until Ctrl-C.
 

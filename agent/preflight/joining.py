@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from typing import Final
+from urllib.parse import urlsplit
 
 from agent.aws.ssm import Ssm
 from agent.join.facts import authority_of
@@ -84,12 +85,12 @@ def check_endpoint(site: Site) -> Iterator[Finding]:
     """Check the API server endpoint at which nodes join, by opening a TLS connection from this machine.
 
     The check fails if the address is a loopback address or unreachable, or if its certificate cannot be verified with
-    the cluster's CA.
+    the cluster's CA. A loopback address is right only in the sandbox, whose machines all run on this one.
     """
     facts = site.facts
     host, _, port = facts.endpoint.rpartition(":")
     host = host.strip("[]")
-    if _is_loopback(host):
+    if _is_loopback(host) and not _has_local_ec2(site):
         fix = "set apiServerEndpoint, or kubeadm's controlPlaneEndpoint, to an address that nodes can reach"
         yield Finding("endpoint", "fail", f"nodes would join at {facts.endpoint}, which is their own address", fix)
         return
@@ -136,6 +137,10 @@ def check_aws_identity(site: Site) -> Iterator[Finding]:
         yield Finding(
             "aws", "warn", message, "synchronize it with 169.254.169.123 (Amazon Time Sync), for example with chrony"
         )
+
+
+def _has_local_ec2(site: Site) -> bool:
+    return _is_loopback(urlsplit(site.session.client("ec2").meta.endpoint_url).hostname or "")
 
 
 def _is_loopback(host: str) -> bool:

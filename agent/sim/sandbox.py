@@ -48,6 +48,10 @@ FIXED_TOKEN: Final = "/sandbox/kubeadm-token"  # noqa: S105 - a parameter's name
 WORKER_PROFILE: Final = "karpenter-node-profile"
 KEY_PAIR: Final = CLUSTER
 UNTAINTED: Final = frozenset({"worker-ai", "worker-storage"})
+OVERSIZED: Final = "m5.2xlarge"
+"""The type of the untainted workers in the rehearsal for fixed machines."""
+PRICE_CAP: Final = 5
+"""The installer's lowest maxPricePerHour."""
 
 IMAGE: Final = "ami-0000000000ubu2404"
 QUEUE: Final = f"{CLUSTER}-interruptions"
@@ -95,11 +99,15 @@ _NAMES: Final = {
 }
 
 
-def fixed_machines() -> Iterator[FixedMachine]:
-    """Yield the eighteen machines: control plane, seven API nodes, two workers, and eight for infrastructure."""
+def fixed_machines(*, oversized: bool = False) -> Iterator[FixedMachine]:
+    """Yield the eighteen machines: control plane, seven API nodes, two workers, and eight for infrastructure.
+
+    With ``oversized``, the two workers are far larger than their pods need.
+    """
     for number, (kind, name) in enumerate((k, n) for k, listed in _NAMES.items() for n in listed):
         role, profile = (name, CONTROL_PLANE) if name == "control-plane" else ("base", WORKER_PROFILE)
-        yield FixedMachine(name, kind, ZONES[number % len(ZONES)], role, profile)
+        instance_type = OVERSIZED if oversized and name in UNTAINTED else kind
+        yield FixedMachine(name, instance_type, ZONES[number % len(ZONES)], role, profile)
 
 
 def user_data(machine: FixedMachine, facts: JoinFacts) -> str:
@@ -131,8 +139,8 @@ class Sandbox:
     """A simulated cluster with a simulated AWS.
 
     ``with Sandbox(folder) as sandbox:`` starts everything except the daemon, which ``start_daemon`` starts. In a
-    ``bare`` one, nothing in AWS is prepared for Joinery: no right, no tag, no queue. Unless it is ``installed``, the
-    cluster has nothing of Joinery's either.
+    ``bare`` one, nothing in AWS is prepared for Joinery: no right, no tag, no queue, and two workers are too large.
+    Unless it is ``installed``, the cluster has nothing of Joinery's either.
     """
 
     def __init__(
@@ -145,7 +153,7 @@ class Sandbox:
         installed: bool = True,
     ) -> None:
         self.folder = folder
-        self.fixed = tuple(fixed_machines()) if fixed is None else fixed
+        self.fixed = tuple(fixed_machines(oversized=bare)) if fixed is None else fixed
         self.daemon: DaemonProcess | None = None
         self.ec2 = EmbeddedEc2(log=folder / "ec2.log")
         self.seeded: dict[str, Any] = {}
@@ -153,6 +161,7 @@ class Sandbox:
         """The address of the daemon's status page. The default port may be in use by a daemon for a real cluster."""
         self._pace = pace or Pace()
         self._is_bare = bare
+        self._has_services = fixed is None
         self._is_installed = installed
         self._exit = ExitStack()
         self.server: ApiServer
@@ -196,7 +205,7 @@ class Sandbox:
 
     def install(self) -> None:
         """Create Joinery's objects in the cluster, and the daemon's credential."""
-        self.joinery("install")
+        self.joinery("install", "--settings", str(self.settings))
         ensure(self.kubeconfig, CredentialFiles(self.daemon_kubeconfig, self.folder / "joinery.token"), utc_now())
 
     def start_daemon(self) -> DaemonProcess:
@@ -260,14 +269,14 @@ class Sandbox:
         )
 
     def start_services(self) -> None:
-        """Create the story's services if the sandbox has all of its machines. They must have joined."""
-        if self.fixed == tuple(fixed_machines()):
+        """Create the story's services if the sandbox has the story's machines. They must have joined."""
+        if self._has_services:
             services.create_services(self.api)
 
     def services_ready(self) -> bool:
         """Return whether all pods run that ``start_services`` has asked for."""
         pods = (pod for pod in self.controllers.cache.items(PODS) if pod["metadata"]["namespace"] == services.NAMESPACE)
-        return self.fixed != tuple(fixed_machines()) or sum(is_true(pod, "Ready") for pod in pods) >= services.PODS
+        return not self._has_services or sum(is_true(pod, "Ready") for pod in pods) >= services.PODS
 
     def console(self, instance_id: str) -> str:
         """Return an instance's console output from the simulated EC2."""
@@ -285,30 +294,35 @@ class Sandbox:
         self.server = self._exit.enter_context(ApiServer(self.folder))
         self.server.write_kubeconfig(self.kubeconfig)
         self.api = self._exit.enter_context(KubeApi.from_kubeconfig(str(self.kubeconfig)))
+        self.settings.write_text(yaml.safe_dump(self._first_settings()))
         if self._is_installed:
             self.install()
         self._wait_for_ec2()
         self.seeded = self.ec2.seed()
         self.ec2.delays(**EC2_DELAYS)
-        own = {
-            "clusterName": CLUSTER,
-            "region": REGION,
-            "admission": "attested",
-            "listenAddress": self.status_address,
-            "observeRecord": str(self.folder / "observed.jsonl"),
-        }
         if self._is_bare:
             with self.aws_client("ec2") as ec2:
                 network = [*self.seeded["subnets"].values(), self.seeded["securityGroup"]]
                 ec2.delete_tags(Resources=network, Tags=[{"Key": "karpenter.sh/discovery"}])
         else:
             self._prepare_aws()
-            own["interruptionQueue"] = QUEUE
-        self.settings.write_text(yaml.safe_dump(own))
         self.controllers = self._exit.enter_context(Controllers(self.api))
         world = World(self.ec2, self.ec2.endpoint, self.folder / "machines", self.controllers.cache, self._pace)
         self.room = self._exit.enter_context(MachineRoom(world))
         self._launch_fixed()
+
+    def _first_settings(self) -> dict[str, object]:
+        """Return the settings that install.sh writes, with an address and files of the sandbox's own."""
+        return {
+            "clusterName": CLUSTER,
+            "region": REGION,
+            "admission": "attested",
+            "maxPricePerHour": PRICE_CAP,
+            "handOver": True,
+            "listenAddress": self.status_address,
+            "observeRecord": str(self.folder / "observed.jsonl"),
+            **({} if self._is_bare else {"interruptionQueue": QUEUE}),
+        }
 
     def _prepare_aws(self) -> None:
         """Give the roles the rights of Terraform's policies, and create the queue."""

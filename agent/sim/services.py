@@ -10,6 +10,7 @@ from agent.sim.controllers.view import Manifest
 
 NAMESPACE: Final = "team"
 _APPS: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}"
+_PORT: Final = 8080
 _ON_OWN_NODE: Final = {
     **dict.fromkeys(("auth", "my", "scan", "character", "location"), "1Gi"),
     **dict.fromkeys(("image", "chat", "ingress"), "2560Mi"),
@@ -23,7 +24,7 @@ PODS: Final = len(_ON_OWN_NODE) + sum(_ON_ANY_WORKER.values()) + len(_WITH_DATA)
 
 
 def create_services(api: KubeApi) -> None:
-    """Create the namespace with all its workloads and volumes. The nodes must be there already."""
+    """Create the namespace with all its workloads, Services and volumes. The nodes must be there already."""
     api.create(paths.namespaces(), {"metadata": {"name": NAMESPACE}})
     for path, manifest in _objects():
         api.create(path, manifest)
@@ -36,8 +37,10 @@ def _objects() -> Iterator[tuple[str, Manifest]]:
     """Yield each object with the path of its collection."""
     for name, memory in _ON_OWN_NODE.items():
         yield f"{_APPS}/deployments", _workload(name, 1, memory, _in_domain(name))
+        yield _service(name)
     for name, replicas in _ON_ANY_WORKER.items():
         yield f"{_APPS}/deployments", _workload(name, replicas, "300Mi", {})
+        yield _service(name)
     for name in _WITH_DATA:
         about, size = {"metadata": {"name": name}}, {"storage": "10Gi"}
         common = {"accessModes": ["ReadWriteOnce"], "storageClassName": "local"}
@@ -55,6 +58,12 @@ def _objects() -> Iterator[tuple[str, Manifest]]:
         # The sandbox's scheduler knows nothing of volumes, so these pods name their node.
         pod = {"nodeName": name, "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}
         yield f"{_APPS}/statefulsets", _workload(name, 1, "2560Mi", _in_domain(name) | pod)
+        yield _service(name)
+
+
+def _service(name: str) -> tuple[str, Manifest]:
+    spec = {"selector": {"app": name}, "ports": [{"port": 80, "targetPort": _PORT}]}
+    return f"/api/v1/namespaces/{NAMESPACE}/services", {"metadata": {"name": name}, "spec": spec}
 
 
 def _in_domain(name: str) -> Manifest:
@@ -65,6 +74,7 @@ def _in_domain(name: str) -> Manifest:
 def _workload(name: str, replicas: int, memory: str, pod: Manifest) -> Manifest:
     requests = {"cpu": "250m", "memory": memory}
     container = {"name": name, "image": f"registry.example/{name}", "resources": {"requests": requests}}
+    container["readinessProbe"] = {"tcpSocket": {"port": _PORT}}
     template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]} | pod}
     spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
     return {"metadata": {"name": name}, "spec": spec}

@@ -1,5 +1,6 @@
 """What workers have and pods need that `joinery check` names, and that each of its cures ends the finding."""
 
+import dataclasses
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,13 +9,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from agent.aws.session import AwsSession
 from agent.cli.installation import show_findings
 from agent.join.facts import address_in_hosts_file
 from agent.kube import paths
 from agent.kube.approvals import BACKOFFS, allow
 from agent.model import names
 from agent.preflight import Finding, run_checks
-from agent.preflight.joining import _hosts_file_findings
+from agent.preflight.joining import _hosts_file_findings, check_endpoint
 from agent.preflight.memory_limits import check_memory_limits
 from agent.preflight.scheduling import check_daemonset_tolerations, check_requests
 from agent.preflight.simulated import check_node_roles, check_token_rights
@@ -188,6 +190,16 @@ def test_an_endpoint_in_the_hosts_file_goes_to_new_nodes_or_is_named(
     site = cluster.site()
     vars(site).update(facts=replace(site.facts, endpoint="k8scp:6443", endpoint_address=address))
     assert bool(address and list(_hosts_file_findings(site))) == is_warned
+
+
+def test_nodes_can_join_at_a_loopback_address_only_if_ec2_is_on_this_machine_too(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = cluster.site()
+    assert [finding.level for finding in check_endpoint(site)] == ["ok"]
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "https://ec2.invalid")  # the check only reads this address
+    [finding] = check_endpoint(dataclasses.replace(site, session=AwsSession(REGION)))
+    assert (finding.level, "which is their own address" in finding.message) == ("fail", True)
 
 
 def test_a_backup_that_could_be_written_to_a_new_node_is_named_until_it_is_tied(cluster: Cluster) -> None:

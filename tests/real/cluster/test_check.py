@@ -65,8 +65,6 @@ def _levels(found: dict[str, list[dict[str, Any]]], name: str) -> set[str]:
 def test_a_sound_installation_has_an_answer_to_every_question(stack: Stack) -> None:
     found = _looked(stack)
     assert set(found) == {name for name, _ in CHECKS} - ONLY_WHERE_NEEDED
-    # The story's API server is on loopback, which a node of another machine could not reach.
-    assert "which is their own address" in found.pop("endpoint")[0]["message"]
     assert not [f for findings in found.values() for f in findings if f["level"] == "fail"]
     for name in ("api-server", "crds", "rights", "credential", "aws", "token", "nodeclass", "launch", "nodepool"):
         assert _levels(found, name) == {"ok"}, found[name]
@@ -178,11 +176,14 @@ def test_others_that_buy_nodes_and_pools_that_mean_something_else_here_are_told(
 
 def test_as_text_a_failure_comes_first_with_its_fix_below_it(stack: Stack) -> None:
     where = ("--settings", str(stack.folder / "agent.yaml"), "--kubeconfig", str(stack.kubeconfig))
+    stack.ec2.fault(
+        "RunInstances", code="UnauthorizedOperation", message="You are not authorized", status=403, times=-1
+    )
     lines = stack.run("check", "-v", *where).stdout.splitlines()
     assert lines[-1].endswith("checks, 1 failed")
-    (endpoint,) = [line for line in lines if line.startswith("fail")]
-    assert (endpoint, endpoint.split()[1]) == (lines[0], "endpoint:")
-    assert any(line.startswith("    Set apiServerEndpoint") for line in lines[1:4])
+    (launch,) = [line for line in lines if line.startswith("fail")]
+    assert (launch, launch.split()[1]) == (lines[0], "launch:")
+    assert any(line.startswith('      [{"Sid":"LaunchFrom"') for line in lines[1:5])
 
 
 def test_who_joins_without_proof_is_named_before_the_door_is_closed(stack: Stack) -> None:
