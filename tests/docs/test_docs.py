@@ -145,11 +145,6 @@ def test_the_changelog_begins_with_the_present_version() -> None:
     )
 
 
-def test_the_readme_shows_lines_of_the_screen_of_cost_in_its_guide() -> None:
-    guide = Page(ROOT / "docs/cost.md").blocks("text")[0]
-    assert set(README.blocks("text")[1].splitlines()) <= set(guide.splitlines())
-
-
 def test_the_plan_shown_is_what_the_command_prints(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     command = next(PLAN.shell_commands())[1:]

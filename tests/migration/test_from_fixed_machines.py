@@ -17,6 +17,7 @@ import pytest
 from agent.kube import paths
 from agent.kube.kinds import items
 from agent.model import names
+from agent.model.times import HOURS_PER_MONTH
 from agent.sim.apiserver.messages import Request
 from agent.sim.controllers.view import is_true
 from agent.sim.daemon import JOINERY
@@ -29,11 +30,19 @@ from tests.groups.migration import Migration
 from tests.migration.reader_helpers import READER, reader
 
 PAGE = Page(ROOT / "docs/from-fixed-machines.md")
-GUIDE = Page(ROOT / "docs/cost.md")
-WHICH, FIRST_NODE, REPLACE, BACK = (block.splitlines() for block in PAGE.blocks("sh"))
+README = Page(ROOT / "README.md")
+WHICH, BUNDLE, INSTALL, FIRST_NODE, MEASURE, REPLACE, TERMINATE, BACK = (one.splitlines() for one in PAGE.blocks("sh"))
 OLD = ("worker-ai", "worker-storage")
 SCREEN = 30
+DEPLOYMENTS = "/apis/apps/v1/namespaces/team/deployments"
 pytestmark = pytest.mark.timeout(900)
+
+
+def is_rolled_out(deployment: dict[str, Any]) -> bool:
+    status = deployment["status"]
+    counts = {status.get(field) for field in ("replicas", "updatedReplicas", "availableReplicas")}
+    is_current = status["observedGeneration"] == deployment["metadata"]["generation"]
+    return is_current and counts == {deployment["spec"]["replicas"]}
 
 
 class Team(Migration):
@@ -47,24 +56,67 @@ class Team(Migration):
     def enter(self, line: str) -> str:
         """Carry out a line of the page, and return what it prints. Nobody sits at a terminal, so `try` gets --yes."""
         match shlex.split(line, comments=True):
+            case [] | ["pipx" | "make" | "tar" | "export" | "set", *_]:
+                pass  # the program is here already, and knows its cluster
+            case ["./install.sh", "--cluster", "team"]:
+                self.sandbox.install()
+                daemon = self.sandbox.start_daemon()
+                self.wait("a daemon without rights", lambda: bool(daemon.events("ec2.unreadable")))
             case ["joinery", *words, "|", "kubectl", "apply", "-f", "-"]:
                 self.apply(self.joinery(*words))
             case ["joinery", *words, file] if file.startswith(">"):
                 self.files[file[1:]] = self.joinery(*words)
             case ["joinery", *words]:
                 return self.joinery(*words, *["--yes"] * (words[0] == "try"))
+            case ["sh", "iam.sh"]:
+                run_aws_calls(self.files["iam.sh"], self.client)
             case ["sh", file]:
-                run_aws_calls(self.files[file], self.client)
-            case ["kubectl", "delete", "nodepools.karpenter.sh", "--all"]:
-                for pool in items(self.sandbox.api, paths.node_pools()):
-                    self.sandbox.api.delete(paths.node_pools(pool["metadata"]["name"]))
+                return "".join(map(self.enter, self.files[file].splitlines()))
+            case ["aws", *_]:
+                run_aws_calls(line, self.client)
+            case ["kubectl", *words]:
+                self.kubectl(words)
             case _:
                 pytest.fail(f"nobody knows how to type: {line}")
         return ""
 
+    def kubectl(self, words: list[str]) -> None:
+        api = self.sandbox.api
+        match words:
+            case ["label", "--overwrite", "node", name, label]:
+                api.merge_patch(paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
+            case ["patch", "deployment", name, "-n", "team", "--type", "strategic", "-p", patch]:
+                api.merge_patch(f"{DEPLOYMENTS}/{name}", json.loads(patch))
+            case ["rollout", "status", "deployment", name, "-n", "team"]:
+                self.wait("the rollout", lambda: is_rolled_out(json.loads(api.get(f"{DEPLOYMENTS}/{name}"))))
+            case ["wait", "--for=condition=Ready", _, "nodepool", name]:
+                self.wait("the pool", lambda: is_true(json.loads(api.get(paths.node_pools(name))), "Ready"))
+            case ["delete", "node", name]:
+                api.delete(paths.nodes(name))
+            case ["delete", "nodepools.karpenter.sh", "--all"]:
+                for pool in items(api, paths.node_pools()):
+                    api.delete(paths.node_pools(pool["metadata"]["name"]))
+                self.wait("the end of the pools", lambda: not items(api, paths.node_pools()))
+            case _:
+                pytest.fail(f"nobody knows how to type: kubectl {words}")
+
+    def play(self, lines: list[str]) -> list[str]:
+        return [self.enter(line) for line in lines]
+
     def cost(self) -> dict[str, Any]:
         found: dict[str, Any] = json.loads(self.joinery("cost", "-o", "json"))
         return found
+
+    def cost_at(self, bill: float) -> dict[str, Any]:
+        """Return the answer of `joinery cost` once the daemon has caught up with this bill."""
+        answers = list[dict[str, Any]]()
+
+        def has_caught_up() -> bool:
+            answers.append(self.cost())
+            return bool(answers[-1]["perHour"] == pytest.approx(bill))
+
+        self.wait("Joinery's own bill", has_caught_up)
+        return answers[-1]
 
     def cost_on_a_laptop(self, *options: str) -> str:
         """Return what `joinery cost` prints with rights to read only, no settings and no region. Nothing is written."""
@@ -98,7 +150,7 @@ class Team(Migration):
     def ready_pods(self) -> Counter[str]:
         """Return how many pods of each of the team's workloads are ready."""
         ready = (pod["metadata"] for pod in items(self.sandbox.api, paths.pods("team")) if is_true(pod, "Ready"))
-        return Counter(meta["ownerReferences"][0]["name"] for meta in ready if "deletionTimestamp" not in meta)
+        return Counter(meta["labels"]["app"] for meta in ready if "deletionTimestamp" not in meta)
 
     @contextmanager
     def fewest_ready(self) -> Iterator[Counter[str]]:
@@ -139,29 +191,32 @@ def savings(cost: dict[str, Any]) -> dict[str, float]:
     return {step["name"]: step["wholeSavingPerHour"] for step in cost["steps"]}
 
 
-def test_four_commands_lead_to_the_first_node_and_the_promised_saving_is_on_the_bill(team: Team) -> None:
+def workers_bill(screen: str) -> int:
+    """Return the monthly dollars of all workers on the screen of `joinery cost`."""
+    [amount] = re.findall(r"workers in \S+ cost \$([\d,]+) a month", screen)
+    return int(amount.replace(",", ""))
+
+
+def test_the_page_leads_from_the_readmes_example_to_a_bill_that_is_lower_by_the_promised_saving(team: Team) -> None:
     tags = json.dumps(team.client("ec2").describe_tags()["Tags"])
     nodes = json.dumps([(node["metadata"]["labels"], node["spec"]) for node in team.nodes().values()])
     assert not [word for word in ("joinery", "karpenter", "instance-type", "providerID") if word in tags + nodes]
     before = team.bill()
-    at_first = team.cost_on_a_laptop()
-    assert [at_first] == GUIDE.blocks("text")
+    _, at_first, _ = team.play(WHICH)
+    assert at_first in README.blocks("text")
     assert len(at_first.splitlines()) <= SCREEN
-    promised = savings(json.loads(team.cost_on_a_laptop("-o", "json")))
-    assert promised
+    first_answer = json.loads(team.cost_on_a_laptop("-o", "json"))
+    promised, saving = savings(first_answer), first_answer["fixedNodes"]["savingPerHour"]
+    monthly = promised["first"] * HOURS_PER_MONTH
+    assert f"Save ${monthly:,.0f} a month" in at_first
 
-    team.sandbox.install()
-    daemon = team.sandbox.start_daemon()
-    team.wait("a daemon without rights", lambda: bool(daemon.events("ec2.unreadable")))
+    team.play([*BUNDLE, *INSTALL])
     assert savings(team.cost()) == promised, "also while the daemon has no right"
+    assert "NodePool workers works" in "".join(team.play(FIRST_NODE))
+    team.wait("the trial's end", lambda: team.is_at_rest(0))
+    assert savings(team.cost_at(before)) == promised
+    assert "downtime in" not in "".join(team.play(MEASURE))
 
-    assert len(FIRST_NODE) <= 4
-    assert "NodePool workers works" in [team.enter(line) for line in FIRST_NODE][-1]
-
-    team.wait("the trial's end", lambda: team.is_at_rest(0) and team.cost()["perHour"] == pytest.approx(before))
-    assert "\n\n".join(at_first.split("\n\n")[1:3]) in team.enter(*WHICH)
-    assert savings(team.cost()) == promised
-    dry_run, real = REPLACE
     api, folder = team.sandbox.api, {"name": "data", "hostPath": {"path": "/srv/db"}}
     container = {"name": "db", "image": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
     about = {"name": "db", "annotations": {names.SAFE_TO_EVICT: "true"}}
@@ -169,35 +224,34 @@ def test_four_commands_lead_to_the_first_node_and_the_promised_saving_is_on_the_
     api.create(paths.pods("team"), {"apiVersion": "v1", "kind": "Pod", "metadata": about, "spec": spec})
     assert team.cost()["fixedNodes"]["keptBy"][OLD[0]] == "pod team/db writes to /srv/db on its disk"
     api.delete(paths.pods("team", "db"), grace_seconds=0)
-    ahead = team.enter(dry_run)
-    assert "instead  $0.052/h  $37.96/month  1 t3.medium" in ahead, "without the edits, the replicas come together"
+
+    *reading, script = REPLACE
+    ahead, _ = team.play(reading)
+    assert re.search(r"instead .* 1 m5\.large", ahead), "without the edits, the replicas come together"
     assert ahead.count("terraform apply") == 1
     assert (team.is_at_rest(0), team.bill()) == (True, before)
 
     # To the middle and back.
-    team.enter(real)
-    team.wait("the moved pods", lambda: team.is_at_rest(1))
-    for line in BACK:
-        team.enter(line)
+    serving = team.ready_pods()
+    with team.fewest_ready() as fewest:
+        team.enter(script)
+    assert max((serving - fewest).values()) == 1, "replicas leave in turn"
+    team.wait("the moved pods", lambda: team.is_at_rest(2))
+    team.play(BACK)
     team.wait("the cluster as it was", lambda: team.is_at_rest(0))
     assert team.bill() == before
 
-    # And to the end, with all replicas on one node.
-    api.merge_patch(paths.nodes(OLD[1]), {"spec": {"unschedulable": True}})
-    for pod in items(api, paths.pods("team"), {"fieldSelector": f"spec.nodeName={OLD[1]}"}):
-        api.delete(paths.pods("team", pod["metadata"]["name"]), grace_seconds=0)
-    team.wait("the pods on the other node", lambda: team.is_at_rest(0))
-    saving = team.cost()["fixedNodes"]["savingPerHour"]  # no replicas are apart now, so this needs no edits
-    team.enter(FIRST_NODE[2])
-    serving = team.ready_pods()
-    with team.fewest_ready() as fewest:
-        said = team.enter(real)
-    assert max((serving - fewest).values()) == 1, "replicas leave in turn"
-    run_aws_calls("\n".join(line for line in said.splitlines() if line.startswith(("  aws", "  #"))), team.client)
-    for name in OLD:
-        assert f"  kubectl delete node {name}\n" in said
-        team.type(f"kubectl delete node {name}")
-    team.wait("the moved pods", lambda: team.is_at_rest(1))
+    # And to the end. The script's edits are still in place.
+    replace, *patterns, new_bill = TERMINATE
+    _, said = team.play([FIRST_NODE[2], replace])
+    assert team.bill() > before, "the emptied workers still cost money"
+    for pattern in patterns:
+        filled_in = re.findall(rf"^  ({re.sub('[A-Z]{2,}', '[^#]+?', pattern)})(?:  #.*)?$", said, re.MULTILINE)
+        assert filled_in
+        team.play(filled_in)
+    team.wait("the moved pods", lambda: team.is_at_rest(2))
+    assert not team.nodes().keys() & OLD
     assert before - team.bill() == pytest.approx(saving)
-    team.wait("Joinery's own bill", lambda: team.cost()["perHour"] == pytest.approx(team.bill()))
-    assert team.cost()["fixedNodes"]["canGo"] == []
+    assert saving > before / 4
+    assert team.cost_at(team.bill())["fixedNodes"]["canGo"] == []
+    assert workers_bill(team.enter(new_bill)) == pytest.approx(workers_bill(at_first) - monthly, abs=1)
