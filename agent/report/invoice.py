@@ -54,13 +54,16 @@ class Effect(msgspec.Struct, frozen=True):
     at_list_prices: int
     saving: int
     """On the invoice while today's commitments run, without CPU credits."""
-    until: date | None = None
-    """The first day on which the end of a commitment alters ``saving``."""
-    then: int = 0
-    """The saving from that day on."""
+    later: Sequence[tuple[date, int]] = ()
+    """Each day on which the end of a commitment alters the saving, with the saving from then on."""
     unused: Sequence[Unused] = ()
     credits: Credits = Credits()
     """What CPU credits cost more after the change."""
+
+    @property
+    def until(self) -> date | None:
+        """The day on which ``saving`` ends, if the end of a commitment alters it."""
+        return self.later[0][0] if self.later else None
 
     @property
     def has_commitments(self) -> bool:
@@ -101,12 +104,12 @@ def effect_of(account: Account, change: Change, saving: int, repacking: tuple[Ch
             lost -= min(_lost_cover(account, commitments, repacking[0]), max(0, repacking[1]))
         return saving - lost if abs(lost) >= DOLLAR_A_MONTH / 2 else saving
 
-    effect = Effect(saving, saving_with(account.commitments), unused=_unused(account, change))
+    course = [(date.min, saving_with(account.commitments))]
     for day in sorted({one.ends_at.date() for one in account.commitments if one.ends_at is not None}):
         then = saving_with([one for one in account.commitments if one.ends_at is None or one.ends_at.date() > day])
-        if abs(then - effect.saving) >= DOLLAR_A_MONTH / 2:
-            return msgspec.structs.replace(effect, until=day, then=then)
-    return effect
+        if abs(then - course[-1][1]) >= DOLLAR_A_MONTH / 2:
+            course.append((day, then))
+    return Effect(saving, course[0][1], course[1:], _unused(account, change))
 
 
 def _lost_cover(account: Account, commitments: Sequence[Commitment], change: Change) -> int:

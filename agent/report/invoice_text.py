@@ -32,9 +32,11 @@ def what_is_counted(account: Account) -> str:
 def course(effect: Effect) -> str:
     """Return what a change does, without a subject: ``saves $15 a month until 2029-06-01, then saves $540``."""
     now = _verb(effect.saving, " a month")
-    if effect.until is None:
+    if not effect.later:
         return f"{now} while your commitments run"
-    return f"{now} until {effect.until}, then {_verb(effect.then)}"
+    (until, then), (last_day, last) = effect.later[0], effect.later[-1]
+    end = f", and from {last_day} {_verb(last)}" if last_day != until else ""
+    return f"{now} until {until}, then {_verb(then)}{end}"
 
 
 def _verb(saving: int, period: str = "") -> str:
@@ -45,9 +47,10 @@ def _verb(saving: int, period: str = "") -> str:
 
 def headline_end(effect: Effect) -> str:
     """Return what follows the amount in the headline of a saving that commitments alter."""
-    if effect.until is None:
+    if not effect.later:
         return "while your commitments run,"
-    return f"until {effect.until}, then {_monthly(effect.then) if effect.then > 0 else 'nothing'},"
+    until, then = effect.later[0]
+    return f"until {until}, then {_monthly(then) if then > 0 else 'nothing'},"
 
 
 def unused_commitments(effect: Effect) -> Iterator[str]:
@@ -70,7 +73,7 @@ def credits_clause(effect: Effect) -> str:
     added = effect.credits
     clause = f"CPU credits of T instances add {_amount(added)} a month {_IF[added.basis]}"
     if effect.saving > 0 and (rise := added.nano_usd - effect.saving) >= DOLLAR_A_MONTH:
-        clause += f", which raises the invoice by {_monthly(rise)}"
+        clause += f", which would raise the invoice by {_monthly(rise)}"
     return clause
 
 
