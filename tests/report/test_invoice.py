@@ -1,0 +1,101 @@
+"""What commitments, CPU credits and missing prices make of the steps of `joinery cost`."""
+
+from collections import Counter
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
+from agent.core.forecast.safe_places import Measured
+from agent.model import names
+from agent.model.resources import Resources
+from agent.report import advice_text
+from agent.report.commitment_usage import apply_commitments
+from agent.report.cpu_credits import Basis, Credits
+from agent.report.invoice import Account
+from tests.build import ZONE_A
+from tests.report.test_advice import MEDIUM, Team, own_report, replica, steps
+
+END = datetime(2029, 6, 1, tzinfo=UTC)
+VCPU_HOUR = 50_000_000
+
+
+def said(lines):
+    return " ".join(" ".join(lines).replace("#", "").split())
+
+
+def test_a_savings_plan_pays_first_for_the_instances_with_the_highest_discount():
+    small, large = (RunningInstance(kind, ZONE_A, price_nano_usd=100) for kind in ("m5.large", "r5.large"))
+    rates = {"m5.large": 80, "r5.large": 40}
+
+    applied = apply_commitments([], [SavingsPlan("sp", 80, END)], Counter([small, large]), lambda _: rates)
+
+    assert applied.covered_nano_usd == 150
+
+
+def test_a_step_that_removes_no_fixed_worker_names_the_commitment_of_joinerys_own_nodes():
+    report = own_report(replica("web"))
+    [node], step = report.fleet.nodes, steps(report)["spot"]
+    instance = RunningInstance(node.instance_type, ZONE_A, price_nano_usd=round(node.price_per_hour * 1e9))
+    account = Account([ReservedInstances("ri", node.instance_type, 1, END)], nodes={node.name: instance})
+
+    paid = replace(report, account=account)
+
+    [spot] = step.own.after
+    assert paid.effects["spot"].saving == -spot.price_nano_usd
+    assert paid.effects["close"].saving == 0
+    assert "Each of these steps" not in said(advice_text.screen(paid))
+    assert "you pay for Reserved Instances 1 t3.xlarge (ri) until 2029-06-01" in said(advice_text.script(paid, step))
+
+
+def two_workers(cpu=100):
+    """Return a team whose two pods fit on one of its two workers."""
+    team = Team()
+    for name in "ab":
+        team.worker(name)
+        team.run(f"app-{name}", name)
+    team.pods = [replace(pod, requests=Resources(cpu, pod.requests.memory_bytes)) for pod in team.pods]
+    return team
+
+
+@pytest.mark.parametrize(("used", "vcpus"), [(150, 0), (400, 0.4), (600, 0.4)])
+def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_cost_before(used, vcpus):
+    team = two_workers()
+
+    report = team.report(measured=Measured(cpu={pod.key: used for pod in team.pods}))
+
+    assert not report.advice.first.found.launches
+    assert report.effects["first"].credits == Credits(round(vcpus * VCPU_HOUR), Basis.MEASURED)
+    assert ("CPU credits" in said(advice_text.screen(report))) == bool(vcpus)
+
+
+def test_pods_that_neither_request_cpu_nor_are_measured_count_for_a_full_node():
+    report = two_workers(cpu=0).report()
+
+    assert "add up to $58 a month at full load" in said(advice_text.screen(report))
+
+
+def test_credits_stand_beside_the_further_steps_that_bring_them():
+    team = Team()
+    for name in "ab":
+        team.worker(name, is_tainted=True)
+        team.run(f"app-{name}", name)
+
+    report = team.report(measured=Measured(cpu={pod.key: 400 for pod in team.pods}))
+
+    assert "CPU credits of T instances add $15 with share, at the pods' present" in said(advice_text.screen(report))
+
+
+def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_data():
+    team = two_workers()
+    for number, node in enumerate(team.nodes):
+        labels = {key: value for key, value in node.meta.labels.items() if key != names.INSTANCE_TYPE}
+        team.nodes[number] = replace(node, meta=replace(node.meta, labels=labels))
+
+    unpriced = said(advice_text.screen(team.report(price=0, data={"a": "it has a second disk"})))
+    priced = said(advice_text.screen(two_workers().report(MEDIUM, data=dict.fromkeys("ab", "it has a second disk"))))
+
+    assert "No fixed worker can safely go" in priced
+    assert "No fixed worker can safely go" not in unpriced
+    assert "The price of 2 workers is not known. That takes AWS credentials" in unpriced
