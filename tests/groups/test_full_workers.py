@@ -185,8 +185,8 @@ def test_with_count_used_memory_off_the_use_counts_as_unknown_to_the_daemon(besi
 
 def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
     beside_full.install(leads=True)
-    _, script = beside_full.joinery("cost", "--step", "first")
-    assert "the step first would save nothing" in script
+    code, script = beside_full.joinery("cost", "--step", "first")
+    assert (code, "joinery replace" in script) == (1, False)
     assert "Only requests can keep pods off full workers, because the daemon has not" in beside_full.joinery("cost")[1]
 
     beside_full.taint("attic")
