@@ -132,7 +132,10 @@ def _print_price_cap(api: KubeApi, settings: str) -> None:
     except SettingsError:
         return
     if (cap := loaded.max_price_per_hour) is not None:
-        sentence = f"Joinery's nodes may cost at most {usd(cap)}/h together; maxPricePerHour in {settings} changes that"
+        sentence = (
+            f"Joinery's nodes may cost at most {usd(cap)}/h together, without disks, traffic and CPU credits; "
+            f"maxPricePerHour in {settings} changes that"
+        )
     else:
         proposed, why = _proposed_price_cap(api, loaded.region)
         sentence = (

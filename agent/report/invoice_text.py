@@ -71,7 +71,7 @@ def has_notable_credits(effect: Effect) -> bool:
 def credits_clause(effect: Effect) -> str:
     """Return a clause on what CPU credits add, and on the rise of the invoice if they undo the saving."""
     added = effect.credits
-    clause = f"CPU credits of T instances add {_amount(added)} a month {_IF[added.basis]}"
+    clause = f"CPU credits of T instances cost {_amount(added)} more a month {_IF[added.basis]}"
     if effect.saving > 0 and (rise := added.nano_usd - effect.saving) >= DOLLAR_A_MONTH:
         clause += f", which would raise the invoice by {_monthly(rise)}"
     return clause
@@ -79,9 +79,9 @@ def credits_clause(effect: Effect) -> str:
 
 def credits_of_steps(by_step: Mapping[str, Credits]) -> str:
     """Return a sentence on what CPU credits take of the figures of these steps."""
-    amounts = ", ".join(f"{_amount(added)} with {name}" for name, added in by_step.items())
+    amounts = ", ".join(f"{_amount(added)} more with {name}" for name, added in by_step.items())
     basis = max(added.basis for added in by_step.values())
-    return f"CPU credits of T instances add {amounts}, {_IF[basis]}."
+    return f"CPU credits of T instances cost {amounts}, {_IF[basis]}."
 
 
 def _amount(added: Credits) -> str:

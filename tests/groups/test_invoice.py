@@ -213,8 +213,8 @@ def test_one_sentence_names_the_commitments_that_cannot_be_read_and_the_others_c
 @pytest.mark.parametrize(
     ("use", "vcpus", "words"),
     [
-        ("900m", 0.9, r"add \$(\d+) a month at the pods' present CPU use, which would raise the invoice"),
-        (None, 0.9, r"add up to \$(\d+) a month if pods use the CPU that they request, which would raise the invoice"),
+        ("900m", 0.9, r"cost \$(\d+) more a month at the pods' present CPU use, which would raise"),
+        (None, 0.9, r"cost up to \$(\d+) more a month if pods use the CPU that they request, which would raise"),
         ("20m", 0.02, None),
     ],
     ids=["busy", "not measured", "idle"],

@@ -73,7 +73,7 @@ def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_c
 def test_pods_that_neither_request_cpu_nor_are_measured_count_for_a_full_node():
     report = two_workers(cpu=0).report()
 
-    assert "add up to $58 a month at full load" in said(advice_text.screen(report))
+    assert "cost up to $58 more a month at full load" in said(advice_text.screen(report))
 
 
 def test_credits_stand_beside_the_further_steps_that_bring_them():
@@ -84,7 +84,7 @@ def test_credits_stand_beside_the_further_steps_that_bring_them():
 
     report = team.report(measured=Measured(cpu={pod.key: 400 for pod in team.pods}))
 
-    assert "CPU credits of T instances add $15 with share, at the pods' present" in said(advice_text.screen(report))
+    assert "CPU credits of T instances cost $15 more with share, at the pods'" in said(advice_text.screen(report))
 
 
 def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_data():
