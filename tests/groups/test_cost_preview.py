@@ -330,6 +330,9 @@ def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
     assert "because there are no AWS credentials that work" in unlabelled.stderr
     assert unlabelled.stdout.startswith("The price of 2 workers is not known.")
     assert "$" not in unlabelled.stdout
+    where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
+    step = " ".join(CliRunner().invoke(root, ["cost", "--step", "first", *where]).stderr.split())
+    assert "not known what the step first would save. The price of 2 workers is not known." in step
 
     for name in ("a", "b"):
         labels = {names.INSTANCE_TYPE: "t3.large", names.ZONE: f"{REGION}a"}
