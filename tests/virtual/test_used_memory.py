@@ -175,6 +175,21 @@ def test_a_chart_that_is_installed_on_full_nodes_gets_one_new_node(workers, is_s
         assert cluster.nodes_of("prometheus")
 
 
+def test_if_the_scheduler_overfills_the_new_node_too_the_next_one_is_larger():
+    with measured({}, sizes=("medium", "large")) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        use = {"web": 2200, "api": 700}
+        kubelets.mib_of = lambda pod: use.get(label(pod, "app")) or (1300 if age(cluster, pod) >= 3 * MINUTE else 300)
+        cluster.install(App("web", 2, 1100, 2400))
+        cluster.run(15 * MINUTE)
+        cluster.install(PROMETHEUS)
+        cluster.run(20 * MINUTE)
+        assert [cluster.nodes()[node] for node in cluster.nodes_of("prometheus")] == ["t3.medium"]
+        cluster.install(App("api", 3, 100, 1000))
+        cluster.run(20 * MINUTE)
+        assert [cluster.nodes()[node] for node in cluster.nodes_of("prometheus")] == ["t3.large"]
+
+
 @contextmanager
 def outgrowing(**settings):
     """Yield a cluster whose Prometheus has just grown beyond its node, faster than the kubelet looks."""

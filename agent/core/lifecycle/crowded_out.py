@@ -4,7 +4,7 @@ Such a pod is never pending, because its requests fit. It counts as a pod that h
 eviction or kill until a successor has a node with room.
 """
 
-from collections import defaultdict
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -32,13 +32,10 @@ def crowded_out(cluster: ClusterState) -> dict[str, tuple[datetime, Pod]]:
     Only an eviction or a kill begins this, so a neighbour that comes and goes buys no nodes.
     """
     snapshot, now = cluster.snapshot, cluster.snapshot.now
-    victims = defaultdict[str, list[KubeletEviction]](list)
-    for one in sorted(filter(has_run_out, snapshot.memory.kubelet_evictions.values()), key=lambda one: one.at):
-        victims[one.workload_key].append(one)
     known = snapshot.memory.crowded_out
     due = {
         key: series[-1]
-        for key, series in victims.items()
+        for key, series in cluster.once(_victims).items()
         if (len(series) > 1 or series[-1].is_repeated) and (key in known or now - series[-1].at < BETWEEN_CRASHES)
     }
     if not (due and snapshot.settings.count_used_memory and snapshot.pools):
@@ -62,19 +59,43 @@ def pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
 
 
 def _pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
-    pods = [pod for _, pod in cluster.once(crowded_out).values()]
-    unbound = {pod.key for pod in cluster.unbound} if pods else set()
-    pending = {pod.owner_uid for pod in cluster.unbound if is_pending(pod)} if pods else set()
-    return [_elsewhere(cluster, pod) for pod in pods if pod.owner_uid not in pending and pod.key not in unbound]
+    if not (found := cluster.once(crowded_out)):
+        return []
+    unbound = {pod.key for pod in cluster.unbound}
+    pending = {pod.owner_uid for pod in cluster.unbound if is_pending(pod)}
+    return [
+        # As a node affinity, these requirements would change the pod's topology spread.
+        replace(pod, volume_terms=_other_nodes(cluster, pod, cluster.once(_victims)[key]))
+        for key, (_, pod) in found.items()
+        if pod.owner_uid not in pending and pod.key not in unbound
+    ]
 
 
-def _elsewhere(cluster: ClusterState, pod: Pod) -> Pod:
-    """Return the pod with a requirement that rules out its node. As a node affinity, that would change its spread."""
-    node = cluster.once(nodes_by_name).get(pod.node_name)
-    if node is None:
-        return pod
-    away = Requirement(names.HOSTNAME, "NotIn", (node.meta.labels.get(names.HOSTNAME, node.name),))
-    return replace(pod, volume_terms=((away,),))
+def _other_nodes(
+    cluster: ClusterState, pod: Pod, victims: Sequence[KubeletEviction]
+) -> tuple[tuple[Requirement, ...], ...]:
+    """Return alternative requirements for the pod's next node, the preferred one first.
+
+    kube-scheduler may fill a node that was bought for the pod with other pods, every day anew. A larger node is
+    preferred then, because more pods leave more of their requests unused.
+    """
+    nodes = cluster.once(nodes_by_name)
+    home = nodes.get(pod.node_name)
+    away = (Requirement(names.HOSTNAME, "NotIn", (home.meta.labels.get(names.HOSTNAME, home.name),)),) if home else ()
+    began = victims[0].at
+    failed = (nodes[one.node].meta for one in victims if one.node in nodes)
+    sizes = [one.labels.get(names.INSTANCE_MEMORY, "") for one in failed if (one.created_at or began) > began]
+    if largest := max((size for size in sizes if size.isdecimal()), key=int, default=""):
+        return (*away, Requirement(names.INSTANCE_MEMORY, "Gt", (largest,))), away
+    return (away,)
+
+
+def _victims(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:
+    """Return the last day's evictions and kills for memory by workload, the oldest first."""
+    victims = dict[str, list[KubeletEviction]]()
+    for one in sorted(filter(has_run_out, cluster.snapshot.memory.kubelet_evictions.values()), key=lambda one: one.at):
+        victims.setdefault(one.workload_key, []).append(one)
+    return victims
 
 
 def _follows(pod: Pod, victim: KubeletEviction) -> bool:
