@@ -126,9 +126,32 @@ def test_every_page_is_within_two_links_of_the_readme() -> None:
     assert {page.path for page in PAGES} <= near
 
 
+def test_the_index_links_every_page_of_the_manual() -> None:
+    linked = {(INDEX.path.parent / link.partition("#")[0]).resolve() for link in INDEX.links()}
+    assert set(INDEX.path.parent.rglob("*.md")) - linked == {INDEX.path}
+
+
+def test_every_page_that_a_message_or_an_example_names_exists() -> None:
+    folders = ("agent", "examples", "monitoring", "terraform")
+    files = [path for folder in folders for kind in ("py", "yaml", "tf") for path in (ROOT / folder).rglob(f"*.{kind}")]
+    # A page of another project stands behind the address of that project.
+    lines = [line for path in files for line in path.read_text("utf-8").splitlines() if "github.com" not in line]
+    named = set(re.findall(r"\bdocs/[\w/-]+\.md", "\n".join(lines)))
+    assert named
+    assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def test_the_readmes_way_to_a_lower_bill_has_the_commands_of_the_page_that_is_played_in_their_order() -> None:
+    shown = list(README.shell_commands())
+    way, played = shown[shown.index(["make", "bundle"]) :], Page(ROOT / "docs/from-fixed-machines.md").shell_commands()
+    # `played` is an iterator, so each search goes on where the last one ended.
+    assert [command for command in way if command not in played] == []
+    assert ["aws", "ec2", "terminate-instances"] in [command[:3] for command in way]
+
+
 def test_each_page_of_the_first_hour_leads_to_the_next() -> None:
-    names = re.findall(r"^\d\. \[[^]]+\]\(docs/(\S+)\):", README.text, re.MULTILINE)
-    assert len(names) == 5
+    names = re.findall(r"^\d\. \[[^]]+\]\((\S+)\):", INDEX.text, re.MULTILINE)
+    assert len(names) == 4
     for name, following in pairwise(names):
         assert re.findall(r"\*\*Next: \[[^]]+\]\(([^)]+)\)", Page(ROOT / "docs" / name).text) == [following]
 
