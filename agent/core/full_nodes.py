@@ -6,7 +6,7 @@ A node that honest requests fill is not among them. Avoiding those too gathers a
 from typing import Final
 
 from agent.core.cluster import ClusterState
-from agent.core.failing_pods import usable_bytes
+from agent.core.failing_pods import usable_bytes, works
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName
 
@@ -36,8 +36,17 @@ def full_nodes(cluster: ClusterState) -> set[NodeName]:
 
 
 def free_bytes(cluster: ClusterState, node: Node) -> int:
-    """Return the memory that the node's pods leave if each counts for its use. It is negative if they need more."""
-    return usable_bytes(node) - sum(pod.requests.memory_bytes for pod in _staying_pods(cluster, node))
+    """Return the memory that the node's pods leave, which is negative if they need more.
+
+    Unlike in a plan, a pod that has settled below its request counts for what it uses. Otherwise the taint would send
+    pods from a large node with idle memory to a small one without.
+    """
+    used, now, free = cluster.snapshot.used_memory, cluster.snapshot.now, usable_bytes(node)
+    for pod in _staying_pods(cluster, node):
+        counted = pod.requests.memory_bytes
+        is_settled = not pod.excess_bytes and works(pod, now)
+        free -= max(used.get(pod.key, counted), 0 if is_settled else counted)
+    return free
 
 
 def _staying_pods(cluster: ClusterState, node: Node) -> list[Pod]:

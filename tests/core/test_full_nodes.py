@@ -55,6 +55,13 @@ def test_a_node_near_the_threshold_keeps_its_state():
     assert taints(filled(mib=2800)[0]) == taints(filled(mib=2800, is_full=True)[0]) == {}
 
 
+@pytest.mark.parametrize(("neighbour_mib", "is_full"), [(3400, True), (500, False)])
+def test_memory_that_a_neighbour_requests_and_leaves_idle_is_room(neighbour_mib, is_full):
+    one = own(1, replica("web-v1-0"), replica("api-v1-0", "3500Mi"))
+    cluster = world(one, used_memory=using(web_v1_0=2200, api_v1_0=neighbour_mib), pools=(KEEPING,))
+    assert bool(taints(cluster)) == is_full
+
+
 def test_the_control_plane_gets_no_taint():
     cluster, _ = filled(labels={names.CONTROL_PLANE: ""})
     assert taints(replace(cluster, claims=(), machines=())) == {}

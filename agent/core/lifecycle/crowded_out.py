@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
 from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, has_run_out, usable_bytes
+from agent.core.full_nodes import free_bytes
 from agent.core.lifecycle.pod_data import Data, data_of
 from agent.core.memory_peaks import pods_by_workload
 from agent.core.scheduling.must_finish import must_finish
@@ -122,19 +123,9 @@ def _lacks_room(cluster: ClusterState, pod: Pod, victim: KubeletEviction) -> boo
     if node is None:
         return False
     if node.name != victim.node:
-        return room_of(cluster, node).memory_bytes < 0 and not fits_by_use(cluster, pod, node)
+        return room_of(cluster, node).memory_bytes < 0 and free_bytes(cluster, node) < 0
     pods = (one for one in cluster.pods_on[node.name] if not one.is_finished)
     return sum(max(one.requests.memory_bytes, used.get(one.key, 0)) for one in pods) > usable_bytes(node)
-
-
-def fits_by_use(cluster: ClusterState, pod: Pod, node: Node) -> bool:
-    """Return whether the node has room for the pod, if pods that keep to their requests count for what they use."""
-    used, needed = cluster.snapshot.used_memory, pod.requests.memory_bytes
-    for other in cluster.pods_on.get(node.name, ()):
-        if not other.is_finished and other.meta.uid != pod.meta.uid:
-            counted = other.requests.memory_bytes
-            needed += max(used.get(other.key, counted), counted if other.excess_bytes else 0)
-    return needed <= usable_bytes(node)
 
 
 def why_it_stays(cluster: ClusterState, pod: Pod) -> str:

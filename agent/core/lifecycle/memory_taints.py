@@ -9,13 +9,7 @@ from typing import Final
 
 from agent.core.cluster import ClusterState, target
 from agent.core.full_nodes import free_bytes, full_nodes
-from agent.core.lifecycle.crowded_out import (
-    crowded_out,
-    fits_by_use,
-    is_due_for_eviction,
-    nodes_by_name,
-    pods_to_make_room_for,
-)
+from agent.core.lifecycle.crowded_out import crowded_out, is_due_for_eviction, nodes_by_name, pods_to_make_room_for
 from agent.core.lifecycle.places import Places
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.node_fit import suits
@@ -48,7 +42,8 @@ def wanted_taints(cluster: ClusterState, placements: tuple[Placement, ...]) -> s
     for pod in crowded:
         if pod.key not in places or places[pod.key].node is None or nodes[places[pod.key].node].unschedulable:
             # Until its room is ready, the taint must not send the pod past a node that would do.
-            wanted -= {name for name in wanted if name != pod.node_name and fits_by_use(cluster, pod, nodes[name])}
+            roomy = {name for name in wanted if free_bytes(cluster, nodes[name]) >= pod.requests.memory_bytes}
+            wanted -= roomy - {pod.node_name}
     destinations = {places[pod.key].node for pod in moving}
     if destinations and destinations <= wanted:
         wanted.remove(max((nodes[name] for name in destinations), key=lambda n: (free_bytes(cluster, n), n.name)).name)
