@@ -3,7 +3,7 @@
 The real daemon is installed on Monday at six beside six fixed workers, and gets its rights in AWS at nine. Then come a
 pool that closes at night and at the weekend, the end of five fixed workers, and a restart on Tuesday night. Its metrics
 are scraped every minute of virtual time, and promtool evaluates the shipped rules over them. Nothing may be posted to
-the webhook, and no alert may fire. To save time, a resting daemon has a cycle, and new metrics, only every ten minutes.
+the webhook, and no alert may fire. The status page's bill and savings must agree with the instances that ran.
 """
 
 import argparse
@@ -19,12 +19,13 @@ from pathlib import Path
 from agent.model import names
 from agent.model.plan import FixedInstance
 from agent.report.fleet import Running
-from agent.report.history import Entry, history_path, spent
+from agent.report.history import Entry, History, history_path, spent
 from agent.report.record import read_lines
 from agent.report.reporting import Reporting
+from agent.report.weeks_picture import picture
 from benchmarks.report import Row, machine, table
 from tests.chat import Chat
-from tests.virtual import cloud
+from tests.virtual import cloud, history
 from tests.virtual.kubernetes import CLASSES, EPOCH, NODES, POOLS
 from tests.virtual.line import Mishap
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, Site, _offered
@@ -174,6 +175,19 @@ def plan_week(site: Site, days: int) -> None:
             calendar.add(day, hour, site.scale, "runners", replicas)
 
 
+def true_costs(world: Installation) -> tuple[float, float]:
+    """Return what the instances have cost since their prices could be read, and how much more the fixed ones would."""
+    records, now = world.record.history, world.fibers.now
+    ended = {one.instance: one.at for one in records if isinstance(one, history.Ended)}
+    bill = unchanged = 0.0
+    strangers = world.foreign[2:]  # they are no nodes
+    for one in (one for one in records if isinstance(one, history.Launched) and one.instance not in strangers):
+        per_second = one.nano_usd / 1e9 / HOUR
+        bill += per_second * (ended.get(one.instance, now) - max(one.at, RIGHTS_AT))
+        unchanged += 0 if one.ours else per_second * (now - RIGHTS_AT)
+    return bill, unchanged - bill
+
+
 def fired_alerts(series: dict[str, dict[int, float]], minutes: int, folder: Path) -> list[str]:
     """Return what promtool says about the alerts that fire in that time; nothing if none does."""
 
@@ -194,7 +208,7 @@ def fired_alerts(series: dict[str, dict[int, float]], minutes: int, folder: Path
 def main() -> int:
     """Print the messages, the alerts and the table. Returns 1 if a bound is missed."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.quiet_week", description=__doc__)
-    parser.add_argument("--days", type=int, choices=range(1, 15), default=8, help="8 include the next Monday")
+    parser.add_argument("--days", type=int, choices=range(2, 15), default=8, help="8 include the next Monday")
     days = parser.parse_args().days
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -204,7 +218,8 @@ def main() -> int:
         Installation(Path(folder), webhook) as world,
     ):
         site = Site(world, unused)
-        world.cycle_seconds, world.stretch_seconds, world.idle_seconds = 20.0, 30.0, 10 * MINUTE
+        # With rarer cycles, the record would have gaps that count as a daemon's downtime.
+        world.cycle_seconds, world.stretch_seconds, world.idle_seconds = 20.0, 30.0, 4 * MINUTE
         world.listing_seconds = 4 * MINUTE
         world.chore_seconds = 10 * MINUTE
         plan_week(site, days)
@@ -212,12 +227,18 @@ def main() -> int:
         alerts = fired_alerts(world.series, round(days * DAY / MINUTE), Path(folder))
         record, _ = read_lines(history_path(world.settings), Entry)
         week = spent(record, None, site.cluster.now())
+        shown = picture(History(history_path(world.settings)).hours, None, site.cluster.now())
+        bill, saved = true_costs(world)
     rows = [
         Row("messages", (len(webhook.lines),), "in all", 0, digits=0),
         Row("failed checks of promtool", (len(alerts),), "in all", 0, digits=0),
         Row("errors", (len(site.failures()),), "in all", 0, digits=0),
         Row("the longest wait for a node", (week.waits.longest_seconds / MINUTE,), "minutes", 10, digits=1),
         Row("nodes launched", (week.bought,), "in all", digits=0),
+        Row("the bill on the status page", (shown.total,), "$"),
+        Row("its error", (100 * abs(shown.total - bill) / bill,), "% of the bill", 2),
+        Row("saved, on the status page", (shown.saved,), "$"),
+        Row("its error", (100 * abs(shown.saved - saved) / bill,), "% of the bill", 2),
     ]
     print("\n".join([*webhook.lines, *alerts, machine(), "", table(rows)]))
     return 0 if all(row.within for row in rows) else 1
