@@ -442,6 +442,14 @@ PLANTS: dict[str, Plant] = {
         evicts_at_once, "single-replicas-have-a-place", (step(30, "ebs_volume"), DELETION)
     ),
     "all_members_at_once": Plant(evicts_at_once, "workloads-keep-a-ready-pod", (DATABASE, DRIFT)),
+    "volume_left_without_controller": Plant(
+        blind_to(attach_limits=()),
+        "volumes-can-follow",
+        (step(0, "ebs_controller"), step(30, "ebs_volume"), step(200, "volume_driver_fails"), DRIFT),
+    ),
+    "node_opened_without_routes": Plant(
+        blind_to(daemonsets=()), "nodes-open-with-routes", (step(0, "calico_bgp"), step(20, "bgp_peer_is_down"), WEB)
+    ),
     "one_member_too_many": Plant(one_replica_too_many, "members-leave-in-turn", (DATABASE, DRIFT)),
     "harm_during_a_failure": Plant(evicts_at_once, "workloads-keep-a-ready-pod", (DATABASE, FAILURE, DRIFT)),
     "harm_before_a_short_deadline": Plant(

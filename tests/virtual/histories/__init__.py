@@ -2,14 +2,27 @@
 
 from collections.abc import Callable
 
-from tests.virtual.histories import faults, pods, pools
+from tests.virtual.histories import add_ons, faults, memory, pods, pools
 from tests.virtual.histories.playing import Played, play
 from tests.virtual.histories.shrinking import as_test, shrink
 from tests.virtual.histories.steps import FEATURES, History, draw, step
 from tests.virtual.invariants import Violation
 from tests.virtual.process import Process
 
-__all__ = ["FEATURES", "History", "Played", "draw", "faults", "play", "pods", "pools", "shrunk_test", "step"]
+__all__ = [
+    "FEATURES",
+    "History",
+    "Played",
+    "add_ons",
+    "draw",
+    "faults",
+    "memory",
+    "play",
+    "pods",
+    "pools",
+    "shrunk_test",
+    "step",
+]
 
 
 def shrunk_test(history: History, violation: Violation, prepare: Callable[[Process], object] = lambda _: None) -> str:

@@ -276,7 +276,17 @@ def pod_owed_care(truth: Truth, evicted: h.Evicted) -> Json | None:
     pod = truth.run.cluster.objects[PODS].get(evicted.pod)
     if pod is None or not is_ready(pod) or evicted.is_hurried or truth.is_expendable(pod) or is_in_gang(pod):
         return None
-    return pod
+    return None if has_to_stop_now(truth, pod) else pod
+
+
+def has_to_stop_now(truth: Truth, pod: Json) -> bool:
+    """Return whether the pod's grace period is longer than the drain, and an eviction now comes at half time."""
+    node = pod["spec"]["nodeName"]
+    drain, deadline = truth.run.world.record.deadlines.drains.get(node), truth.deadline(node)
+    if drain is None or deadline == math.inf:
+        return False
+    grace, whole = pod["spec"].get("terminationGracePeriodSeconds", 30), deadline - drain.began
+    return grace > whole and truth.now + UNDER_WAY >= deadline - whole / 2
 
 
 def is_ordered(truth: Truth, pod: Json) -> bool:
@@ -351,6 +361,27 @@ def single_replicas_have_a_place(truth: Truth, evicted: h.Evicted) -> Wrong:
     has_place = truth.has_place_ready(pod) or truth.has_place_ready(successor_of(truth, pod))
     if not truth.serving_beside(pod) and not has_place and not is_ordered(truth, pod):
         yield evicted.pod, f"{evicted.pod} is a single replica, and is evicted ({evicted.why}) before it has a place"
+
+
+@promise(at=h.Ready)
+def nodes_open_with_routes(truth: Truth, ready: h.Ready) -> Wrong:
+    """A new node is no place for a move while Calico still waits for a peer that is down."""
+    mesh = truth.run.mesh
+    if mesh is not None and ready.instance in truth.nodes and not mesh.has_routes(ready.instance):
+        yield ready.instance, f"{ready.instance} is initialized, and has no routes"
+
+
+@promise(at=h.Evicted)
+def volumes_can_follow(truth: Truth, evicted: h.Evicted) -> Wrong:
+    """A pod stays while no controller would detach its EBS volume."""
+    pod = pod_owed_care(truth, evicted)
+    tie = truth.run.controllers.ties.get(name_of(pod)) if pod is not None else None
+    if tie is None or tie[0] != names.ZONE or truth.is_lost(pod["spec"]["nodeName"]):
+        return
+    controller = truth.run.controllers.ebs.controller
+    changed_at, ready = controller.ready[-1] if controller is not None else (0, 1)
+    if not ready and changed_at + UNDER_WAY < truth.now:
+        yield evicted.pod, f"{evicted.pod} is evicted ({evicted.why}) while the EBS driver has no controller"
 
 
 @promise(at=h.Terminated)

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from agent.model import names
 from tests.kube.apihttp import merged
+from tests.virtual.calico import Mesh
 from tests.virtual.cloud import Instance
 from tests.virtual.gangs import Gangs, HalfSets
 from tests.virtual.histories.controllers import Controllers
@@ -39,6 +40,7 @@ class Run:
         self.work = Work(world.fibers, world.cluster)
         self.website: Website | None = None
         self.postgres: Postgres | None = None
+        self.mesh: Mesh | None = None
         self.changed_at = 0.0
         """When somebody other than Joinery last changed something."""
         self.calm_at = 0.0

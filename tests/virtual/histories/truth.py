@@ -102,10 +102,14 @@ class Truth:
     def has_place_ready(self, pod: Json) -> bool:
         """Return whether another node could take the pod at once, if need be from expendable pods."""
         for name in self.nodes.keys() - {pod["spec"]["nodeName"]}:
-            staying = [other for other in self.on(name) if not self.is_expendable(other)]
+            staying = [other for other in self.on(name) if not (self.is_expendable(other) or self._is_unseen(other))]
             if self.fits(self.nodes[name], pod, staying):
                 return True
         return False
+
+    def _is_unseen(self, pod: Json) -> bool:
+        """Return whether a person has created the pod just now, after the decision that is being carried out."""
+        return self.now - 2 <= self.run.changed_at <= time_of(pod["metadata"]["creationTimestamp"]) + 1
 
     def workload_of(self, pod: Json) -> Deployment | Website | None:
         """Return the Deployment, StatefulSet or operator's set that keeps the pod running, or None."""
