@@ -17,7 +17,7 @@ from agent.model.plan import Approvals, DecisionSettings, Memory
 from agent.report.out_of_memory import out_of_memory
 from tests.build import NOW, meta, pod
 from tests.core.rules_disruption_helpers import ANY, own, running, world
-from tests.core.test_used_memory import EVICTED, bought, counted, replica, stored, using
+from tests.core.used_memory_helpers import EVICTED, bought, counted, replica, stored, using
 
 MINUTE = timedelta(minutes=1)
 KEEPING = replace(ANY, consolidate_after_seconds=None)
@@ -147,6 +147,14 @@ def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
     between = replace(before, pods=before.pods[1:], memory=memory)
     assert [one.node for one in decide(between).placements] == [before.nodes[1].name]
     assert not decide(replace(between, now=NOW + 8 * MINUTE)).placements
+
+
+def test_no_saving_moves_the_successor_before_it_is_measured():
+    gone = replica("web-v1-0", node="gone", eviction=EVICTED.format(900 << 10, 0), ready_since=NOW - MINUTE)
+    successor = replica("web-v1-1", meta=meta("web-v1-1", namespace="default", created_at=NOW - MINUTE))
+    cluster = world(own(1, successor, kind="t3.xlarge"))
+    assert decide(cluster).launches
+    assert not decide(replace(cluster, evicted_pods=(gone,))).launches
 
 
 def test_the_neighbour_that_grew_is_named_before_the_victim():

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
-from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, has_run_out, usable_bytes
+from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, has_run_out, usable_bytes, workload_key
 from agent.core.full_nodes import free_bytes
 from agent.core.lifecycle.pod_data import Data, data_of
 from agent.core.memory_peaks import pods_by_workload
@@ -80,12 +80,9 @@ def _other_nodes(
     kube-scheduler may fill a node that was bought for the pod with other pods, every day anew. A larger node is
     preferred then, because more pods leave more of their requests unused.
     """
-    nodes = cluster.once(nodes_by_name)
-    home = nodes.get(pod.node_name)
+    home = cluster.once(nodes_by_name).get(pod.node_name)
     away = (Requirement(names.HOSTNAME, "NotIn", (home.meta.labels.get(names.HOSTNAME, home.name),)),) if home else ()
-    began = victims[0].at
-    failed = (nodes[one.node].meta for one in victims if one.node in nodes)
-    sizes = [one.labels.get(names.INSTANCE_MEMORY, "") for one in failed if (one.created_at or began) > began]
+    sizes = [one.node_mib for one in victims if one.node_joined_at and one.node_joined_at > victims[0].at]
     if largest := max((size for size in sizes if size.isdecimal()), key=int, default=""):
         return (*away, Requirement(names.INSTANCE_MEMORY, "Gt", (largest,))), away
     return (away,)
@@ -97,6 +94,15 @@ def _victims(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:
     for one in sorted(filter(has_run_out, cluster.snapshot.memory.kubelet_evictions.values()), key=lambda one: one.at):
         victims.setdefault(one.workload_key, []).append(one)
     return victims
+
+
+def succeeds_victim(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod was created just after a pod of its workload had run out of memory."""
+    victims, created = cluster.once(_victims), pod.meta.created_at
+    if not victims or created is None:
+        return False
+    own = victims.get(workload_key(cluster.snapshot, pod), ())
+    return any(-CLOCKS_DIFFER <= created - one.at < 2 * BETWEEN_CRASHES for one in own)
 
 
 def _follows(pod: Pod, victim: KubeletEviction) -> bool:
