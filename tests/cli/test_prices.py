@@ -9,30 +9,12 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
+from tests.cli.prices_helpers import reserved, savings_plan, start
 from tests.sim.conftest import server, session, world
-from tests.sim.server import REGION, UBUNTU, ZONE_A, ZONE_C
+from tests.sim.server import REGION, ZONE_A, ZONE_C
 
 __all__ = ["server", "session", "world"]
 GENERAL = str(Path(__file__).resolve().parents[2] / "examples/general.yaml")
-END = "2028-03-01T00:00:00.000Z"
-
-
-def reserved(name, kind, number, **fields):
-    usual = {"state": "active", "scope": "Region", "productDescription": "Linux/UNIX", "instanceTenancy": "default"}
-    return (
-        usual | {"reservedInstancesId": name, "instanceType": kind, "instanceCount": str(number), "end": END} | fields
-    )
-
-
-def savings_plan(name, dollars, **fields):
-    kind = "EC2Instance" if fields.get("ec2InstanceFamily") else "Compute"
-    return {
-        "savingsPlanId": name,
-        "commitment": dollars,
-        "savingsPlanType": kind,
-        "state": "active",
-        "end": END,
-    } | fields
 
 
 def run(*arguments):
@@ -136,12 +118,6 @@ def test_the_daemons_role_is_not_enough(world, monkeypatch):
     assert done.exit_code == 1
     assert "ec2:DescribeReservedInstances" in done.stderr
     assert "administrator's credentials" in done.stderr
-
-
-def start(world, kind, number, zone=ZONE_A):
-    launch = {"ImageId": UBUNTU, "InstanceType": kind, "SubnetId": world.subnets[zone]}
-    for _ in range(number):
-        world.session.client("ec2").run_instances(MinCount=1, MaxCount=1, **launch)
 
 
 def in_use(done):

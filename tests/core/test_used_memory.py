@@ -23,16 +23,10 @@ from agent.report.out_of_memory import out_of_memory
 from agent.wire import pod as read_pod
 from tests.build import NOW, conditions, meta, pod
 from tests.core.rules_disruption_helpers import ANY, OLD, READY, going, own, running, world
+from tests.core.used_memory_helpers import DAY, EVICTED, TODAY, bought, counted, replica, stored, using
 
-TODAY, DAY = NOW.date(), timedelta(days=1)
 DRIFTED = {"conditions": conditions(*READY, "Drifted", at=OLD)}
 ONLY_MEDIUM = replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.medium",)),))
-EVICTED = "The node was low on resource: memory. Container main was using {}Ki, request is {}, has larger consumption"
-
-
-def replica(name, memory="0", **fields):
-    """Return a running pod of the Deployment that its name begins with, such as ``web-v1-0``."""
-    return running(name, cpu="100m", memory=memory, owner_uid=name.rpartition("-")[0], **fields)
 
 
 def waiting(name, memory="0"):
@@ -44,23 +38,6 @@ def agent_pod(number):
 
 
 AGENT = DaemonSet(meta("agent", namespace="default"), pod("agent", cpu="0", memory="100Mi"))
-
-
-def using(**mib):
-    return {f"default/{name.replace('_', '-')}": amount * MIB for name, amount in mib.items()}
-
-
-def stored(mib, name="web", day=TODAY):
-    return Approvals(peak_memory={f"Deployment default/{name}": (Peak(day, mib * 4 // 5, mib),)})
-
-
-def counted(snapshot):
-    return {one.meta.name: one.requests.memory_bytes // MIB for one in with_used_memory(snapshot).pods}
-
-
-def bought(plan):
-    assert not plan.faults
-    return sorted(launch.instance_type for launch in plan.launches)
 
 
 def test_a_saving_leaves_room_for_what_the_pods_use():

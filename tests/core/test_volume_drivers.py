@@ -1,8 +1,5 @@
 """A pod with a volume leaves its node only when the volume can follow, and reaches a new node only after its driver."""
 
-import json
-from datetime import timedelta
-
 import pytest
 from msgspec.structs import replace
 
@@ -12,33 +9,13 @@ from agent.core.explain_node import explain_node
 from agent.model import names
 from agent.model.actions import DeletePod, EvictPod, OpenNode, RegisterNode
 from agent.model.kubernetes import DISRUPTED, Condition, Taint, Toleration, VolumeAttachment, Workload
-from agent.model.volumes import StorageClass, Volume, VolumeClaim
-from tests.build import NOW, conditions, meta, pod
+from agent.model.volumes import StorageClass, VolumeClaim
+from tests.build import conditions, meta, pod
 from tests.core.disruption.repair_helpers import reporting
-from tests.core.rules_disruption_helpers import READY, going, kept, own, small, world
+from tests.core.rules_disruption_helpers import READY, going, kept, own, small
+from tests.core.volume_drivers_helpers import DB, EBS, EFS, SECRETS, ago, cluster, controller, read
 
-EBS, EFS, SECRETS = "ebs.csi.aws.com", "efs.csi.aws.com", "secrets-store.csi.k8s.io"
 OUT_OF_SERVICE = Taint("node.kubernetes.io/out-of-service", "NoExecute", "nodeshutdown")
-DB = small("db-0", owner_kind="StatefulSet", owner_uid="db", claims=("data",))
-
-
-def ago(seconds):
-    return NOW - timedelta(seconds=seconds)
-
-
-def read(decode, name, spec):
-    return decode(json.dumps({"metadata": {"name": name, "namespace": "default"}, "spec": spec}).encode())
-
-
-def csi_node(one, *drivers):
-    listed = [{"name": name} | ({"allocatable": {"count": 25}} if name == EBS else {}) for name in drivers]
-    return read(wire.attach_limits, one.node.name, {"drivers": listed or None})
-
-
-def controller(name="controller", **fields):
-    about = meta(name, namespace="kube-system", labels={"app": "ebs-csi-controller"}, created_at=ago(3600))
-    usual = {"ready": True, "owner_uid": "controller", "priority_class": "system-cluster-critical"}
-    return pod(cpu="10m", memory="40Mi", meta=about, **(usual | fields))
 
 
 def draining(*pods, seconds=20, annotations=None, **fields):
@@ -47,16 +24,6 @@ def draining(*pods, seconds=20, annotations=None, **fields):
     labels = one.node.meta.labels | {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}
     node = replace(one.node, meta=replace(one.node.meta, labels=labels))
     return one._replace(claim=replace(one.claim, meta=replace(one.claim.meta, **about), node_name=node.name), node=node)
-
-
-def cluster(*nodes, driver=EBS, lacking=(), **fields):
-    """Return a cluster in which all nodes but the ``lacking`` ones have the driver of the claim ``data``."""
-    storage = {
-        "volumes": (Volume(meta("pv"), driver, "vol-1", claim="default/data"),),
-        "volume_claims": (VolumeClaim(meta("data", namespace="default"), "pv", phase="Bound"),),
-        "attach_limits": tuple(csi_node(one) if one in lacking else csi_node(one, driver) for one in nodes),
-    }
-    return world(*nodes, **(storage | fields))
 
 
 def evicted(snapshot):

@@ -16,9 +16,10 @@ from agent.groups.region import named_region, searched_region
 from agent.groups.scaled_workloads import read_autoscaled
 from agent.kube import paths
 from agent.kube.approvals import BACKOFFS, allow
-from agent.kube.kinds import CRD, items
+from agent.kube.kinds import items
 from agent.model import names
 from tests.build import claim, left_folder, snapshot
+from tests.groups.cost_preview_helpers import SMALL, run_pod, serve_kind
 from tests.groups.fixed_helpers import Json, add_worker, import_node, manifests
 from tests.preflight.needs.making import Cluster, made
 from tests.sim.conftest import server, session, world
@@ -27,7 +28,6 @@ from tests.sim.server import REGION, ZONE_A, World
 __all__ = ["server", "session", "world"]
 SIZE = {"cpu": "2", "memory": "7600Mi", "pods": "110"}
 GIVEN_UP = {"metadata": {"annotations": {names.DISPOSABLE: "true"}}}
-SMALL = {"cpu": "100m", "memory": "256Mi"}
 
 
 @pytest.fixture
@@ -41,17 +41,6 @@ def cluster(world: World, tmp_path: Path) -> Iterator[Cluster]:
             status = {"capacity": SIZE, "allocatable": SIZE, "conditions": [{"type": "Ready", "status": "True"}]}
             running.api.merge_patch(paths.status(paths.nodes(name)), {"status": status})
         yield running
-
-
-def run_pod(
-    cluster: Cluster, name: str, node: str, requests: Json = SMALL, volumes: Any = (), **container: Any
-) -> None:
-    workload = name.partition("-")[0]
-    owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": workload, "uid": workload, "controller": True}
-    containers = [{"name": "main", "image": "main", "resources": {"requests": requests}, **container}]
-    spec = {"nodeName": node, "containers": containers, "volumes": volumes}
-    pod = {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}
-    cluster.api.create(paths.pods("default"), pod)
 
 
 def cost(folder: Path, *options: str) -> Result:
@@ -407,16 +396,6 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: None}}})
     cluster.api.merge_patch(paths.pods("default", "queue-0"), GIVEN_UP)
     assert "a move would interrupt StatefulSet default/queue" in dry_replace(tmp_path, "a")
-
-
-def serve_kind(cluster: Cluster, api_version: str, kind: str, plural: str) -> None:
-    """Serve a kind that the simulated API server lacks, by a CRD of the same path."""
-    group, _, name = api_version.partition("/")
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    version = {"name": name, "served": True, "storage": True, "schema": schema}
-    spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
-    about = {"apiVersion": CRD.api_version, "kind": CRD.name, "metadata": {"name": f"{plural}.{group}"}}
-    cluster.api.create(CRD.path(), about | {"spec": spec})
 
 
 def test_cost_and_replace_see_what_autoscalers_and_unpulled_images_need(cluster: Cluster, tmp_path: Path) -> None:

@@ -33,7 +33,7 @@ from agent.settings import defaults
 from agent.sim.apiserver import ApiServer
 from agent.sim.apiserver.messages import Response
 from tests import build
-from tests.core.forecast.test_fixed_nodes import fixed
+from tests.core.forecast.fixed_nodes_helpers import fixed
 
 METRICS = "/apis/metrics.k8s.io/v1beta1"
 LABELS = {names.INSTANCE_TYPE: "t3.large", names.REGION: "us-east-1", names.ZONE: "us-east-1a"}

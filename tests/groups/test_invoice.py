@@ -10,10 +10,10 @@ from click.testing import CliRunner
 from agent.cli import root
 from agent.kube import paths
 from agent.model import names
-from tests.cli.test_prices import reserved, savings_plan, start
+from tests.cli.prices_helpers import reserved, savings_plan, start
+from tests.groups.cost_preview_helpers import run_pod, serve_kind
 from tests.groups.fixed_helpers import add_worker
 from tests.groups.invoice_helpers import HOURS, Machine, list_price, monthly_fall
-from tests.groups.test_cost_preview import run_pod, serve_kind
 from tests.preflight.needs.making import made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, ZONE_A

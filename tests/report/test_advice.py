@@ -7,91 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws.extras import extras
-from agent.aws.shipped import price_table
-from agent.core.decide import decide
-from agent.core.forecast.fixed_nodes import Facts
 from agent.core.forecast.safe_places import Measured
 from agent.core.forecast.savings import Edit, FirstContainer, with_declared_needs
 from agent.core.forecast.workloads import answers
 from agent.core.used_memory import with_used_memory
 from agent.model import names
 from agent.model.constraints import Requirement
-from agent.model.ec2 import Offering
-from agent.model.kubernetes import Budget, Closed, Node, Service, Taint, Toleration, Workload
+from agent.model.kubernetes import Budget, Closed, Service, Taint
 from agent.model.plan import Approvals
-from agent.model.resources import Resources
 from agent.report import advice_text
-from agent.report.advice import advice
-from agent.report.summary import summary
-from tests.build import ZONE_A, ZONE_C, amounts, instance_type, meta, pod, pool, snapshot
-from tests.core.rules_disruption_helpers import ANY, own, running, world
-
-FAMILY = "karpenter.k8s.aws/instance-family"
-MEDIUM = 52_000_000
-
-
-def kind(name, gib, price, arch="amd64"):
-    one = instance_type(name, 2, gib, price)
-    labels = {FAMILY: name.partition(".")[0], names.ARCH: arch, names.OS: "linux"}
-    labels[names.INSTANCE_MEMORY] = str(gib * 1024)
-    spot = tuple(Offering(zone, "spot", round(price * 0.35e9)) for zone in (ZONE_A, ZONE_C))
-    requirements = tuple(Requirement(key, "In", (value,)) for key, value in labels.items())
-    return replace(one, requirements=requirements, offerings=(*one.offerings, *spot), overhead=Resources(0, 612 << 20))
-
-
-TYPES = (kind("t3.medium", 4, 0.052), kind("t3a.medium", 4, 0.047), kind("t4g.medium", 4, 0.042, "arm64"))
-LIKE_WORKERS = tuple(
-    Requirement(key, "In", (value,))
-    for key, value in {FAMILY: "t3", names.ARCH: "amd64", names.CAPACITY_TYPE: "on-demand"}.items()
-)
-
-
-class Team:
-    """Fixed t3.medium workers, their workloads, and a pool for each taint."""
-
-    def __init__(self):
-        self.nodes, self.pods, self.workloads, self.pools = [], [], {}, {}
-        self.seen = {}
-        """Further fields of the snapshot."""
-
-    def worker(self, name, zone=ZONE_A, *, is_tainted=False):
-        domain = {"domain": name} if is_tainted else {}
-        taints = (Taint("domain", "NoSchedule", name),) * is_tainted
-        labels = domain | {names.ZONE: zone, names.INSTANCE_TYPE: "t3.medium"}
-        size = amounts("2", "4Gi", pods="110")
-        self.nodes.append(Node(meta(name, labels=labels), taints=taints, capacity=size, allocatable=size, ready="True"))
-        its = name if is_tainted else "workers"
-        self.pools[its] = pool(its, labels=domain, taints=taints, requirements=LIKE_WORKERS)
-
-    def run(self, name, *nodes, memory="512Mi", kind="Deployment", operator="", **fields):
-        selector = (Requirement("app", "In", (name,)),)
-        owner = top = Workload(meta(name, namespace="shop"), kind, selector, replicas=len(nodes), owner_uid=operator)
-        if kind == "Deployment":
-            owner = replace(top, meta=meta(f"{name}-1", namespace="shop"), kind="ReplicaSet", owner_uid=top.meta.uid)
-        self.workloads |= {one.meta.uid: one for one in (top, owner)}
-        if nodes[0] in self.pools:
-            fields |= {"node_selector": {"domain": nodes[0]}, "tolerations": (Toleration("domain", "Equal", nodes[0]),)}
-        for number, node in enumerate(nodes):
-            about = meta(f"{name}-{number}", namespace="shop", labels={"app": name})
-            owned = {"owner_kind": owner.kind, "owner_uid": owner.meta.uid}
-            self.pods.append(pod(cpu="100m", memory=memory, node=node, meta=about, **owned, **fields))
-
-    def report(self, price=MEDIUM, **facts):
-        seen = snapshot(
-            nodes=tuple(self.nodes),
-            pods=tuple(self.pods),
-            pools=tuple(self.pools.values()),
-            workloads=self.workloads,
-            instance_types={"default": TYPES},
-            **self.seen,
-        )
-        containers = dict.fromkeys(self.workloads, FirstContainer("main"))
-        advised = advice(seen, Facts({node.name: price for node in self.nodes}, **facts), containers)
-        return advice_text.Report(seen, summary(seen, decide(seen), price_table("ap-northeast-2")), advised, None)
-
-
-def steps(report):
-    return {step.name: step for step in (report.advice.first, *report.advice.further)}
+from tests.build import ZONE_A, ZONE_C, meta, pool
+from tests.report.advice_helpers import FAMILY, LIKE_WORKERS, MEDIUM, Team, own_report, replica, steps
 
 
 def patches(report, name):
@@ -138,25 +64,6 @@ def test_a_move_into_a_pool_that_closes_is_named():
 
     [clause] = team.report(price=4 * MEDIUM).advice.first.found.afterwards
     assert clause.startswith("pods run in NodePool workers, and may be down at its closing time")
-
-
-def own_report(*pods, **fields):
-    """Return the report for one t3.xlarge of Joinery's for each pod."""
-    nodes = (own(number, one, kind="t3.xlarge") for number, one in enumerate(pods, 1))
-    on_demand = (Requirement(names.CAPACITY_TYPE, "In", ("on-demand",)),)
-    seen = world(*nodes, pools=(replace(ANY, requirements=on_demand, **fields.pop("of_pool", {})),), **fields)
-    types = tuple(
-        replace(one, offerings=(*one.offerings, Offering(ZONE_A, "spot", one.offerings[0].price_nano_usd // 3)))
-        for one in seen.instance_types["default"]
-    )
-    seen = replace(seen, instance_types={"default": types})
-    fleet = summary(seen, decide(seen), price_table("ap-northeast-2"))
-    return advice_text.Report(seen, fleet, advice(seen, Facts({}), {}), None)
-
-
-def replica(name, **fields):
-    about = meta(name, namespace="default", labels={"app": name})
-    return running(name, memory="12Gi", meta=about, owner_kind="ReplicaSet", owner_uid=name, **fields)
 
 
 def test_no_step_moves_the_data_of_an_empty_dir_off_a_node_of_joinerys():

@@ -15,7 +15,7 @@ from agent.report.commitment_usage import apply_commitments
 from agent.report.cpu_credits import Basis, Credits
 from agent.report.invoice import Account
 from tests.build import ZONE_A
-from tests.report.test_advice import MEDIUM, Team, own_report, replica, steps
+from tests.report.advice_helpers import MEDIUM, Team, own_report, replica, steps
 
 END = datetime(2029, 6, 1, tzinfo=UTC)
 VCPU_HOUR = 50_000_000

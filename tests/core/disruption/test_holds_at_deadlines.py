@@ -20,7 +20,7 @@ from agent.model.plan import Approvals, Backoff, Served, Snapshot, StoredState
 from agent.model.reasons import Reason
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, amounts, conditions, meta
-from tests.core import test_volume_drivers as volumes
+from tests.core import volume_drivers_helpers as volumes
 from tests.core.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
 
 NODE, OTHER = own(1).node.name, own(2).node.name

@@ -12,17 +12,12 @@ from agent.core.forecast.outlook import outlook
 from agent.core.forecast.safe_places import Measured, crowded_pods, launched_node
 from agent.core.scheduling.node_fit import suits
 from agent.model import names
-from agent.model.kubernetes import Node, Pod, Taint, Toleration
+from agent.model.kubernetes import Node, Pod, Toleration
 from agent.model.resources import Resources
-from tests.build import GIB, amounts, meta, pod, snapshot
+from tests.build import GIB, pod, snapshot
+from tests.core.forecast.fixed_nodes_helpers import fixed
 
 MEDIUM, LARGE = 52_000_000, 104_000_000
-
-
-def fixed(name: str, domain: str = "", **labels: str) -> Node:
-    taints = (Taint("domain", "NoSchedule", domain),) if domain else ()
-    about = meta(name, labels=labels | ({"domain": domain} if domain else {}))
-    return Node(about, taints=taints, allocatable=amounts("2", "4Gi", pods="110"), ready="True")
 
 
 def in_domain(name: str, domain: str, **fields: Any) -> Pod:

@@ -8,7 +8,7 @@ from agent.core.forecast.low_requests import low_requests
 from agent.core.forecast.unsized_jobs import unsized_jobs
 from agent.model.plan import Approvals, Peak
 from tests.build import NOW, pod, snapshot
-from tests.core.forecast.test_fixed_nodes import fixed
+from tests.core.forecast.fixed_nodes_helpers import fixed
 
 RUNNER = "EphemeralRunner default/ci-x7k2p-runner"
 
