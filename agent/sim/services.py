@@ -17,7 +17,7 @@ _ON_OWN_NODE: Final = {
 }
 """The memory of each Deployment that has the node of its name to itself."""
 _ON_ANY_WORKER: Final = {"ai-worker": 2, "storage-worker": 2}
-"""The replicas of each Deployment that selects no node."""
+"""The replicas of each Deployment that selects no node. They work off queues, and so have no Service."""
 _WITH_DATA: Final = ("postgresql", "redis-1", "redis-2", "redis-3", "rabbitmq", "monitoring", "logging")
 """StatefulSets with a volume on the disk of the node of their name."""
 PODS: Final = len(_ON_OWN_NODE) + sum(_ON_ANY_WORKER.values()) + len(_WITH_DATA)
@@ -40,7 +40,6 @@ def _objects() -> Iterator[tuple[str, Manifest]]:
         yield _service(name)
     for name, replicas in _ON_ANY_WORKER.items():
         yield f"{_APPS}/deployments", _workload(name, replicas, "300Mi", {})
-        yield _service(name)
     for name in _WITH_DATA:
         about, size = {"metadata": {"name": name}}, {"storage": "10Gi"}
         common = {"accessModes": ["ReadWriteOnce"], "storageClassName": "local"}

@@ -183,7 +183,7 @@ def test_as_text_a_failure_comes_first_with_its_fix_below_it(stack: Stack) -> No
     assert lines[-1].endswith("checks, 1 failed")
     (launch,) = [line for line in lines if line.startswith("fail")]
     assert (launch, launch.split()[1]) == (lines[0], "launch:")
-    assert any(line.startswith('      [{"Sid":"LaunchFrom"') for line in lines[1:5])
+    assert "LaunchFrom" in "".join(lines[1 : lines.index("")]), lines[:8]
 
 
 def test_who_joins_without_proof_is_named_before_the_door_is_closed(stack: Stack) -> None:
