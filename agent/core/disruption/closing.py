@@ -19,6 +19,7 @@ from agent.core.lifecycle.volume_drivers import serving_controllers
 from agent.core.scheduling.pods import guarded_pods, is_reschedulable, overspent_budget
 from agent.core.windows import next_buying_time
 from agent.model.kubernetes import Pod
+from agent.model.names import NodeName
 from agent.model.reasons import count
 
 _MOST_TRIED: Final = 8
@@ -76,7 +77,7 @@ class _Leaving:
         nodes = {node.name for departure, node in cluster.departures() if now - (departure.since or now) < LONG}
         # A busy claim may be getting its mark at this moment.
         busy = (cluster.node_of(claim) for claim in cluster.snapshot.claims if claim.name in cluster.snapshot.busy)
-        nodes |= {node.name for node in busy if node} | planning.gone
+        nodes |= {node.name for node in busy if node} | set(map(NodeName, planning.gone))
         pods = [pod for node in sorted(nodes) for pod in cluster.pods_on.get(node, ()) if is_reschedulable(pod)]
         self.needs_room = overspent_budget(cluster, pods) is not None
         """Whether some of them can only go once others have started elsewhere."""
@@ -93,8 +94,8 @@ class _Leaving:
     def hold(self, candidate: Candidate, first: Candidate | None) -> Hold | None:
         """Return a hold if the node has to wait for those that leave, or for the one that goes ``first``; else None."""
         cluster = self._cluster
-        waits = first is not None or self.needs_room or overspent_budget(cluster, candidate.pods, self.guarded)
-        waits = waits and not hold_deadline(cluster, candidate, CLOSED)
+        is_next = not (first or self.needs_room or overspent_budget(cluster, candidate.pods, self.guarded))
+        waits = not is_next and not hold_deadline(cluster, candidate, CLOSED)
         staying = [pod for pod in cluster.once(serving_controllers) if pod.key not in self._keys]
         if waits or _held_by_controller(cluster, candidate.pods, staying):
             sentence = "the pods of other nodes move first"
