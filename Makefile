@@ -116,7 +116,7 @@ test-nodes: $(STAMP)  ## Play the README's way on such a cluster (about five min
 
 STORIES ?= memory moves deploys spot trouble maintenance data recovery upgrade
 test-nodes-long: $(STAMP)  ## Count failed requests there during moves, deploys, spot notices, upgrades and reboots (two hours; STORIES=moves: only those)
-	$(NODES) --upgrade --flannel $(PYTEST) -s -v $(STORIES:%=tests/real/nodes/test_%.py)
+	$(NODES) --upgrade --flannel --metrics-server $(PYTEST) -s -v $(STORIES:%=tests/real/nodes/test_%.py)
 
 test-system: $(STAMP)  ## Test with sshd, shellcheck, promtool and systemd's tools
 	$(PYTEST) tests/real/system_tools

@@ -5,13 +5,14 @@ import fcntl
 import signal
 import sys
 
-from tests.real.nodes import flannel, images, isolation
+from tests.real.nodes import flannel, images, isolation, metrics_server
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.real.nodes", description=__doc__)
     parser.add_argument("--upgrade", action="store_true", help="also build what the stories of upgrades need")
     parser.add_argument("--flannel", action="store_true", help="also build Flannel, with Go")
+    parser.add_argument("--metrics-server", action="store_true", help="also build metrics-server, with Go")
     parser.add_argument("command", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     if missing := isolation.missing_requirement():
@@ -25,6 +26,8 @@ def main() -> int:
             images.kubernetes(images.KUBERNETES)
             if options.flannel:
                 flannel.flannel_images()
+            if options.metrics_server:
+                metrics_server.metrics_server_image()
             if options.upgrade:
                 images.kubernetes(images.OLDER_KUBERNETES)
                 images.apt_repository(images.KUBERNETES)

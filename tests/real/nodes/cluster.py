@@ -28,6 +28,7 @@ Json = dict[str, Any]
 T = TypeVar("T")
 OWN_CREDENTIALS = "AWS_ACCESS_KEY_ID=admin AWS_SECRET_ACCESS_KEY=admin"
 """Those of the person who types. The daemon has those of its instance's role."""
+FIXED_TYPE = "t3.medium"
 SHUTDOWN_SECONDS = 30
 """How long an instance is `shutting-down`. If its machine is still on by then, the power is cut."""
 _DIAGNOSIS = """
@@ -85,10 +86,15 @@ class Cluster:
         # Workers come later, so that CoreDNS is on the control plane in every run.
         dns = "pods -n kube-system -l k8s-app=kube-dns --field-selector spec.nodeName!="
         self.wait("CoreDNS", lambda: len(self.get(dns)) == 2)
-        names = [f"worker-{number + 1}" for number in range(workers)]
-        for name in names:
-            self._launch(name, kubeadm.join(name), self._network["instanceProfile"])
-        self.wait("kubeadm join", lambda: all(map(self._has_run_kubeadm, names)) and len(self.get("nodes")) > workers)
+        self.add_workers({f"worker-{number + 1}": FIXED_TYPE for number in range(workers)})
+
+    def add_workers(self, types: dict[str, str]) -> None:
+        """Launch fixed workers with these names and instance types, and wait until all nodes are ready."""
+        for name, instance_type in types.items():
+            self._launch(name, kubeadm.join(name), self._network["instanceProfile"], instance_type)
+        self.wait(
+            "kubeadm join", lambda: all(map(self._has_run_kubeadm, types)) and types.keys() <= self.get("nodes").keys()
+        )
         self.run("kubectl wait nodes --all --for condition=Ready --timeout 5m")
 
     @property
@@ -200,10 +206,10 @@ class Cluster:
             parts.append(self.run(f"set +e; exec 2>&1; {_DIAGNOSIS} true"))
         return "\n".join(parts)
 
-    def _launch(self, name: str, user_data: str, profile: str, **more: str) -> None:
+    def _launch(self, name: str, user_data: str, profile: str, instance_type: str = FIXED_TYPE, **more: str) -> None:
         self.client("ec2").run_instances(
             ImageId="ami-000000000debian12",
-            InstanceType="t3.medium",
+            InstanceType=instance_type,
             MinCount=1,
             MaxCount=1,
             SubnetId=self._network["subnets"][f"{REGION}a"],

@@ -1,69 +1,49 @@
-"""A stand-in for metrics-server, which runs on the control-plane node.
+"""Installs the real metrics-server by the steps of docs/memory.md."""
 
-The API server reaches it through an APIService, and its figures are those of the real kubelets. Unlike metrics-server,
-it asks them through the API server, lists only the pods of all namespaces, and reports no CPU.
-"""
-
+from tests.real.nodes import images, metrics_server
 from tests.real.nodes.cluster import Cluster
-from tests.real.nodes.kubeadm import ADDRESS
 
-PORT = 4443
-SERVER = r"""
-import http.server, json, re, ssl, subprocess, sys, threading, time
-
-USED = re.compile(r'^pod_memory_working_set_bytes\{namespace="(.+)",pod="(.+)"\} (\S+)', re.MULTILINE)
-ROOT = "/apis/metrics.k8s.io/v1beta1"
-KIND = {"name": "pods", "kind": "PodMetrics", "namespaced": True, "verbs": ["list"]}
-answers = {ROOT: {"apiVersion": "v1", "kind": "APIResourceList", "groupVersion": ROOT[6:], "resources": [KIND]}}
-
-def get(*words):
-    return subprocess.run(["kubectl", "get", "--request-timeout=10s", *words], capture_output=True, text=True).stdout
-
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        answer = answers.get(self.path.partition("?")[0])
-        self.send_response(404 if answer is None else 200)
-        self.send_header("Content-Type", "application/json")
-        self.end_headers()
-        self.wfile.write(json.dumps(answer or {}).encode())
-
-tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-tls.load_cert_chain("/run/metrics.pem")
-server = http.server.ThreadingHTTPServer((sys.argv[1], int(sys.argv[2])), Handler)
-server.socket = tls.wrap_socket(server.socket, server_side=True)
-threading.Thread(target=server.serve_forever).start()
-while True:
-    nodes = get("nodes", "-o", "jsonpath={..metadata.name}").split()
-    text = "".join(get("--raw", f"/api/v1/nodes/{node}/proxy/metrics/resource") for node in nodes)
-    answers[f"{ROOT}/pods"] = {"items": [
-        {"metadata": {"namespace": space, "name": name}, "containers": [{"usage": {"memory": f"{float(used):.0f}"}}]}
-        for space, name, used in USED.findall(text)
-    ]}
-    time.sleep(15)
-"""
+_ADD_THE_LINE = r"sed -i 's/^\( *\)kind: KubeletConfiguration/&\n\1serverTLSBootstrap: true/'"
 
 
-def serve(cluster: Cluster) -> None:
-    """Start the server, and wait until the API server passes on its figures."""
-    cluster.run("cat >/run/metrics.py", SERVER)
-    cluster.run("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=metrics -keyout - >/run/metrics.pem")
-    cluster.run(f"systemd-run --unit metrics -E KUBECONFIG python3 /run/metrics.py {ADDRESS} {PORT}")
-    about = {"name": "metrics", "namespace": "kube-system"}
-    served = {"group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100}
-    cluster.apply(
-        {"apiVersion": "v1", "kind": "Service", "metadata": about, "spec": {"ports": [{"port": 443}]}},
-        {
-            "apiVersion": "v1",
-            "kind": "Endpoints",
-            "metadata": about,
-            "subsets": [{"addresses": [{"ip": ADDRESS}], "ports": [{"port": PORT}]}],
-        },
-        {
-            "apiVersion": "apiregistration.k8s.io/v1",
-            "kind": "APIService",
-            "metadata": {"name": "v1beta1.metrics.k8s.io"},
-            "spec": served | {"service": about, "insecureSkipTLSVerify": True},
-        },
-    )
-    listing = "kubectl get --raw /apis/metrics.k8s.io/v1beta1/pods || true"
-    cluster.wait("the metrics API", lambda: "memory" in cluster.run(listing))
+def install(cluster: Cluster) -> None:
+    """Follow all steps, and wait until every node has figures."""
+    _sign_fixed_kubelets(cluster)
+    _replace_bought_nodes(cluster)
+    cluster.run("cat >/run/components.yaml", metrics_server.manifest())
+    cluster.run("cat >/run/metrics-server.sh", _last_step())
+    # The script ends with `kubectl top nodes`, which fails until the first figures are there.
+    script = "sh -e /run/metrics-server.sh >&2 && kubectl top nodes || true"
+    cluster.wait("figures of every node", lambda: "%" in (top := cluster.run(script)) and "unknown" not in top, pause=5)
+    cluster.show("kubectl top nodes")
+
+
+def _sign_fixed_kubelets(cluster: Cluster) -> None:
+    """Take steps 1 to 3."""
+
+    def requests() -> list[str]:
+        found = cluster.get("csr --field-selector spec.signerName=kubernetes.io/kubelet-serving")
+        return [name for name, request in found.items() if not request["status"]]
+
+    cluster.run(f'KUBE_EDITOR="{_ADD_THE_LINE}" kubectl edit configmap kubelet-config -n kube-system')
+    fixed = cluster.get("nodes").keys() - cluster.bought()
+    for name in fixed:
+        cluster.machines[name].run(f"{_ADD_THE_LINE} /var/lib/kubelet/config.yaml; systemctl restart kubelet")
+    cluster.wait("the kubelets' certificate requests", lambda: len(requests()) == len(fixed))
+    cluster.run(f"kubectl certificate approve {' '.join(requests())}")
+
+
+def _replace_bought_nodes(cluster: Cluster) -> None:
+    """Take step 4."""
+    if old := cluster.bought():
+        for name in cluster.get("ec2nodeclasses"):
+            cluster.patch(f"ec2nodeclass {name}", {"spec": {"kubelet": {"serverTLSBootstrap": True}}})
+        for node in old:
+            cluster.wait_until_gone(node)
+
+
+def _last_step() -> str:
+    """Return the manual's commands, with a file in place of the address that machines cannot reach."""
+    blocks = (images.ROOT / "docs/memory.md").read_text().split("```")
+    [script] = [block.removeprefix("sh") for block in blocks if metrics_server.MANIFEST_URL in block]
+    return script.replace(metrics_server.MANIFEST_URL, "/run/components.yaml")

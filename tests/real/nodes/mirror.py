@@ -1,4 +1,4 @@
-"""Serves the container images and Kubernetes' packages of `images.py` and `flannel.py` to the machines."""
+"""Serves the container images and Kubernetes' packages of `images.py` and its siblings to the machines."""
 
 import json
 import threading
@@ -8,11 +8,13 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from tests.real.nodes import flannel, images
+from tests.real.nodes import flannel, images, metrics_server
 from tests.real.nodes.isolation import GATEWAY
 
 URL = f"http://{GATEWAY}"
 _BLOBS = "containerd/io.containerd.content.v1.content/blobs"
+_COMPILED = {"flannel-io": flannel.flannel_images, "metrics-server": metrics_server.metrics_server_image}
+"""The images that need Go, by the first part of their name. Only the stories that pull them need them built."""
 
 
 class _Handler(SimpleHTTPRequestHandler):
@@ -24,9 +26,9 @@ class _Handler(SimpleHTTPRequestHandler):
         """Return the file for a URL's path, or "" if there is none."""
         folder = images.kubernetes(images.KUBERNETES)
         match Path(unquote(urlsplit(path).path)).parts[1:]:
-            case ("v2", "flannel-io", name, "manifests" | "blobs", reference):
-                folder = flannel.flannel_images()
-                digest = _digests(folder).get(f"flannel-io/{name}:{reference}", reference)
+            case ("v2", project, name, "manifests" | "blobs", reference) if project in _COMPILED:
+                folder = _COMPILED[project]()
+                digest = _digests(folder).get(f"{project}/{name}:{reference}", reference)
                 return f"{folder}/blobs/{digest.replace('sha256:', 'sha256/')}"
             case ("v2", *repository, "manifests" | "blobs", reference):
                 digest = _digests(folder).get(f"{'/'.join(repository)}:{reference}", reference)

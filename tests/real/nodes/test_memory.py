@@ -1,62 +1,111 @@
-"""Pods that really hold memory and request none, from fixed machines to Joinery's nodes, without an eviction.
+"""Pods that really hold memory and request none, on fixed machines and on Joinery's nodes.
 
-The first half has no metrics API, so the commands ask the real kubelets. In the second half, the small server of
-``metrics_api`` stands in for metrics-server. The machines need about 10 GiB together.
+metrics-server is the real one. The machines need about 10 GiB together.
 """
 
 import json
 import re
+import time
 
 import pytest
 
-from agent.kube.approvals import PEAK_MEMORY
 from agent.model import names
 from agent.model.quantity import parse_amount
+from agent.sim.controllers.view import is_true
 from tests.real.nodes import aws, metrics_api
-from tests.real.nodes.cluster import Cluster, start
-from tests.real.nodes.manifests import container, workload
+from tests.real.nodes.cluster import Cluster, Json, start
+from tests.real.nodes.commands import say
+from tests.real.nodes.holders import holder, size, wait_for_peaks
+from tests.real.nodes.manifests import service
 
 WORKERS = ("worker-1", "worker-2", "worker-3")
 APPS = ("argocd", "grafana", "keycloak", "loki", "prometheus", "shop")
 HELD_MIB = 700
 """Three such pods fit on a t3.medium, and six need a t3.large. By their requests, all would fit on a t3.small."""
-HOLDER = f"""
-$SIG{{TERM}} = sub {{ exit }};
-push @held, chr(1 + $_ % 100) x 2**20 for 1 .. {HELD_MIB};
-open my $ready, ">", "/ready";
-sleep;
-"""
+FULL_WORKER, ROOMY_WORKER = WORKERS[:2]
+UNEVEN = {FULL_WORKER: {"prometheus": 1290, "keycloak": 900, "grafana": 340}, ROOMY_WORKER: {"api": 500, "tsdb": 1500}}
+"""The MiB that each worker's pods hold. Those of the second fit on a t3.medium, but not on the first worker."""
+GROWN_MIB = 3200
+"""More than a t3.medium has left beside any of the other pods."""
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(2400)
 def test_pods_that_request_no_memory_get_what_they_use():
+    """At first there is no metrics API, so the commands ask the kubelets."""
     with start(workers=len(WORKERS)) as cluster:
         aws.EC2.delays(shutting_down=5)
-        cluster.apply(*map(holder, APPS))
-        cluster.install(moveAgainAfterSeconds=0)
+        record_pods(cluster)
+        for name in APPS:
+            cluster.apply(size(name, HELD_MIB), holder(name))
+        cluster.install(moveAgainAfterSeconds=0, handOver=True)
         cluster.import_workers()
         cluster.wait_for_pods()
-        for step in (refuse_blind_move, follow_cost, lose_requests, drift, save):
+        for step in (refuse_blind_move, follow_cost, metrics_api.install, lose_requests, drift_by_use, save):
             step(cluster)
-            cluster.wait_for_pods()
-            cluster.show("kubectl get pods -o wide")
             assert_none_ran_out(cluster)
         assert "PlanFault" not in cluster.run("journalctl -u joinery")
 
 
-def holder(name: str):
-    probe = {"exec": {"command": ["test", "-e", "/ready"]}, "periodSeconds": 5, "timeoutSeconds": 10}
-    main = container("", readinessProbe=probe) | {"command": ["perl", "-e", HOLDER], "resources": {}}
-    manifest = workload(name, 1, main)
-    manifest["spec"]["strategy"] = {"type": "Recreate"}
-    return manifest
+@pytest.mark.timeout(2400)
+def test_pods_avoid_a_full_worker_and_one_that_outgrows_its_node_gets_another():
+    with start() as cluster:
+        cluster.add_workers({FULL_WORKER: "t3.medium", ROOMY_WORKER: "t3.large"})
+        aws.EC2.delays(shutting_down=5)
+        record_pods(cluster)
+        fill_unevenly(cluster)
+        cluster.install()
+        metrics_api.install(cluster)
+        cluster.import_workers()
+        wait_for_peaks(cluster, [name for held in UNEVEN.values() for name in held])
+        for step in (follow_cost_beside_full_worker, drift):
+            step(cluster)
+            assert_none_ran_out(cluster)
+            assert cluster.nodes_of("api") == cluster.nodes_of("tsdb") == cluster.bought()
+        outgrow(cluster)
+        assert_none_ran_out(cluster, but="tsdb-0")
+        assert "PlanFault" not in cluster.run("journalctl -u joinery")
 
 
-def assert_none_ran_out(cluster: Cluster):
-    reasons = {event["reason"] for event in cluster.get("events -A --field-selector source=kubelet").values()}
-    assert "Started" in reasons
-    assert not reasons & {"Evicted", "EvictionThresholdMet", "SystemOOM"}
-    assert not any(pod["status"]["containerStatuses"][0]["restartCount"] for pod in cluster.get("pods").values())
+def record_pods(cluster: Cluster):
+    """Note every state of every pod from now on, because a pod that is deleted takes its restarts with it."""
+    watch = r"""kubectl get pods -A --watch -o jsonpath='{@}{"\n"}'"""
+    cluster.run(f"systemd-run -E KUBECONFIG -p Restart=always -p StandardOutput=append:/shared/pods {watch}")
+
+
+def recorded_pods(cluster: Cluster) -> list[Json]:
+    *whole, _ = (cluster.folder / "shared/pods").read_text().split("\n")
+    return list(map(json.loads, whole))
+
+
+def was_killed(pod: Json) -> bool:
+    states = [one[key] for one in pod["status"].get("containerStatuses", ()) for key in ("state", "lastState")]
+    return any(state.get("terminated", {}).get("reason") == "OOMKilled" for state in states)
+
+
+def has_suffered(pod: Json) -> bool:
+    """On a busy host, the control plane's own pods may restart for other reasons than memory."""
+    restarts = sum(one["restartCount"] for one in pod["status"].get("containerStatuses", ()))
+    has_restarted = restarts > 0 and pod["metadata"]["namespace"] == "default"
+    reasons = {one.get("reason") for one in (pod["status"], *pod["status"].get("conditions", ()))}
+    return has_restarted or was_killed(pod) or bool(reasons & {"Evicted", "TerminationByKubelet"})
+
+
+def assert_none_ran_out(cluster: Cluster, but: str = ""):
+    """Check that no pod has been killed or evicted so far, and that all are ready."""
+
+    def check():
+        pods = recorded_pods(cluster)
+        assert pods
+        assert {pod["metadata"]["name"] for pod in pods if has_suffered(pod)} <= {but}
+
+    cluster.wait("ready pods", lambda: check() or all(is_true(pod, "Ready") for pod in cluster.get("pods").values()))
+    cluster.wait_for_pods()
+    cluster.show("kubectl get pods -o wide")
+    check()
+    if not but:
+        reasons = {event["reason"] for event in cluster.get("events -A --field-selector source=kubelet").values()}
+        assert "Started" in reasons
+        assert not reasons & {"Evicted", "EvictionThresholdMet", "SystemOOM"}
 
 
 def bought_gib(cluster: Cluster) -> int:
@@ -90,29 +139,67 @@ def follow_cost(cluster: Cluster):
 
 
 def lose_requests(cluster: Cluster):
-    """Install the metrics API, and deploy the charts again, which undoes the edits."""
-
-    def has_peaks() -> bool:
-        stored = cluster.get(f"configmaps -n {names.NAMESPACE}").values()
-        peaks = "".join(one.get("data", {}).get(PEAK_MEMORY, "") for one in stored)
-        return all(f"default/{name}" in peaks for name in APPS)
-
-    metrics_api.serve(cluster)
+    """Deploy the charts again, which undoes the edits."""
     cluster.run("kubectl replace -f -", "\n".join(json.dumps(holder(name)) for name in APPS))
     cluster.wait_for_pods()
-    cluster.wait("the daemon's peaks", has_peaks, seconds=300, pause=5)
+    wait_for_peaks(cluster, APPS)
 
 
 def drift(cluster: Cluster):
-    """Savings may begin at once from now on, but must find none."""
     old = cluster.bought()
-    changed = {"template": {"metadata": {"labels": {"image": "new"}}}, "disruption": {"consolidateAfter": "0s"}}
-    cluster.patch("nodepool workers", {"spec": changed})
+    cluster.patch("nodepool workers", {"spec": {"template": {"metadata": {"labels": {"image": "new"}}}}})
     for node in old:
         cluster.wait_until_gone(node)
+
+
+def drift_by_use(cluster: Cluster):
+    """Savings may begin at once from now on, but must find none."""
+    cluster.patch("nodepool workers", {"spec": {"disruption": {"consolidateAfter": "0s"}}})
+    drift(cluster)
     assert bought_gib(cluster) == 8
 
 
 def save(cluster: Cluster):
     cluster.run(f"kubectl delete deployments {' '.join(APPS[3:])}")
     cluster.wait("a saving", lambda: len(cluster.bought()) == 1 and bought_gib(cluster) == 4)
+
+
+def fill_unevenly(cluster: Cluster):
+    """Only a selector of Prometheus keeps its worker. The other pods may run anywhere."""
+    for worker, held in UNEVEN.items():
+        cluster.run(f"kubectl cordon {' '.join(UNEVEN)}; kubectl uncordon {worker}")
+        for name, mib in held.items():
+            kind = "StatefulSet" if name in {"prometheus", "tsdb"} else "Deployment"
+            selector = {names.HOSTNAME: worker} if name == "prometheus" else {}
+            cluster.apply(size(name, mib), holder(name, kind, nodeSelector=selector), service(name))
+        cluster.wait(f"the pods of {worker}", lambda held=held: all(map(cluster.nodes_of, held)), pause=0.5)
+    cluster.run(f"kubectl uncordon {' '.join(UNEVEN)}")
+
+
+def follow_cost_beside_full_worker(cluster: Cluster):
+    """By requests, the full worker is empty. kube-scheduler even prefers it, because it has no zone label."""
+    cluster.show("joinery cost 2>&1")
+    script = cluster.show("joinery cost --step first")
+    assert "--requests=memory" not in script
+    cluster.run("cat >/run/first.sh", script)
+    said = cluster.show("sh /run/first.sh 2>&1")
+    assert f"node {ROOMY_WORKER} is empty" in said
+    [taint] = cluster.get("nodes")[FULL_WORKER]["spec"]["taints"]
+    assert (taint["key"], taint["effect"]) == (names.MEMORY_TAINT, "PreferNoSchedule")
+
+
+def outgrow(cluster: Cluster):
+    """Let tsdb need more than its node has, and then only watch."""
+
+    def runs_again() -> bool:
+        is_killed = any(map(was_killed, recorded_pods(cluster)))
+        return is_killed and any(is_true(pod, "Ready") for pod in cluster.get("pods -l app=tsdb").values())
+
+    old = cluster.bought()
+    cluster.apply(size("tsdb", GROWN_MIB))
+    began = time.monotonic()
+    cluster.run("kubectl annotate pod tsdb-0 grows=now")  # so that the kubelet reads the ConfigMap at once
+    cluster.wait("the kernel's kill, and a tsdb that is ready again", runs_again, seconds=600, pause=5)
+    say(f"tsdb runs again after {time.monotonic() - began:.0f} s")
+    cluster.show("joinery status || true; joinery history")
+    assert cluster.nodes_of("tsdb") == cluster.bought() - old
