@@ -4,8 +4,10 @@ import time
 
 import pytest
 
-from tests.real.nodes import images
+from agent.model import names
+from tests.real.nodes import images, metrics_api
 from tests.real.nodes.cluster import Cluster, start
+from tests.real.nodes.holders import holder, size, wait_for_peaks
 from tests.real.nodes.manifests import node_class, node_pool
 from tests.real.nodes.sites import WEBSITES, Sites
 
@@ -26,7 +28,7 @@ def test_a_change_of_release_replaces_no_node_and_finishes_a_drain_that_has_begu
             cluster.install()
             assert installed_release(cluster) != previous
             assert_at_rest(cluster, node)
-            cluster.show(f"ln -sfn {previous} /opt/joinery/venv; joinery install; systemctl restart joinery")
+            go_back(cluster, previous)
             assert_at_rest(cluster, node)
         assert not traffic.new.failed
         assert not traffic.kept.failed
@@ -44,6 +46,37 @@ def test_a_change_of_release_replaces_no_node_and_finishes_a_drain_that_has_begu
         assert_at_rest(cluster, sites.node())
         assert cluster.show("joinery history").count(" bought ") == 2
         assert "PlanFault" not in cluster.run("journalctl -u joinery")
+
+
+@pytest.mark.timeout(1800)
+def test_an_upgrade_taints_a_full_worker_and_the_way_back_leaves_no_taint():
+    def taints() -> list[str]:
+        return [taint["key"] for taint in cluster.get("nodes")["worker-1"]["spec"].get("taints", ())]
+
+    with start(workers=1) as cluster:
+        cluster.apply(size("prometheus", 2000), holder("prometheus"))
+        cluster.install(images.previous_release() / "bundle.tar.gz")
+        previous = installed_release(cluster)
+        metrics_api.install(cluster)
+        cluster.apply(node_class(), node_pool())
+        wait_for_peaks(cluster, ["prometheus"])
+        pods = cluster.get("pods").keys()
+        assert not taints()
+
+        cluster.install()
+        assert cluster.wait("the taint", taints, seconds=120) == [names.MEMORY_TAINT]
+        go_back(cluster, previous)
+        cluster.wait_until_all_is_well()
+        assert taints() == [names.MEMORY_TAINT]  # 0.8.0 does not know it
+        cluster.show(f"kubectl taint nodes --all {names.MEMORY_TAINT}- 2>&1 || true")
+        assert not taints()
+        wait_for_peaks(cluster, ["prometheus"])
+        assert cluster.get("pods").keys() == pods
+        assert not cluster.bought()
+
+
+def go_back(cluster: Cluster, release: str):
+    cluster.show(f"ln -sfn {release} /opt/joinery/venv; joinery install; systemctl restart joinery")
 
 
 def installed_release(cluster: Cluster) -> str:
