@@ -76,7 +76,8 @@ class Page:
 
 def pages() -> list[Page]:
     top = [ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")]
-    return [Page(path) for path in (*top, ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md")))]
+    beside = [ROOT / folder / "README.md" for folder in ("benchmarks", "tests", "tests/virtual", "tests/real/nodes")]
+    return [Page(path) for path in (*top, *beside, *sorted((ROOT / "docs").rglob("*.md")))]
 
 
 def resolve(words: list[str]) -> tuple[str, click.Command, list[str]]:

@@ -1,4 +1,4 @@
-"""Whyever a node goes and whatever is on it, users see no more than CONTRIBUTING.md allows."""
+"""Whyever a node goes and whatever is on it, users see no more than README.md allows."""
 
 import pytest
 
