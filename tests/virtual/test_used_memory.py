@@ -240,3 +240,21 @@ def test_a_daemon_that_dies_after_the_purchase_still_moves_the_pod_there():
         cluster.run(20 * MINUTE)
         (node,) = cluster.nodes_of("prometheus")
         assert (cluster.nodes()[node], launches(cluster)) == ("t3.large", 2)
+
+
+def test_the_large_nodes_of_a_deploy_that_leaks_go_after_the_fix_even_if_the_daemon_dies():
+    with measured({}, sizes=("medium", "large", "xlarge")) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        kubelets.is_sudden = lambda pod: "-rev1-" in name_of(pod)
+        kubelets.mib_of = lambda pod: 10**6 if kubelets.is_sudden(pod) else 300
+        cluster.install(App("web", 2, 100, 400))
+        cluster.run(10 * MINUTE)
+        cluster.deploy("web")
+        cluster.run(20 * MINUTE)
+        assert "t3.xlarge" in types(cluster)
+        cluster.deploy("web")
+        cluster.run(10 * MINUTE)
+        assert not any("set its memory request" in one.message for one in cluster.world.processes[-1].status().trouble)
+        cluster.world.processes[-1].kill()
+        cluster.run(2 * HOUR)
+        assert set(types(cluster)) == {"t3.medium"}

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
-from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, has_run_out, usable_bytes, workload_key
+from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, usable_bytes, victims_by_workload, workload_key
 from agent.core.full_nodes import free_bytes
 from agent.core.lifecycle.pod_data import Data, data_of
 from agent.core.memory_peaks import pods_by_workload
@@ -89,11 +89,7 @@ def _other_nodes(
 
 
 def _victims(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:
-    """Return the last day's evictions and kills for memory by workload, the oldest first."""
-    victims = dict[str, list[KubeletEviction]]()
-    for one in sorted(filter(has_run_out, cluster.snapshot.memory.kubelet_evictions.values()), key=lambda one: one.at):
-        victims.setdefault(one.workload_key, []).append(one)
-    return victims
+    return victims_by_workload(cluster.snapshot)
 
 
 def succeeds_victim(cluster: ClusterState, pod: Pod) -> bool:
