@@ -224,6 +224,14 @@ def test_a_protected_container_is_not_moved_and_gets_no_node():
         assert any("is not moved: an annotation or a PodDisruptionBudget protects it" in one for one in said)
 
 
+def test_no_container_is_moved_off_a_node_that_must_not_be_disrupted():
+    with outgrowing() as (cluster, _):
+        (node,) = cluster.nodes()
+        cluster.cluster.change(f"/{NODES}/{node}", {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
+        cluster.run(15 * MINUTE)
+        assert (launches(cluster), cluster.evictions(0)) == (1, [])
+
+
 def test_a_cap_refuses_the_room_and_is_named():
     with outgrowing(maxNodes=1) as (cluster, _):
         cluster.run(30 * MINUTE)

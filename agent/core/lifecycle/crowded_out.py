@@ -15,6 +15,7 @@ from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, usable_bytes, v
 from agent.core.full_nodes import free_bytes
 from agent.core.lifecycle.pod_data import Data, data_of
 from agent.core.memory_peaks import pods_by_workload
+from agent.core.scheduling.marks import kept_by
 from agent.core.scheduling.must_finish import must_finish
 from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.pods import is_expendable, is_pending, local_volumes_of, may_be_evicted
@@ -144,6 +145,9 @@ def why_it_stays(cluster: ClusterState, pod: Pod) -> str:
         return ""  # its kubelet evicts it, whatever protects it
     if data.may_be_lost:
         return "a move may lose its data"
+    node = cluster.once(nodes_by_name).get(pod.node_name)
+    if node is not None and kept_by(node.meta, {names.DO_NOT_DISRUPT: "true"}):
+        return f"its node is annotated {names.DO_NOT_DISRUPT}"
     return "" if may_be_evicted(cluster, pod) else "an annotation or a PodDisruptionBudget protects it"
 
 
