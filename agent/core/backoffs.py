@@ -58,6 +58,8 @@ class BackoffKind(Enum):
     """A node was repaired. Delays repairs if its replacements have the same problem. Subject: ``pool/condition``."""
     MOVE = "move/", "MoveFailed", timedelta(days=7), timedelta(days=56)
     """A moved pod's successor asked for more, or did not go to the room planned for it. Subject: their owner's UID."""
+    OUT_OF_MEMORY = "memory/", "OutOfMemory", timedelta(hours=1), timedelta(hours=1)
+    """A pod got room after it ran out of memory, and no saving moves its successor yet. Subject: their owner's UID."""
     LOST_DATA = "lost/", "DataLost", timedelta(days=1), timedelta(days=1)
     """Data has ended with its instance. It delays nothing, and only keeps the warning. Subject: the node."""
     LEFT_FOLDER = "folder/", "DataLeftBehind", timedelta(days=365), timedelta(days=365)

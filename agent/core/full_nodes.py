@@ -3,6 +3,8 @@
 A node that honest requests fill is not among them. Avoiding those too gathers a Service's replicas, and costs money.
 """
 
+from collections.abc import Iterable
+from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.cluster import ClusterState
@@ -14,6 +16,8 @@ HIDDEN: Final = 1 / 3
 """The share of a node's memory that its pods must count for beyond their requests."""
 HYSTERESIS: Final = 1.2
 """A node stays full until it is clear of a threshold by this factor, so that small pods cause no writes."""
+SHORT_RUN: Final = timedelta(minutes=10)
+"""A Job's pod fills no node before it has run this long. Otherwise each run of a CronJob would cause two writes."""
 
 
 def full_nodes(cluster: ClusterState) -> set[NodeName]:
@@ -29,8 +33,9 @@ def full_nodes(cluster: ClusterState) -> set[NodeName]:
     full = set[NodeName]()
     for node in cluster.snapshot.nodes:
         factor = HYSTERESIS if node.is_full else 1
-        hidden = sum(pod.excess_bytes for pod in _staying_pods(cluster, node))
-        if hidden * factor > HIDDEN * usable_bytes(node) > 0 and free_bytes(cluster, node) < largest * factor:
+        pods = [pod for pod in _staying_pods(cluster, node) if not _may_end_soon(pod, cluster.snapshot.now)]
+        hidden = sum(pod.excess_bytes for pod in pods)
+        if hidden * factor > HIDDEN * usable_bytes(node) > 0 and _left_by(cluster, node, pods) < largest * factor:
             full.add(node.name)
     return full - {node.name for node in cluster.snapshot.nodes if cluster.is_control_plane(node)}
 
@@ -41,12 +46,20 @@ def free_bytes(cluster: ClusterState, node: Node) -> int:
     Unlike in a plan, a pod that has settled below its request counts for what it uses. Otherwise the taint would send
     pods from a large node with idle memory to a small one without.
     """
+    return _left_by(cluster, node, _staying_pods(cluster, node))
+
+
+def _left_by(cluster: ClusterState, node: Node, pods: Iterable[Pod]) -> int:
     used, now, free = cluster.snapshot.used_memory, cluster.snapshot.now, usable_bytes(node)
-    for pod in _staying_pods(cluster, node):
+    for pod in pods:
         counted = pod.requests.memory_bytes
         is_settled = not pod.excess_bytes and works(pod, now)
         free -= max(used.get(pod.key, counted), 0 if is_settled else counted)
     return free
+
+
+def _may_end_soon(pod: Pod, now: datetime) -> bool:
+    return pod.restart_policy != "Always" and now - (pod.started_at or now) < SHORT_RUN
 
 
 def _staying_pods(cluster: ClusterState, node: Node) -> list[Pod]:

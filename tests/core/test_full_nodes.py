@@ -62,6 +62,15 @@ def test_memory_that_a_neighbour_requests_and_leaves_idle_is_room(neighbour_mib,
     assert bool(taints(cluster)) == is_full
 
 
+@pytest.mark.parametrize(("minutes", "is_full"), [(4, False), (30, True)])
+def test_a_short_job_changes_no_taint(minutes, is_full):
+    job = replica("sync-v1-0", restart_policy="Never", started_at=NOW - minutes * MINUTE)
+    cluster = world(
+        own(1, replica("web-v1-0"), job), used_memory=using(web_v1_0=2000, sync_v1_0=2500), pools=(KEEPING,)
+    )
+    assert bool(taints(cluster)) == is_full
+
+
 def test_the_control_plane_gets_no_taint():
     cluster, _ = filled(labels={names.CONTROL_PLANE: ""})
     assert taints(replace(cluster, claims=(), machines=())) == {}
@@ -149,12 +158,12 @@ def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
     assert not decide(replace(between, now=NOW + 8 * MINUTE)).placements
 
 
-def test_no_saving_moves_the_successor_before_it_is_measured():
-    gone = replica("web-v1-0", node="gone", eviction=EVICTED.format(900 << 10, 0), ready_since=NOW - MINUTE)
-    successor = replica("web-v1-1", meta=meta("web-v1-1", namespace="default", created_at=NOW - MINUTE))
-    cluster = world(own(1, successor, kind="t3.xlarge"))
-    assert decide(cluster).launches
-    assert not decide(replace(cluster, evicted_pods=(gone,))).launches
+def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restart():
+    restarted = world(
+        own(2, replica("db-v1-1"), kind="t3.xlarge"), approvals=Approvals(holds=decide(killed_twice()).holds)
+    )
+    assert not decide(replace(restarted, now=NOW + 60 * MINUTE)).launches
+    assert decide(replace(restarted, now=NOW + 90 * MINUTE)).launches
 
 
 def test_the_neighbour_that_grew_is_named_before_the_victim():

@@ -10,8 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from agent.core.backoffs import BackoffKind, Backoffs, keyed
 from agent.core.cluster import ClusterState
-from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, usable_bytes, victims_by_workload, workload_key
+from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, usable_bytes, victims_by_workload
 from agent.core.full_nodes import free_bytes
 from agent.core.lifecycle.pod_data import Data, data_of
 from agent.core.memory_peaks import pods_by_workload
@@ -22,7 +23,8 @@ from agent.core.scheduling.pods import is_expendable, is_pending, local_volumes_
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, Pod
-from agent.model.plan import KubeletEviction
+from agent.model.plan import Backoff, KubeletEviction
+from agent.model.reasons import Reason
 
 CLOCKS_DIFFER: Final = timedelta(seconds=5)
 """A kubelet dates an eviction, and the API server dates the successor."""
@@ -93,13 +95,17 @@ def _victims(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:
     return victims_by_workload(cluster.snapshot)
 
 
-def succeeds_victim(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether the pod was created just after a pod of its workload had run out of memory."""
-    victims, created = cluster.once(_victims), pod.meta.created_at
-    if not victims or created is None:
-        return False
-    own = victims.get(workload_key(cluster.snapshot, pod), ())
-    return any(-CLOCKS_DIFFER <= created - one.at < 2 * BETWEEN_CRASHES for one in own)
+def rests(cluster: ClusterState) -> Backoffs:
+    """Return the records that keep savings from moving a crowded-out pod's successor before it is measured."""
+    found = dict[str, Backoff]()
+    for key, (_, pod) in cluster.once(crowded_out).items():
+        at = cluster.once(_victims)[key][-1].at
+        # The pod is evicted within BETWEEN_CRASHES of its last kill, and then has to shut down.
+        until = at + 2 * BETWEEN_CRASHES + timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
+        if until > cluster.snapshot.now:
+            reason = Reason(BackoffKind.OUT_OF_MEMORY.code, f"{key} has just run out of memory")
+            found[pod.owner_uid] = Backoff(1, at, until, reason, pod.key)
+    return keyed(BackoffKind.OUT_OF_MEMORY, found)
 
 
 def _follows(pod: Pod, victim: KubeletEviction) -> bool:

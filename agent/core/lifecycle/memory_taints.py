@@ -82,20 +82,25 @@ def _takes_pods(cluster: ClusterState, node: Node) -> bool:
 
 
 def actions(cluster: ClusterState, scheduled: SchedulingResult) -> list[SetMemoryFull | EvictPod]:
-    """Return the changes of taints. Once none is due, return the evictions of pods that the kernel keeps killing."""
-    changes = list[SetMemoryFull | EvictPod]()
-    for node in due_changes(cluster, scheduled.placements)[:AT_ONCE]:
+    """Return the changes of taints, and the evictions of pods that the kernel keeps killing."""
+    due, changes = due_changes(cluster, scheduled.placements), list[SetMemoryFull]()
+    for node in due[:AT_ONCE]:
         state = "takes pods like any other again" if node.is_full else "has less free memory than its requests show"
         reason = Reason("StatusChanged", f"node {node.name} {state}")
         changes.append(SetMemoryFull(reason, target(node.meta), not node.is_full))
-    return changes or list(_evictions(cluster, scheduled))
+    return [*changes, *_evictions(cluster, scheduled, {node.name for node in due})]
 
 
-def _evictions(cluster: ClusterState, scheduled: SchedulingResult) -> list[EvictPod]:
-    """Return an eviction for each pod that the kernel keeps killing in place, and whose new node is ready."""
+def _evictions(cluster: ClusterState, scheduled: SchedulingResult, changing: set[NodeName]) -> list[EvictPod]:
+    """Return an eviction for each pod that the kernel keeps killing in place, and whose new node is ready.
+
+    It waits while the taint of its old node, its new node or a fixed worker is ``changing``.
+    """
     snapshot = cluster.snapshot
     due = [pod for pod in pods_to_make_room_for(cluster) if is_due_for_eviction(cluster, pod)]
     if not due or snapshot.approvals.paused or not snapshot.disrupt:
+        return []
+    if any(node.name in changing for node in open_fixed_nodes(cluster)):
         return []
     places, evictions = Places.of(cluster, scheduled), list[EvictPod]()
     for pod in due:
@@ -103,7 +108,8 @@ def _evictions(cluster: ClusterState, scheduled: SchedulingResult) -> list[Evict
         is_there = any(one.meta.uid == pod.meta.uid for one in cluster.pods_on.get(pod.node_name or NodeName(""), ()))
         if place is None or place.is_idle or not is_there or budgets_refusing_eviction(cluster, pod):
             continue
-        assert pod.node_name is not None
+        if pod.node_name is None or not changing.isdisjoint((pod.node_name, place.name)):
+            continue
         claim = cluster.claim_of(pod.node_name)
         sentence = f"the kernel keeps killing pod {pod.key} for lack of memory, and node {place.name} has room for it"
         reason = Reason("OutOfMemory", sentence)
