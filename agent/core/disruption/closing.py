@@ -74,7 +74,9 @@ class _Leaving:
     def __init__(self, planning: Planning) -> None:
         self._cluster = cluster = planning.cluster
         now = cluster.snapshot.now
-        nodes = {node.name for departure, node in cluster.departures() if now - (departure.since or now) < LONG}
+        # A fixed node whose drain has not begun may be waiting for the pool to open.
+        begun = ((one.since or now, node) for one, node in cluster.departures() if one.since or one.claim)
+        nodes = {node.name for since, node in begun if now - since < LONG}
         # A busy claim may be getting its mark at this moment.
         busy = (cluster.node_of(claim) for claim in cluster.snapshot.claims if claim.name in cluster.snapshot.busy)
         nodes |= {node.name for node in busy if node} | set(map(NodeName, planning.gone))

@@ -144,3 +144,12 @@ def test_a_node_whose_replicas_need_room_elsewhere_goes_first_and_alone() -> Non
     for minutes, goes in ((14, False), (15, True)):
         plan = decide(world(other, both._replace(claim=draining), now=NOW + timedelta(minutes=minutes), **about))
         assert (going(plan).get("workers-1") == "Closed") is goes
+
+
+def test_a_fixed_worker_that_waits_for_the_morning_keeps_no_node_of_a_closed_pool() -> None:
+    other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
+    worker = own(2, *(small(name, owner_uid="web") for name in "ab"))
+    labels = {names.HOSTNAME: worker.node.name, names.REPLACE: names.WAITING}
+    waiting = msgspec.structs.replace(worker.node, meta=meta(worker.node.name, labels=labels))
+    about = {"claims": (other.claim,), "machines": (other.machine,), "pdbs": (guard(1),), "pools": closed()}
+    assert going(decide(world(other, worker._replace(node=waiting), **about))) == {"workers-1": "Closed"}
