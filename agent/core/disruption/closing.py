@@ -1,11 +1,11 @@
 """Disrupts all nodes of pools that are closed now (``joinery.sh/closed``). Their pods wait until the pool opens.
 
-No successor without a place becomes ready meanwhile, so a PodDisruptionBudget does not open again. A node therefore
-goes only if its pods can all be down at once, or if those that cannot find room outside the closed pools. A plan does
-not bind kube-scheduler, so a node that needs such room goes first, and alone.
+A pod that waits counts against its PodDisruptionBudget all night. So a node goes only if the budgets can spare all of
+its pods that find no room outside the closed pools. A node that depends on such room goes first, and alone, because
+kube-scheduler could give the room to the pods of other nodes.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Final
 
@@ -23,7 +23,7 @@ from agent.model.names import NodeName
 from agent.model.reasons import count
 
 _MOST_TRIED: Final = 8
-"""Room is sought for so many nodes in a cycle: those whose pods ask for least."""
+"""In one cycle, room is sought for at most this many nodes. Those whose pods ask for least come first."""
 
 
 class Closed(Method):
@@ -84,12 +84,10 @@ class _Leaving:
         self.needs_room = overspent_budget(cluster, pods) is not None
         """Whether some of them can only go once others have started elsewhere."""
         self.guarded = dict[str, list[Pod]]()
-        self._keys = set[str]()
         self.add(pods)
 
     def add(self, pods: Collection[Pod]) -> None:
         """Note that these pods leave too."""
-        self._keys.update(pod.key for pod in pods)
         for key, guarded in guarded_pods(self._cluster, pods).items():
             self.guarded.setdefault(key, []).extend(guarded)
 
@@ -97,12 +95,9 @@ class _Leaving:
         """Return a hold if the node has to wait for those that leave, or for the one that goes ``first``; else None."""
         cluster = self._cluster
         is_next = not (first or self.needs_room or overspent_budget(cluster, candidate.pods, self.guarded))
-        waits = not is_next and not hold_deadline(cluster, candidate, CLOSED)
-        staying = [pod for pod in cluster.once(serving_controllers) if pod.key not in self._keys]
-        if waits or _held_by_controller(cluster, candidate.pods, staying):
-            sentence = "the pods of other nodes move first"
-            return Hold(f"NodePool {candidate.pool.name}", sentence, kind=HoldKind.REPLICAS)
-        return None
+        if is_next or hold_deadline(cluster, candidate, CLOSED):
+            return None
+        return Hold(f"NodePool {candidate.pool.name}", "the pods of other nodes move first", kind=HoldKind.REPLICAS)
 
 
 def _first_with_room(planning: Planning, free: Sequence[Candidate], leaving: _Leaving) -> Candidate | None:
@@ -118,7 +113,10 @@ def _first_with_room(planning: Planning, free: Sequence[Candidate], leaving: _Le
 
 
 def _may_try(planning: Planning, candidate: Candidate, leaving: _Leaving) -> bool:
-    """Return whether the node could go now. A claim from this night is that of a drain which was called off."""
+    """Return whether to seek room for the node's pods now.
+
+    A node gets one try a night. A drain that is called off leaves it with a new claim, whose age shows that try.
+    """
     now = planning.cluster.snapshot.now
     is_from_tonight = (next_buying_time(candidate.pool, candidate.claim.meta.created_at or now) or now) > now
     is_shared = not leaving.guarded.keys().isdisjoint(guarded_pods(planning.cluster, candidate.pods))
@@ -129,15 +127,19 @@ def _held_all_night(cluster: ClusterState, candidate: Candidate, down: Collectio
     """Return a hold if these pods of the node cannot all be down until its pool opens, else None."""
     overspent = overspent_budget(cluster, down)
     if overspent is None or hold_deadline(cluster, candidate, CLOSED):
-        return _held_by_controller(cluster, down, cluster.once(serving_controllers))
+        return _held_by_controller(cluster, down)
     budget, lost = overspent
     name = f"PodDisruptionBudget {budget.key}"
     sentence = f"{name} does not allow {count(len(lost), 'pod')} to be down until the pool opens"
     return Hold(name, sentence, kind=HoldKind.POD_BUDGET)
 
 
-def _held_by_controller(cluster: ClusterState, down: Iterable[Pod], serving: Sequence[Pod]) -> Hold | None:
-    """Return a hold if all ``serving`` EBS controllers would be down while a drain still needs one, else None."""
+def _held_by_controller(cluster: ClusterState, down: Collection[Pod]) -> Hold | None:
+    """Return a hold if the last EBS controllers would be down while a drain still needs one, else None.
+
+    Controllers on several nodes need no hold: their chart's PodDisruptionBudget lets only one of them go at a time.
+    """
+    serving = cluster.once(serving_controllers)
     is_last = bool(serving) and {pod.key for pod in down}.issuperset(pod.key for pod in serving)
     if not (is_last and cluster.once(_closed_pools_have_volumes)):
         return None
