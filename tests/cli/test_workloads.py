@@ -135,7 +135,7 @@ def saving_remedy(*objects):
 
 def test_advice_to_allow_downtime_says_what_savings_then_erase():
     remedy = saving_remedy(workload("passwords", "StatefulSet"), service("passwords"))
-    assert re.search(f"erase what these keep outside a volume.*{names.ALLOW_DOWNTIME}", remedy)
+    assert re.search(f"erase what these keep outside a persistent volume.*{names.ALLOW_DOWNTIME}", remedy)
 
 
 def test_a_store_that_its_annotation_frees_is_asked_for_no_probe():

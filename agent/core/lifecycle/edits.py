@@ -26,8 +26,8 @@ class Edit(StrEnum):
         f"copy its data to a network volume or, if the data may be lost, annotate its pod template {_DISPOSABLE}"
     )
     ALLOW_DOWNTIME = (
-        "if savings may interrupt all single replicas of its NodePool and erase what these keep outside a volume, "
-        f'annotate the pool {names.ALLOW_DOWNTIME}: "true"'
+        "if savings may interrupt all single replicas of its NodePool and erase what these keep outside a "
+        f'persistent volume, annotate the pool {names.ALLOW_DOWNTIME}: "true"'
     )
     NETWORK_VOLUME = "copy its data to a network volume, and delete the local claim and its PersistentVolume"
     GIVE_FOLDER_UP = f"if its hostPath folder may be lost, annotate its pods and its pod template {_DISPOSABLE}"
