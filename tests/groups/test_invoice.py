@@ -20,7 +20,6 @@ from tests.sim.server import REGION, ZONE_A
 
 __all__ = ["server", "session", "world"]
 SIZES = {"m5.xlarge": ("4", "15400Mi"), "c5.2xlarge": ("8", "15400Mi")}
-DISK = [{"DeviceName": "/dev/sda1", "Ebs": {"VolumeSize": 40, "VolumeType": "gp3"}}]
 RISES = r"raises the invoice by \$(\d+)"
 SOON = "2027-02-01T00:00:00.000Z"
 
@@ -28,19 +27,20 @@ SOON = "2027-02-01T00:00:00.000Z"
 class Team:
     """Equal fixed workers, each with so many pods.
 
-    With a pool but no daemon, the commands say that they count prices of us-east-1 and no disks. So does the invoice.
+    With a pool but no daemon, the commands say that they count prices of us-east-1. So does the invoice.
     """
 
     def __init__(self, cluster, folder, kind, workers, pods, cpu, has_pool):
         self.cluster, self.folder, self.world = cluster, folder, cluster.world
-        self.factor, self.gib = (1, 0) if has_pool else (1.25, 40)
+        self.factor, self.gib = (1, 8) if has_pool else (1.25, 40)
         self.pods, self.commitments = [], {}
         [control_plane] = self.world.server.ask("/_instances", method="GET")
         self.machines = {"control-plane": self.machine(control_plane["type"])}
         size = dict(zip(("cpu", "memory"), SIZES[kind], strict=True)) | {"pods": "110"}
         status = {"capacity": size, "allocatable": size, "conditions": [{"type": "Ready", "status": "True"}]}
+        disks = [{"DeviceName": "/dev/sda1", "Ebs": {"VolumeSize": self.gib, "VolumeType": "gp3"}}]
         for node in (f"w{number}" for number in range(workers)):
-            add_worker(cluster, node, {names.INSTANCE_TYPE: kind}, InstanceType=kind, BlockDeviceMappings=DISK)
+            add_worker(cluster, node, {names.INSTANCE_TYPE: kind}, InstanceType=kind, BlockDeviceMappings=disks)
             cluster.api.merge_patch(paths.status(paths.nodes(node)), {"status": status})
             self.machines[node] = self.machine(kind)
             for name in (f"{node}x{number}" for number in range(pods)):
@@ -51,6 +51,12 @@ class Team:
         return Machine(
             kind, spot_price or list_price(kind) * self.factor, ZONE_A, bool(spot_price), self.gib, used_vcpus
         )
+
+    def empty(self, node, labels):
+        """Add an m5.xlarge that `joinery replace` has emptied, and return the ID of its instance."""
+        instance = add_worker(self.cluster, node, labels | {names.REPLACE: names.DRAINED}, InstanceType="m5.xlarge")
+        self.cluster.api.merge_patch(paths.nodes(node), {"spec": {"unschedulable": True}})
+        return instance
 
     def commit(self, instances=(), plans=()):
         self.world.server.ask("/_account", {"commitments": {"reservedInstances": instances, "savingsPlans": plans}})
@@ -178,15 +184,22 @@ def test_the_screen_the_script_and_replace_say_what_goes_unused_and_until_when(t
 def test_a_commitment_that_other_instances_take_over_costs_no_saving_unless_they_are_emptied_workers(team):
     shop = team(workers=3, pods=1, cpu="3", types=["m5a.xlarge"])
     start(shop.world, "m5.xlarge", 1)
-    emptied = {names.INSTANCE_TYPE: "m5.xlarge", names.REPLACE: names.DRAINED}
-    add_worker(shop.cluster, "emptied", emptied, InstanceType="m5.xlarge")
-    shop.cluster.api.merge_patch(paths.nodes("emptied"), {"spec": {"unschedulable": True}})
+    shop.empty("emptied", {names.INSTANCE_TYPE: "m5.xlarge"})
     shop.machines["other"] = shop.machine("m5.xlarge")
     shop.commit([reserved("ri", "m5.xlarge", 2)])
 
     first = shop.steps()["first"]
 
     assert first["invoiceSavingPerHour"] * HOURS == about(shop.fall(first))
+
+
+def test_an_emptied_worker_is_found_in_ec2_without_settings_and_without_labels(team):
+    shop = team(workers=1, pods=1, types=["m5.xlarge"])
+    instance = shop.empty("old", labels={})
+
+    assert "1 emptied machine still runs, for $140 a month" in shop.said("cost")
+    given_back = shop.said("replace", "--dry-run", "old")
+    assert f"aws ec2 terminate-instances --region {REGION} --instance-ids {instance}" in given_back
 
 
 def test_one_sentence_names_the_commitments_that_cannot_be_read_and_the_others_count(team):

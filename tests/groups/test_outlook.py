@@ -57,7 +57,9 @@ def test_without_anybody_to_ask_the_commands_fit_any_group():
     end, forget = removal_commands(node, None)
     assert end.startswith("aws autoscaling terminate-instance-in-auto-scaling-group --instance-id i-0abc --should-dec")
     assert forget == "kubectl delete node old-1"
-    assert removal_commands(old("metal"), None) == ["kubectl delete node metal"]
+    comment, forget = removal_commands(old("metal"), None)
+    assert "Terminate the machine first" in comment
+    assert forget == "kubectl delete node metal"
 
 
 def test_a_machine_without_a_group_is_named_by_its_instance_and_terraform_is_thought_of():
