@@ -31,20 +31,8 @@ from agent.report.summary import summary
 from agent.settings import SettingsError
 
 
-def read_account(
-    snapshot: Snapshot,
-    fleet: Fleet,
-    settings: str,
-    kubeconfig: str | None,
-    *,
-    region: str = "",
-    going: Collection[str] = (),
-) -> Account:
-    """Return the account's commitments and instances, as far as the user's credentials can read them.
-
-    Emptied machines are left out, unless they are among ``going``: they are about to be given back, and would seem to
-    take up the commitments that a change frees.
-    """
+def read_account(snapshot: Snapshot, fleet: Fleet, settings: str, kubeconfig: str | None, region: str = "") -> Account:
+    """Return the account's commitments and instances, as far as the user's credentials can read them."""
     if not region and not Path(settings).is_file():
         region = snapshot.cluster.region
     try:
@@ -58,14 +46,14 @@ def read_account(
         return _unread(short_reason(error))
 
     nodes, prices = dict[str, RunningInstance](), _list_prices(snapshot)
-    emptied = {node.name for node in filter(is_emptied, snapshot.nodes)}
     for node in fleet.nodes:
-        instance = running.pop(ids.get(node.name, ""), None)
-        if instance is not None and (node.name in going or node.name not in emptied):
+        if (instance := running.pop(ids.get(node.name, ""), None)) is not None:
             # The price that a saving counts, so that a NodeOverlay's discount is not taken off twice.
-            nodes[node.name] = replace(instance, price_nano_usd=round((node.price_per_hour or 0) * 1e9))
+            price = round((node.price_per_hour or 0) * 1e9) or prices.get(instance.instance_type, 0)
+            nodes[node.name] = replace(instance, price_nano_usd=price)
+    emptied = {str(one.name): nodes.pop(one.name) for one in filter(is_emptied, snapshot.nodes) if one.name in nodes}
     others = [replace(one, price_nano_usd=prices.get(one.instance_type, 0)) for one in running.values()]
-    return replace(account, nodes=nodes, others=others)
+    return replace(account, nodes=nodes, others=others, emptied=emptied)
 
 
 def _unread(why: str) -> Account:
@@ -131,7 +119,7 @@ def invoice_warnings(
     """
     nodes = {node.name for node in going}
     fleet = summary(snapshot, Plan(snapshot.now), price_table(snapshot.cluster.region))
-    account = read_account(snapshot, fleet, settings, kubeconfig, going=nodes)
+    account = read_account(snapshot, fleet, settings, kubeconfig)
     say([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
     change = Change(nodes, ahead.launches, ahead.placements)
     prices = [node.price_per_hour for node in fleet.nodes if node.name in nodes]
@@ -141,7 +129,7 @@ def invoice_warnings(
     if None in prices:
         effect = replace(effect, saving=0)
     elif warnings:
-        warnings.append(f"without disks, giving the machines back {invoice_text.course(effect)}")
+        warnings.append(f"giving the machines back {invoice_text.course(effect)}; that leaves out their disks")
     if invoice_text.has_notable_credits(effect):
         warnings.append(invoice_text.credits_clause(effect))
     return warnings

@@ -5,7 +5,7 @@ commitments covered before the change and no longer cover after it. Amounts are 
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import date
 from typing import Final
 
@@ -38,6 +38,14 @@ class Account(msgspec.Struct, frozen=True):
     others: Sequence[RunningInstance] = ()
     unread: str = ""
     """A clause that says which commitments cannot be read, and why; empty if all were read."""
+    emptied: Mapping[str, RunningInstance] = {}
+    """The machines that `joinery replace` has emptied, by node. They are about to be given back, so a step must not
+    count on them to take up the commitments that it frees."""
+
+    def with_emptied(self, nodes: Collection[str]) -> "Account":
+        """Return the account in which the emptied machines among these nodes count too."""
+        running = {name: instance for name, instance in self.emptied.items() if name in nodes}
+        return msgspec.structs.replace(self, nodes={**self.nodes, **running})
 
 
 class Unused(msgspec.Struct, frozen=True):
@@ -78,7 +86,7 @@ def are_notable(credits_nano_usd: int, saving: int) -> bool:
 
 def prepaid(account: Account, nodes: Sequence[str]) -> int:
     """Return the part of these nodes' list price that the invoice would not fall by if they all went."""
-    return _lost_cover(account, account.commitments, Change(nodes, ()))
+    return _lost_cover(account.with_emptied(nodes), account.commitments, Change(nodes, ()))
 
 
 def effect_of_step(snapshot: Snapshot, fleet: Fleet, account: Account | None, step: Step) -> Effect:
@@ -97,6 +105,7 @@ def effect_of(account: Account, change: Change, saving: int, repacking: tuple[Ch
     For Joinery's own nodes, that saving is counted from a ``repacking`` of their pods, which comes with its own saving
     at list prices. The cover that the repacking loses is charged to that saving first, and only the rest to the change.
     """
+    account = account.with_emptied(change.nodes)
 
     def saving_with(commitments: Sequence[Commitment]) -> int:
         lost = _lost_cover(account, commitments, change)

@@ -202,6 +202,18 @@ def test_an_emptied_worker_is_found_in_ec2_without_settings_and_without_labels(t
     assert f"aws ec2 terminate-instances --region {REGION} --instance-ids {instance}" in given_back
 
 
+def test_cost_and_replace_agree_on_what_commitments_pay_of_an_emptied_worker(team):
+    shop = team(workers=1, pods=1, types=["m5.xlarge"])
+    shop.empty("old", {names.INSTANCE_TYPE: "m5.xlarge"})
+    shop.commit([reserved("ri", "m5.xlarge", 2)])
+
+    screen, replacing = shop.said("cost"), shop.said("replace", "--dry-run", "old")
+
+    assert "commitments cover $280" in screen
+    for said in (screen, replacing):
+        assert "saves nothing until 2028-03-01, then saves $140" in said
+
+
 def test_one_sentence_names_the_commitments_that_cannot_be_read_and_the_others_count(team):
     shop = team(workers=2, pods=1, types=["m5.large"])
     shop.commit([reserved("ri", "m5.xlarge", 2)], [savings_plan("sp", "1")])
