@@ -201,6 +201,11 @@ def test_an_emptied_worker_is_found_in_ec2_without_settings_and_without_labels(t
     given_back = shop.said("replace", "--dry-run", "old")
     assert f"aws ec2 terminate-instances --region {REGION} --instance-ids {instance}" in given_back
 
+    shop.world.session.client("ec2").terminate_instances(InstanceIds=[instance])
+    screen = shop.said("cost")
+    assert "kubectl delete node old" in screen
+    assert "That takes AWS credentials" not in screen
+
 
 def test_cost_and_replace_agree_on_what_commitments_pay_of_an_emptied_worker(team):
     shop = team(workers=1, pods=1, types=["m5.xlarge"])
