@@ -251,7 +251,7 @@ def test_busy_cpus_keep_workers_and_replace_warns_of_them_and_of_jobs(team):
 
     _, said = team.joinery("cost", "-v")
     assert "pods that use 3.6 vCPUs now would share 4" in said
-    assert "3 workers remain" in said
+    assert "You would then have 3 workers" in said
     assert "the pods of CronJob default/report request no memory" in said
     _, said = team.joinery("replace", "--dry-run", "a", "b", "c")
     assert "pods that use 3.6 vCPUs now would share 2" in said

@@ -38,7 +38,7 @@ def test_the_steps_that_gain_are_listed_the_largest_first_each_with_its_edit():
     [families, *_] = patches(report, "families")["workers"]["spec"]["template"]["spec"]["requirements"]
     assert families == {"key": FAMILY, "operator": "In", "values": ["t3", "t3a"]}
     assert advice_text.commands(report, steps(report)["families"])[-1] == "joinery replace a"
-    assert "They do not add up." in "\n".join(advice_text.screen(report))
+    assert "Their savings overlap." in "\n".join(advice_text.screen(report))
 
 
 def test_closing_covers_every_pool_that_could_take_the_pods_and_no_other():
@@ -298,4 +298,4 @@ def test_an_emptied_machine_is_told_of_and_is_part_of_no_new_saving():
     lines = advice_text.screen(report)
     assert any(line.startswith("1 emptied machine still runs, for $38 a month.") for line in lines)
     assert "  joinery replace old" in lines
-    assert any(line.startswith("1 worker remains.") for line in lines)
+    assert any(line.startswith("You would then have 1 worker.") for line in lines)
