@@ -25,13 +25,12 @@ def read_first_containers(api: KubeApi, snapshot: Snapshot) -> dict[str, FirstCo
     templates = dict[str, Mapping[str, Any]]()
     for plural in ("deployments", "statefulsets"):
         for workload in _listed(api, paths.path_of("apps/v1", plural)):
-            templates[workload["metadata"]["uid"]] = ((workload.get("spec") or {}).get("template") or {}).get(
-                "spec"
-            ) or {}
+            pod_template = (workload.get("spec") or {}).get("template") or {}
+            templates[workload["metadata"]["uid"]] = pod_template.get("spec") or {}
     owners = {pod.key: topmost_owner(pod, snapshot.workloads) for pod in snapshot.pods if not pod.is_finished}
     found = dict[str, FirstContainer]()
     for pod in _listed(api, paths.pods()):
-        owner = owners.get(PodKey(f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"))
+        owner = owners.get(PodKey(f"{pod['metadata'].get('namespace')}/{pod['metadata']['name']}"))
         template = templates.get(owner.meta.uid, {}) if owner is not None else {}
         if owner is None or not template.get("containers") or any(_memory(template)):
             continue
