@@ -16,7 +16,7 @@ from agent.report.fleet import Fleet, verdict
 from agent.report.summary import summary
 from tests import build
 from tests.cli.live_helpers import fill, run, server  # noqa: F401 - a fixture
-from tests.core.provisioning_requests_helpers import provisioned, request
+from tests.core.provisioning.provisioning_requests_helpers import provisioned, request
 from tests.kube.install_server import InstallServer
 from tests.manifests.cases import REQUEST, changed
 from tests.report.plans import examples, pod, pool, world

@@ -11,7 +11,7 @@ from agent.model import names
 from agent.model.plan import Approvals, Backoff, StoredState
 from agent.model.reasons import Reason
 from tests.build import NOW, claim, conditions, machine, node, pod, snapshot
-from tests.core.rules_disruption_helpers import READY, own, small, world
+from tests.core.disruption.rules_disruption_helpers import READY, own, small, world
 
 
 @pytest.mark.parametrize("kind", BackoffKind)

@@ -16,7 +16,7 @@ from agent.model.kubernetes import Job
 from agent.model.plan import Approvals, DecisionSettings, Memory
 from agent.report.out_of_memory import out_of_memory
 from tests.build import NOW, meta, pod
-from tests.core.rules_disruption_helpers import ANY, own, running, world
+from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 from tests.core.used_memory_helpers import EVICTED, bought, counted, replica, stored, using
 
 MINUTE = timedelta(minutes=1)

@@ -22,7 +22,7 @@ from agent.report import saved
 from agent.report.out_of_memory import out_of_memory
 from agent.wire import pod as read_pod
 from tests.build import NOW, conditions, meta, pod
-from tests.core.rules_disruption_helpers import ANY, OLD, READY, going, own, running, world
+from tests.core.disruption.rules_disruption_helpers import ANY, OLD, READY, going, own, running, world
 from tests.core.used_memory_helpers import DAY, EVICTED, TODAY, bought, counted, replica, stored, using
 
 DRIFTED = {"conditions": conditions(*READY, "Drifted", at=OLD)}

@@ -6,7 +6,7 @@ from agent.core.memory_peaks import MIB
 from agent.core.used_memory import with_used_memory
 from agent.model.plan import Approvals, Peak
 from tests.build import NOW
-from tests.core.rules_disruption_helpers import running
+from tests.core.disruption.rules_disruption_helpers import running
 
 TODAY, DAY = NOW.date(), timedelta(days=1)
 EVICTED = "The node was low on resource: memory. Container main was using {}Ki, request is {}, has larger consumption"

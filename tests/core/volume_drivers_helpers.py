@@ -6,7 +6,7 @@ from datetime import timedelta
 from agent import wire
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, meta, pod
-from tests.core.rules_disruption_helpers import small, world
+from tests.core.disruption.rules_disruption_helpers import small, world
 
 EBS, EFS, SECRETS = "ebs.csi.aws.com", "efs.csi.aws.com", "secrets-store.csi.k8s.io"
 DB = small("db-0", owner_kind="StatefulSet", owner_uid="db", claims=("data",))

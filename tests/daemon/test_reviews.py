@@ -28,7 +28,7 @@ from agent.model.kubernetes import CertificateRequest
 from agent.model.plan import Plan
 from agent.model.reasons import Reason
 from tests.build import snapshot
-from tests.core.admission_helpers import CLUSTER, ID, NOW, OURS, machine
+from tests.core.lifecycle.admission_helpers import CLUSTER, ID, NOW, OURS, machine
 from tests.join.admitting_helpers import ATTESTED, OWN_KEY, STOLEN_KEY, asking
 
 PATIENCE_SECONDS = 30

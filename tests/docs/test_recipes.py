@@ -32,7 +32,7 @@ from agent import wire
 from agent.core.decide import decide
 from agent.core.forecast.replay import Stay, replay
 from tests.build import NOW, pod, pool, snapshot
-from tests.core.rules_disruption_helpers import going, own, small, world
+from tests.core.disruption.rules_disruption_helpers import going, own, small, world
 
 for annotations in ({}, {"example.com/pinned": ""}):
     decoded = wire.node(json.dumps({"metadata": {"name": "n", "annotations": annotations}}).encode()).meta.annotations

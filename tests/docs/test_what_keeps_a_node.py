@@ -12,7 +12,7 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Budget, Service
 from tests.build import meta
-from tests.core.rules_disruption_helpers import ANY, OLD, going, guard, own, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, guard, own, small, world
 from tests.docs.pages import ROOT, Page
 
 REASONS = ("Underutilized", "Drifted", "Expired", "Unhealthy")

@@ -17,7 +17,7 @@ from agent.model.kubernetes import Job, Service, Workload
 from agent.model.plan import DecisionSettings
 from agent.report.workloads import document
 from tests.build import NOW, meta
-from tests.core.rules_disruption_helpers import guard, own, small, world
+from tests.core.disruption.rules_disruption_helpers import guard, own, small, world
 from tests.docs.pages import ROOT, Page
 
 SERVICE = Service(meta("web", namespace="default"), "Service", (Requirement("app", "In", ("web",)),))

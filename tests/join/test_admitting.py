@@ -12,7 +12,7 @@ from agent.daemon.admitting import Admission
 from agent.join.caller import NotAccepted, Signature
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import CertificateRequest
-from tests.core.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request
+from tests.core.lifecycle.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request
 from tests.join.admitting_helpers import ATTESTED, OWN_KEY, PROOF, STOLEN_KEY, asking
 
 NAME = "i-0123456789abcdef0.ap-northeast-2.compute.internal"

@@ -16,7 +16,7 @@ from agent.daemon.admitting import AdmissionHealth
 from agent.join.caller import REFRESH, Callers, NotAccepted
 from agent.join.userdata import RenderOptions, render
 from agent.sim.apiserver.certificates import Authority
-from tests.core.admission_helpers import ID, machine
+from tests.core.lifecycle.admission_helpers import ID, machine
 from tests.join.caller_helpers import CLUSTER, KEY, aws_session, signed, stand_in
 from tests.join.classes import ATTESTED, node_class
 from tests.join.cluster import Time

@@ -12,7 +12,7 @@ from agent.manifests.cluster.edits import simulate_edits
 from agent.manifests.cluster.objects import objects
 from agent.manifests.cluster.workloads import scale_workloads
 from agent.model import names
-from tests.core.device_plans import actions, plan
+from tests.core.devices.device_plans import actions, plan
 from tests.kube.apihttp import Json
 from tests.report.plans import pod
 

@@ -16,7 +16,7 @@ from agent.preflight.scheduling import check_default_spread, check_taints
 from agent.preflight.site import Site
 from agent.settings import Settings
 from tests.build import NOW
-from tests.core.runaway_helpers import world
+from tests.core.provisioning.runaway_helpers import world
 from tests.kube.install_server import InstallServer
 from tests.report.plans import pool
 

@@ -15,7 +15,7 @@ from agent.report import advice_text
 from agent.report.advice import advice
 from agent.report.summary import summary
 from tests.build import ZONE_A, ZONE_C, amounts, instance_type, meta, pod, pool, snapshot
-from tests.core.rules_disruption_helpers import ANY, own, running, world
+from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 
 FAMILY = "karpenter.k8s.aws/instance-family"
 MEDIUM = 52_000_000

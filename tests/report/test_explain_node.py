@@ -14,7 +14,7 @@ from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import Approvals, Snapshot
 from agent.report.explain import node_json, node_text
 from tests.build import NOW, conditions, machine, meta, node, pod, pool
-from tests.core.rules_disruption_helpers import ANY, OPEN, going, guard, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, own, running, small, world
 
 
 def explained(seen: Snapshot, name: str = "workers-1") -> NodeExplained:

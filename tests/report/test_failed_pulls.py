@@ -9,7 +9,7 @@ from agent.core.cluster import ClusterState
 from agent.core.decide import decide
 from agent.report.unstarted import unstarted_troubles
 from tests.build import NOW
-from tests.core.rules_disruption_helpers import own, small, world
+from tests.core.disruption.rules_disruption_helpers import own, small, world
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model.plan import Approvals, Snapshot
 from agent.report.status_text import Screen, status
-from tests.core.gangs_helpers import gang, limited
-from tests.core.half_gangs_helpers import half
+from tests.core.disruption.half_gangs_helpers import half
+from tests.core.provisioning.gangs_helpers import gang, limited
 from tests.report.fleets import drawn
 from tests.report.page_helpers import draw
 

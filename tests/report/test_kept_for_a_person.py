@@ -17,7 +17,7 @@ from agent.report.only_replicas import kept_by_only_replicas
 from agent.report.webhook import Webhook
 from tests.build import NOW, meta
 from tests.chat import Chat
-from tests.core.rules_disruption_helpers import ANY, guard, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, guard, own, running, small, world
 from tests.report.fleets import drawn
 
 DAY = timedelta(days=1)

@@ -14,8 +14,8 @@ from agent.model.constraints import Requirement
 from agent.model.kubernetes import Toleration
 from agent.report.demand import Demand, read_demand
 from tests.build import NOW
-from tests.core.one_workload import FILES, STAGING, STORE, oversized
-from tests.core.rules_disruption_helpers import going, guard, running
+from tests.core.disruption.one_workload import FILES, STAGING, STORE, oversized
+from tests.core.disruption.rules_disruption_helpers import going, guard, running
 
 
 def test_replicas_that_would_come_back_to_their_node_are_said_to_stay():

@@ -17,7 +17,7 @@ from agent.report.fresh import Packing
 from agent.report.status_text import Screen
 from agent.report.summary import summary
 from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
-from tests.core.rules_disruption_helpers import guard, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import guard, own, running, small, world
 from tests.report.fleets import drawn, joined
 
 

@@ -21,8 +21,8 @@ from agent.report.status_text import Screen
 from agent.report.summary import summary
 from agent.report.trouble import no_leader, token_expires, worst_first
 from tests.build import NOW, claim, conditions, machine, meta, pod, pool, snapshot
-from tests.core.rules_disruption_helpers import guard
-from tests.core.termination_helpers import after, marked
+from tests.core.disruption.rules_disruption_helpers import guard
+from tests.core.lifecycle.termination_helpers import after, marked
 from tests.report.fleets import LABELS, drawn
 
 MINUTE = timedelta(minutes=1)

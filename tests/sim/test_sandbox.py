@@ -125,7 +125,9 @@ def test_it_serves_until_ctrl_c_survives_its_daemon_and_leaves_nothing(
     assert all(list(yaml.safe_load_all(Path(file).read_text())) for file in applied)
     checked = subprocess.run(["joinery", "check"], env=environment, capture_output=True, text=True, check=False)
     assert checked.returncode == 0, checked.stdout + checked.stderr
-    installed = re.findall(r"(?:'|\\n)(\w+): ", re.findall(r"printf 'clusterName.*", (ROOT / "install.sh").read_text())[0])
+    installed = re.findall(
+        r"(?:'|\\n)(\w+): ", re.findall(r"printf 'clusterName.*", (ROOT / "install.sh").read_text())[0]
+    )
     assert yaml.safe_load(Path(environment["JOINERY_SETTINGS"]).read_text()).keys() >= set(installed)
     children = started.children()
     assert len(children) == 2, "EC2 and the daemon"

@@ -9,7 +9,7 @@ from agent import wire
 from agent.model import names
 from agent.model.kubernetes import Condition
 from tests.build import NOW
-from tests.core.rules_disruption_helpers import OLD, Own, own, running
+from tests.core.disruption.rules_disruption_helpers import OLD, Own, own, running
 
 
 def full(number: int, **fields: Any) -> Own:

@@ -9,7 +9,7 @@ from agent.manifests.cluster.selections import selection_reader
 from agent.model.kubernetes import Workload
 from agent.model.plan import DecisionSettings
 from tests.build import NOW, meta
-from tests.core.rules_disruption_helpers import own, world
+from tests.core.disruption.rules_disruption_helpers import own, world
 
 GOES = {"workers-1": "Underutilized"}
 WORKLOADS = {

@@ -8,7 +8,7 @@ from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import Plan
 from tests.build import conditions, pool
 from tests.core.disruption.repair_helpers import reporting
-from tests.core.rules_disruption_helpers import OLD, OPEN, READY, Own, world
+from tests.core.disruption.rules_disruption_helpers import OLD, OPEN, READY, Own, world
 
 DRIFTED = (*conditions(*READY, at=OLD), Condition("Drifted", "True"))
 REASONS: dict[str, dict[str, Any]] = {

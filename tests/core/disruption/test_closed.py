@@ -12,7 +12,7 @@ from agent.model import names
 from agent.model.kubernetes import Closed, NodePool
 from tests.build import NOW, meta, pod
 from tests.core.disruption.repair_helpers import sick
-from tests.core.rules_disruption_helpers import ANY, OPEN, going, guard, kept, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, kept, own, running, small, world
 
 NIGHT = Closed("0 12 * * *", 8 * 3600)
 """From now on."""

@@ -10,8 +10,8 @@ from agent.model.actions import EvictPod, TerminateMachine
 from agent.model.constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, machine, meta
+from tests.core.disruption.rules_disruption_helpers import small, world
 from tests.core.disruption.work_finishes_helpers import draining
-from tests.core.rules_disruption_helpers import small, world
 
 RESERVED = {names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"}
 DISK = Volume(meta("disk"), claim="default/rows", terms=((Requirement(names.HOSTNAME, "In", (machine(1).id,)),),))

@@ -17,8 +17,8 @@ from agent.model.actions import DisruptNode, UndisruptNode
 from agent.model.kubernetes import DISRUPTED, Budget, Condition, Pod
 from agent.model.plan import Approvals, DecisionSettings, Plan, Snapshot
 from tests.build import NOW, meta
+from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world
 from tests.core.disruption.terminate_first_helpers import REASONS, first, static
-from tests.core.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world
 
 DRIFTED = {names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"}
 HOURS = 3600

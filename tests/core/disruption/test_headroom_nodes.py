@@ -11,7 +11,7 @@ from agent.model.actions import DisruptNode
 from agent.model.buffers import CapacityBuffer
 from agent.model.kubernetes import Headroom
 from tests.build import amounts, meta, pod, pool
-from tests.core.rules_disruption_helpers import going, own, world
+from tests.core.disruption.rules_disruption_helpers import going, own, world
 
 KEEPERS: list[dict[str, Any]] = [
     {"pools": (pool(headroom=(Headroom(2, amounts("500m", "1Gi")),)),)},

@@ -13,9 +13,21 @@ from agent.model.constraints import PodCount
 from agent.model.kubernetes import Budget, Pod, PodDisruptionBudget
 from agent.model.plan import Plan
 from tests.build import NOW, meta
-from tests.core.rules_disruption_helpers import ANY, HASHED, Own, going, gone, guard, kept, own, running, small, world
-from tests.core.termination_helpers import ID, steps
-from tests.core.termination_helpers import world as draining
+from tests.core.disruption.rules_disruption_helpers import (
+    ANY,
+    HASHED,
+    Own,
+    going,
+    gone,
+    guard,
+    kept,
+    own,
+    running,
+    small,
+    world,
+)
+from tests.core.lifecycle.termination_helpers import ID, steps
+from tests.core.lifecycle.termination_helpers import world as draining
 
 FULL = own(9, running("full", cpu="1900m", memory="6Gi"))
 DRIFTED = HASHED | {names.NODEPOOL_HASH: "0"}

@@ -21,7 +21,7 @@ from agent.model.reasons import Reason
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, amounts, conditions, meta
 from tests.core import volume_drivers_helpers as volumes
-from tests.core.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
 
 NODE, OTHER = own(1).node.name, own(2).node.name
 APP = (Requirement("app", "In", ("a",)),)

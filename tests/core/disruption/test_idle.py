@@ -11,7 +11,7 @@ from agent.model import names
 from agent.model.kubernetes import Job, Service
 from agent.model.plan import Approvals
 from tests.build import NOW, meta, pod
-from tests.core.rules_disruption_helpers import ANY, gone, own, running, world
+from tests.core.disruption.rules_disruption_helpers import ANY, gone, own, running, world
 
 DOOR = Service(meta("door", namespace="default"), "Service", has_node_port=True)
 PATIENT = replace(ANY, consolidate_after_seconds=600)

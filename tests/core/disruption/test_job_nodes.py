@@ -12,7 +12,7 @@ from agent.model.actions import SetFinishing
 from agent.model.kubernetes import DaemonSet, Taint, Toleration, Workload
 from agent.model.plan import Approvals
 from tests.build import NOW, ZONE_C, meta, pod
-from tests.core.rules_disruption_helpers import ANY, OLD, going, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, own, running, small, world
 
 FOR_JOBS = (Taint(names.FINISHING_TAINT, "NoSchedule", "Jobs"),)
 RUNNER = running("runner", cpu="2500m", restart_policy="Never", started_at=NOW)

@@ -17,7 +17,7 @@ from agent.model.kubernetes import Node, Pod, PodMatch, Toleration, Workload
 from agent.model.plan import DecisionSettings, Plan
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, ZONE_A, conditions, machine, meta
-from tests.core.rules_disruption_helpers import ANY, READY, guard, own, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, READY, guard, own, small, world
 
 replace = msgspec.structs.replace
 NODE = machine(1).id

@@ -9,7 +9,7 @@ from agent.model.actions import RecordPodEvent
 from agent.model.constraints import Requirement
 from agent.model.resources import Resources
 from tests.build import NOW, pool
-from tests.core.rules_disruption_helpers import OLD, own, small, world
+from tests.core.disruption.rules_disruption_helpers import OLD, own, small, world
 
 JOB = small("report", owner_kind="Job", restart_policy="Never")
 LARGE = Resources(cpu_milli=3000)

@@ -16,8 +16,8 @@ from agent.core.verification import PlanInvalid
 from agent.model import names
 from agent.model.names import ClassName, PoolName
 from tests.build import NOW, node_class
+from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, going, own, running, world
 from tests.core.parts_helpers import TWICE
-from tests.core.rules_disruption_helpers import ANY, HASHED, going, own, running, world
 
 OLD = HASHED | {names.NODEPOOL_HASH: "0"}
 FULL = running("a", cpu="1900m", memory="6Gi")

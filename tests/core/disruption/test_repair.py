@@ -15,8 +15,8 @@ from agent.model.kubernetes import DISRUPTED, Budget, Condition
 from agent.model.plan import DecisionSettings, Memory, Plan
 from tests.build import NOW, after_failed_replacement, meta, pool
 from tests.core.disruption.repair_helpers import full, marked, reporting, sick, unready
-from tests.core.replacement_helpers import coming
-from tests.core.rules_disruption_helpers import OPEN, Own, going, gone, guard, kept, own, running, world
+from tests.core.disruption.replacement_helpers import coming
+from tests.core.disruption.rules_disruption_helpers import OPEN, Own, going, gone, guard, kept, own, running, world
 
 GPU = "AcceleratedHardwareReady"
 POOLS = (pool(budgets=OPEN),)

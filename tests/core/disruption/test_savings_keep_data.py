@@ -12,7 +12,7 @@ from agent.model.constraints import Requirement
 from agent.model.kubernetes import Service, Workload
 from agent.model.plan import DecisionSettings
 from tests.build import NOW, meta
-from tests.core.rules_disruption_helpers import ANY, going, kept, own, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, small, world
 
 SAVED = {"workers-1": "Underutilized"}
 STAGING = replace(ANY, meta=replace(ANY.meta, annotations={names.ALLOW_DOWNTIME: "true"}))

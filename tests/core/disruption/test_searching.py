@@ -18,8 +18,8 @@ from agent.daemon.consolidating import AGAIN, FAILED_REST, REST, Consolidating, 
 from agent.daemon.search import search
 from agent.model.plan import Consolidated, Plan, Snapshot
 from tests.build import NOW
-from tests.core.consolidation_helpers import scattered
-from tests.core.rules_disruption_helpers import world
+from tests.core.disruption.consolidation_helpers import scattered
+from tests.core.disruption.rules_disruption_helpers import world
 
 SOURCE = Path(__file__).parents[3]
 FLEET = world(*scattered(1, ("t3.large", "t3.xlarge")))

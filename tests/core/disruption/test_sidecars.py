@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.manifests.cluster.selections import selection_reader
+from tests.core.disruption.rules_disruption_helpers import going, kept
 from tests.core.disruption.single_replicas_helpers import GOES, PROBE, WORKLOADS, plan_for, web
-from tests.core.rules_disruption_helpers import going, kept
 
 SERVER = {"name": "web", "image": "shop"}
 PLACE_OF_PROXY = {"name": "istio-proxy", "image": "auto"}

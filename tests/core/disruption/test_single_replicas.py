@@ -13,8 +13,8 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, meta
+from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
 from tests.core.disruption.single_replicas_helpers import GOES, PROBE, WORKLOADS, plan_for, service, web
-from tests.core.rules_disruption_helpers import ANY, going, kept, own, running, small, world
 
 STAYS = {names.DO_NOT_DISRUPT: "true"}
 DATA = {"volumeMounts": [{"name": "files", "mountPath": "/data"}]}

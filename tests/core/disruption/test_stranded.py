@@ -6,8 +6,8 @@ from agent.core.decide import decide
 from agent.core.explain_node import explain_node
 from agent.manifests.cluster.filled import as_node
 from tests.build import NOW
-from tests.core.rules_disruption_helpers import own, running, world
-from tests.core.stuck_nodes_helpers import HOUR, with_local_volume
+from tests.core.disruption.rules_disruption_helpers import own, running, world
+from tests.core.disruption.stuck_nodes_helpers import HOUR, with_local_volume
 
 
 def test_explain_says_what_would_help_a_pod_that_has_no_place() -> None:

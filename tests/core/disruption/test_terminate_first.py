@@ -14,10 +14,10 @@ from agent.model.kubernetes import Budget
 from agent.model.plan import DecisionSettings, Memory, Plan
 from tests.build import NOW, conditions, machine, pod, pool
 from tests.core.disruption.repair_helpers import full, marked, sick, unready
+from tests.core.disruption.replacement_helpers import coming
+from tests.core.disruption.rules_disruption_helpers import OPEN, READY, Own, going, guard, world
 from tests.core.disruption.terminate_first_helpers import DRIFTED, REASONS, first, static
-from tests.core.replacement_helpers import coming
-from tests.core.rules_disruption_helpers import OPEN, READY, Own, going, guard, world
-from tests.core.rules_reserved_helpers import DEFAULT, LARGE, reserved
+from tests.core.provisioning.reservations_helpers import DEFAULT, LARGE, reserved
 
 IN_RESERVATION = {names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"}
 

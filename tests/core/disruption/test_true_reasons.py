@@ -15,7 +15,7 @@ from agent.model.plan import DecisionSettings, Snapshot
 from agent.report import cost_text
 from agent.report.fresh import fresh_packing
 from tests.build import NOW, TYPES, ZONE_A, instance_type
-from tests.core.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, spotty, world
+from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, spotty, world
 from tests.report.fleets import drawn
 
 replace = msgspec.structs.replace

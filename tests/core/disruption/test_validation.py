@@ -12,8 +12,8 @@ from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Budget
 from agent.model.plan import Consolidated, Plan, Snapshot
 from tests.build import meta, pod
-from tests.core.consolidation_helpers import scattered
-from tests.core.rules_disruption_helpers import ANY, going, kept, own, running, small, world
+from tests.core.disruption.consolidation_helpers import scattered
+from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
 
 HALF = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
 

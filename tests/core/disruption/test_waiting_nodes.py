@@ -14,7 +14,7 @@ from agent.report.fleet import needs_attention
 from agent.report.summary import summary
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
 from tests.core.disruption.repair_helpers import unready
-from tests.core.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world
+from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world
 
 ONE_AT_A_TIME = (replace(ANY, budgets=(Budget(nodes="1"),)),)
 DOOR = Service(meta("door", namespace="default"), "Service", has_node_port=True)

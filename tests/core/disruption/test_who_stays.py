@@ -20,8 +20,19 @@ from agent.model.kubernetes import Budget, Condition, Pod, Taint
 from agent.model.names import ClassName
 from agent.model.plan import Approvals, DecisionSettings, Snapshot
 from tests.build import NOW, TYPES, conditions, meta, pod
+from tests.core.disruption.rules_disruption_helpers import (
+    ANY,
+    OLD,
+    going,
+    gone,
+    guard,
+    kept,
+    own,
+    running,
+    small,
+    world,
+)
 from tests.core.disruption.work_finishes_helpers import DRIFTED, draining
-from tests.core.rules_disruption_helpers import ANY, OLD, going, gone, guard, kept, own, running, small, world
 
 replace = msgspec.structs.replace
 ONE = (replace(ANY, budgets=(Budget(nodes="1"),)),)

@@ -16,8 +16,8 @@ from agent.model.kubernetes import Budget, Closed, Job, Pod, Taint, Toleration
 from agent.model.plan import Approvals, Plan
 from agent.wire.jobs import job
 from tests.build import NOW, meta, pod, snapshot
+from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world
 from tests.core.disruption.work_finishes_helpers import DRIFTED, draining, replace
-from tests.core.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, world
 from tests.report.fleets import drawn
 
 IGNORE = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}

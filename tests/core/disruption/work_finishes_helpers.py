@@ -7,7 +7,7 @@ import msgspec
 from agent.model import names
 from agent.model.kubernetes import DISRUPTED, Condition, Pod
 from tests.build import NOW
-from tests.core.rules_disruption_helpers import Own, own
+from tests.core.disruption.rules_disruption_helpers import Own, own
 
 replace = msgspec.structs.replace
 DRIFTED: dict[str, Any] = {"annotations": {names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"}}

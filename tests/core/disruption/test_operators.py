@@ -1,0 +1,83 @@
+"""An evicted pod keeps its place and its share of the pool's budget until its successor exists."""
+
+from datetime import timedelta
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agent import wire
+from agent.core.cluster import ClusterState
+from agent.core.decide import decide
+from agent.core.disruption.budgets import BudgetUse
+from agent.core.lifecycle.primaries import databases_at_risk
+from agent.model import names
+from agent.model.constraints import Requirement
+from agent.model.kubernetes import DISRUPTED, Budget
+from agent.model.times import rfc3339
+from tests.build import NOW
+from tests.core.disruption.operators_helpers import after_move, instance
+from tests.core.disruption.rules_disruption_helpers import ANY, going, guard, kept, own, small, world
+
+
+def test_an_empty_node_stays_for_an_evicted_pod_that_has_outlived_its_node():
+    ending = replace(instance("pg-1", deleted_at=NOW), node_name="gone", phase="Running", unschedulable=False)
+
+    plan = decide(world(own(1), own(2), pods=(ending,), approvals=after_move(1)))
+
+    assert list(going(plan).values()) == ["Empty"]
+
+
+@pytest.mark.parametrize(("minutes_ago", "empty_nodes_gone"), [(5, 1), (7, 2)])
+def test_a_pod_that_never_ends_keeps_its_room_only_until_its_move_is_over(minutes_ago, empty_nodes_gone):
+    evicted = instance("pg-1", deleted_at=NOW - timedelta(minutes=minutes_ago))
+    ending = replace(evicted, node_name="gone", phase="Running", unschedulable=False)
+
+    plan = decide(world(own(1), own(2), pods=(ending,), approvals=after_move(1, seconds_ago=60 * minutes_ago)))
+
+    assert len(going(plan)) == empty_nodes_gone
+
+
+@pytest.mark.parametrize(("interruption", "frozen"), [(NOW, {"pg"}), (None, set())], ids=["spot notice", "grace"])
+def test_only_a_machine_that_ec2_takes_freezes_the_standbys_of_its_primary(interruption, frozen):
+    members = (replace(one, claims=("data",)) for one in (instance("pg-1", "primary"), instance("pg-2")))
+    deadline = {names.TERMINATION_TIMESTAMP: rfc3339(NOW + timedelta(seconds=100))}
+    old = own(1, *members, taints=(DISRUPTED,), annotations=deadline, interruption=interruption)
+    old = old._replace(claim=replace(old.claim, meta=replace(old.claim.meta, deleted_at=NOW)))
+    budget = guard(selector=(Requirement("role", "In", ("primary",)),))
+
+    assert databases_at_risk(ClusterState.of(world(old, pdbs=(budget,)))) == frozen
+
+
+@pytest.mark.parametrize("node", [own(1), own(1, small("web"), kind="t3.xlarge")], ids=["empty", "underutilized"])
+def test_savings_wait_three_minutes_for_an_only_pod_to_be_created_again(node):
+    waiting = decide(world(node, approvals=after_move(1, seconds_ago=170)))
+
+    assert not going(waiting)
+    assert "the successor of an evicted pod" in kept(waiting)
+    assert going(decide(world(node, approvals=after_move(1, seconds_ago=180))))
+
+
+def may_drift(status, *others, **fields):
+    """Return how many more nodes may go while one drains, whose pod has a closed budget with this status."""
+    old = own(1, instance("web-1", owner="web"), taints=(DISRUPTED,), unschedulable=True)
+    old = old._replace(claim=replace(old.claim, meta=replace(old.claim.meta, deleted_at=NOW)))
+    written = {"metadata": {"name": "all", "namespace": "default"}, "spec": {"selector": {}}}
+    written["status"] = {"disruptionsAllowed": 0, "observedGeneration": 1} | status
+    budget = wire.pod_disruption_budget(msgspec.json.encode(written))
+    pool = replace(ANY, budgets=(Budget("1"),))
+    snapshot = world(old, own(2, instance("web-2", owner="web"), *others), pdbs=(budget,), pools=(pool,), **fields)
+    return BudgetUse(ClusterState.of(snapshot)).allowed(pool, "Drifted")[0]
+
+
+def test_a_budget_that_stays_closed_holds_up_no_other_node():
+    assert may_drift({"currentHealthy": 2}) == 1
+
+
+def test_an_eviction_that_only_the_budget_shows_still_uses_the_pools_budget():
+    assert may_drift({"currentHealthy": 2, "disruptedPods": {"web-1": "2026-03-02T06:00:00Z"}}) == 0
+    assert may_drift({"currentHealthy": 1}) == 0
+
+
+def test_the_eviction_of_another_workloads_pod_under_the_same_budget_still_uses_the_pools_budget():
+    assert may_drift({"currentHealthy": 3}, instance("pg-1"), approvals=after_move(2)) == 0

@@ -1,0 +1,516 @@
+"""Karpenter's rules of sections 20 to 24: which nodes may be disrupted, why, how many, and what comes first."""
+
+import json
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.decide import decide
+from agent.core.scheduling.pods import eviction_cost
+from agent.model import names
+from agent.model.actions import DisruptNode, RelabelNode, UndisruptNode
+from agent.model.constraints import HostPort, Requirement
+from agent.model.ec2 import CapacityReservation, Offering, Subnet
+from agent.model.kubernetes import Budget, Condition, Pod, Taint
+from agent.model.names import ClaimName, ClassName, PoolName
+from agent.model.plan import DecisionSettings, LastAnswer, Memory
+from tests.build import (
+    NOW,
+    TYPES,
+    ZONE_A,
+    after_failed_replacement,
+    claim,
+    conditions,
+    instance_type,
+    machine,
+    meta,
+    node_class,
+    pod,
+    pool,
+)
+from tests.core.disruption.rules_disruption_helpers import (
+    ANY,
+    HASHED,
+    KIND,
+    OLD,
+    OPEN,
+    READY,
+    Own,
+    going,
+    gone,
+    guard,
+    kept,
+    own,
+    running,
+    small,
+    spotty,
+    world,
+)
+
+
+def worth(cost: int) -> Pod:
+    """A pod that somebody has put a price on."""
+    return running("a", meta=meta("a", namespace="default", annotations={names.DELETION_COST: str(cost)}))
+
+
+# 20. Who may be disrupted at all.
+
+
+def test_one_voluntary_reason_acts_in_a_plan_drift_first() -> None:
+    drifted = own(1, small("a"), annotations={names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"})
+    empty, half, full = own(2), own(3, small("b")), own(4, small("c"))
+    assert set(gone(drifted, empty, half, full).values()) == {"Drifted"}
+    assert gone(empty, half, full) == {"workers-2": "Empty"}
+    assert set(gone(half, full).values()) == {"Underutilized"}
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"conditions": conditions("Launched", "Registered", at=OLD)},
+        {"pool": PoolName("another")},
+        {"annotations": {names.DO_NOT_DISRUPT: "true"}},
+    ],
+    ids=["not initialised", "pool is gone", "annotated"],
+)
+def test_who_is_no_candidate(changed: dict[str, Any]) -> None:
+    assert gone(own(1)) == {"workers-1": "Empty"}
+    assert gone(own(1, **changed)) == {}
+
+
+def test_a_node_that_the_scheduler_makes_room_on_stays() -> None:
+    there = own(1)
+    assert gone(there, pods=(pod("soon", nominated_node=there.node.name),)) == {}
+
+
+@pytest.mark.parametrize("kind", ["ReplicaSet", "DaemonSet"])
+def test_a_protected_pod_keeps_its_node_and_is_named(kind: str) -> None:
+    about = meta("safe", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"})
+    plan = decide(world(own(1, small("safe", meta=about, owner_kind=kind)), own(2, running("b"))))
+    assert "workers-1" not in going(plan)
+    assert "Pod default/safe" in kept(plan)
+
+
+def test_a_budget_without_room_keeps_the_node_and_so_do_two_budgets() -> None:
+    pair = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
+    assert len(gone(*pair, pdbs=(guard(1),))) == 1
+    plan = decide(world(*pair, pdbs=(guard(),)))
+    assert going(plan) == {}
+    assert "PodDisruptionBudget default/web" in kept(plan)
+    assert gone(*pair, pdbs=(guard(1), guard(1, "more"))) == {}
+
+
+def test_a_budget_may_let_pods_go_that_are_not_ready() -> None:
+    ill = own(1, small("a", meta=meta("a", namespace="default")))
+    ill = ill._replace(pods=tuple(msgspec.structs.replace(p, ready=False) for p in ill.pods))
+    there = own(2, small("b"))
+    assert gone(ill, there, pdbs=(guard(),)) == {}
+    assert gone(ill, there, pdbs=(guard(always_allow_unhealthy=True),)) == {"workers-1": "Underutilized"}
+
+
+def test_with_a_deadline_drift_does_not_wait_for_pods_but_for_the_nodes_owner() -> None:
+    old = {names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"}
+    assert gone(own(1, small("a"), annotations=old), pdbs=(guard(),)) == {}
+    assert gone(own(1, small("a"), annotations=old, termination_grace_seconds=60), pdbs=(guard(),)) == {
+        "workers-1": "Drifted"
+    }
+    mine = old | {names.DO_NOT_DISRUPT: "true"}
+    assert gone(own(1, small("a"), annotations=mine, termination_grace_seconds=60)) == {}
+
+
+@pytest.mark.parametrize(("value", "holds"), [("true", True), ("2h", True), ("30m", False), ("false", False)])
+def test_a_pod_may_be_protected_for_a_while(value: str, *, holds: bool) -> None:
+    about = meta("a", namespace="default", annotations={names.DO_NOT_DISRUPT: value})
+    protected = small("a", meta=about, started_at=NOW - timedelta(hours=1))
+    plan = decide(world(own(1, protected), own(2, running("b"))))
+    assert ("workers-1" not in going(plan)) is holds
+    assert (f"protects it until {NOW + timedelta(hours=1):%H:%M:%S} UTC" in kept(plan)) is (value == "2h")
+
+
+def test_what_evicting_a_pod_costs() -> None:
+    assert eviction_cost(pod()) == 1
+    assert eviction_cost(pod(priority=1 << 25)) == 2
+    assert eviction_cost(worth(-(1 << 27))) == 0
+    assert eviction_cost(pod(priority=2_000_000_000)) == 10
+
+
+def test_unlike_karpenter_a_node_with_a_pod_of_no_worth_is_not_empty() -> None:
+    worthless = own(1, worth(-(1 << 30)))
+    assert gone(worthless, pools=(pool(budgets=OPEN),)) == {}
+
+
+def test_a_node_costs_what_its_offering_does() -> None:
+    offerings = (Offering(ZONE_A, "on-demand", 104_000_000), Offering(ZONE_A, "spot", 30_000_000))
+    kinds = {ClassName("default"): (msgspec.structs.replace(TYPES[1], offerings=offerings),)}
+    full = running("a", cpu="1900m")
+    cheap = own(1, full, labels={names.CAPACITY_TYPE: "spot"})
+    assert decide(world(own(1, full), cheap._replace(), instance_types=kinds, pools=(pool(),))).price.before
+    assert decide(world(cheap, instance_types=kinds, pools=(pool(),))).price.before == 30_000_000
+
+
+# 21. Budgets. Percentages and schedules have tests of their own.
+
+
+def test_the_smallest_budget_for_the_reason_counts() -> None:
+    empty = [own(n) for n in range(1, 7)]
+    several = (Budget(nodes="3"), Budget(nodes="1", reasons=("Drifted",)), Budget(nodes="5"))
+    assert len(gone(*empty, pools=(pool(budgets=several),))) == 3
+    assert len(gone(*empty, pools=(pool(budgets=(Budget(nodes="0", reasons=("Drifted",)),)),))) == 6
+
+
+def test_percentages_round_up() -> None:
+    empty = [own(n) for n in range(1, 7)]
+    assert len(gone(*empty, pools=(pool(budgets=(Budget(nodes="5%"),)),))) == 1
+    assert len(gone(*empty, pools=(pool(budgets=(Budget(nodes="40%"),)),))) == 3
+
+
+def test_nodes_that_are_not_ready_or_going_count_against_a_budget() -> None:
+    two = (pool(budgets=(Budget(nodes="2"),)),)
+    ill = own(5, ready="False", ready_since=NOW)
+    assert len(gone(own(1), own(2), own(3), pools=two)) == 2
+    assert len(gone(own(1), own(2), own(3), ill, pools=two)) == 1
+
+
+def test_a_schedule_that_cannot_be_read_closes_the_pool() -> None:
+    broken = (Budget(nodes="100%", schedule="at noon", duration_seconds=60),)
+    plan = decide(world(own(1), pools=(pool(budgets=broken),)))
+    assert going(plan) == {}
+    assert "has an invalid schedule" in kept(plan)
+
+
+def test_a_budget_for_no_reason_limits_nothing() -> None:
+    assert len(gone(own(1), own(2), pools=(pool(budgets=(Budget(nodes="0", reasons=()),)),))) == 2
+
+
+def test_what_must_go_goes_whatever_budgets_say() -> None:
+    closed = (pool(budgets=(Budget(nodes="0"),)),)
+    assert gone(own(1, small("a"), expire_after_seconds=3600), pools=closed) == {"workers-1": "Expired"}
+    assert gone(own(1, small("a"), interruption=NOW), pools=closed) == {"workers-1": "Interrupted"}
+
+
+def test_each_node_that_goes_uses_the_budget_up() -> None:
+    half = [own(n, small(f"p{n}")) for n in range(1, 7)]
+    tight = (msgspec.structs.replace(ANY, budgets=(Budget(nodes="2"),)),)
+    assert len(gone(*half, pools=tight)) == 2
+
+
+# 22. Consolidation.
+
+
+def test_consolidate_after_is_measured_from_the_last_pod_event() -> None:
+    waits = (msgspec.structs.replace(ANY, consolidate_after_seconds=600),)
+    half = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
+    assert len(gone(*half, pools=waits)) == 1
+    fresh = [own(n, small(f"p{n}"), last_pod_event_at=NOW - timedelta(seconds=599)) for n in (1, 2)]
+    plan = decide(world(*fresh, pools=waits))
+    assert going(plan) == {}
+    assert plan.next_at == NOW + timedelta(seconds=1)
+    assert "consolidateAfter of NodePool workers keeps it until 12:00:01 UTC" in kept(plan)
+    never = (msgspec.structs.replace(ANY, consolidate_after_seconds=None),)
+    assert gone(*half, own(3), pools=never) == {}
+
+
+def test_all_empty_nodes_go_in_one_plan() -> None:
+    assert len(gone(*(own(n) for n in range(1, 7)), own(9, running("a", cpu="1900m")))) == 6
+
+
+def test_only_the_policies_that_ask_for_it_move_pods() -> None:
+    half = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
+    assert gone(*half, pools=(pool(budgets=OPEN),)) == {}
+    balanced = msgspec.structs.replace(ANY, consolidation_policy="Balanced")
+    assert len(gone(*half, pools=(balanced,))) == 1
+
+
+def test_pods_move_only_where_they_may_run() -> None:
+    other = small("a", node_selector={names.INSTANCE_TYPE: "t3.large"})
+    medium = own(2, small("b"), kind="t3.medium")
+    assert gone(own(1, small("a")), medium) == {"workers-1": "Underutilized"}
+    assert gone(own(1, other), medium) == {"workers-2": "Underutilized"}
+
+
+def test_pods_are_not_moved_to_nodes_that_are_still_starting() -> None:
+    starting = own(2, conditions=conditions("Launched", "Registered", at=NOW))
+    assert gone(own(1, running("a", cpu="1900m", memory="6Gi")), starting) == {}
+
+
+def test_pods_are_not_moved_to_nodes_in_their_own_consolidate_after() -> None:
+    waits = (msgspec.structs.replace(ANY, consolidate_after_seconds=600),)
+    settled, fresh = own(1, running("a", cpu="1500m", memory="6Gi")), own(2, last_pod_event_at=NOW)
+    assert gone(settled, fresh, pools=waits) == {}
+
+
+def test_pending_pods_without_a_node_do_not_hold_consolidation() -> None:
+    nowhere = pod("nowhere", node_selector={"example.com/no": "such"})
+    half = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
+    assert len(gone(*half, pods=(nowhere,))) == 1
+
+
+def test_pools_share_a_saving_by_the_price_of_what_they_give() -> None:
+    """A pool that moves pods needs its part of the saving: here two nodes of two pools become one."""
+    others = own(2, small("b"), kind="t3.medium", labels={names.NODEPOOL: "others"}, pool=PoolName("others"))
+    pools = (ANY, msgspec.structs.replace(ANY, meta=meta("others")))
+    assert len(gone(own(1, small("a"), kind="t3.medium"), others, pools=pools)) == 1
+
+
+def test_unlike_karpenter_several_nodes_are_replaced_by_several() -> None:
+    port = (HostPort(8080),)
+    heavy = [own(n, running(f"a{n}", host_ports=port), kind="t3.xlarge") for n in (1, 2, 3)]
+    plan = decide(world(*heavy))
+    assert set(going(plan).values()) == {"Underutilized"}
+    assert len(going(plan)) == 3
+    assert len(plan.launches) > 1
+    assert plan.price.after < plan.price.before * 0.99
+
+
+def test_a_replacement_may_become_nothing_dearer_than_what_it_replaces() -> None:
+    plan = decide(world(own(1, running("a", cpu="1500m", memory="2Gi"))))
+    (launch,) = plan.launches
+    assert (launch.instance_type, launch.instance_types) == ("t3.medium", ("t3.medium",))
+    assert next(r for r in launch.draft.requirements if r.key == names.INSTANCE_TYPE).values == ("t3.medium",)
+
+
+def test_what_is_planned_as_spot_is_not_bought_on_demand() -> None:
+    plan = decide(world(own(1, running("a", cpu="1500m")), instance_types=spotty(20) | {}))
+    for launch in plan.launches:
+        kinds = next(r for r in launch.draft.requirements if r.key == names.CAPACITY_TYPE)
+        assert kinds.values == ("spot",)
+
+
+@pytest.mark.parametrize(("count", "goes"), [(1, False), (20, True)])
+def test_one_spot_node_is_replaced_by_another_only_if_that_may_become_many_types(count: int, *, goes: bool) -> None:
+    there = own(1, running("a", cpu="1500m"), kind="t3.xlarge", labels={names.CAPACITY_TYPE: "spot"})
+    spot = msgspec.structs.replace(ANY, requirements=(Requirement(names.CAPACITY_TYPE, "In", ("spot",)),))
+    asked = world(there, instance_types=spotty(count), pools=(spot,))
+    assert bool(going(decide(asked))) is goes
+    off = msgspec.structs.replace(asked, limits=DecisionSettings(spot_to_spot_consolidation=False))
+    assert going(decide(off)) == {}
+
+
+def test_unlike_karpenter_any_nodes_may_go_together() -> None:
+    """Karpenter tries only those that come first in one order."""
+    full = [own(n, running(f"f{n}", cpu="1900m", memory="7Gi")) for n in range(1, 9)]
+    half = [own(n, small(f"h{n}"), kind="t3.medium") for n in range(11, 14)]
+    assert len(gone(*full, *half)) == 2
+    assert set(gone(*full, *half)) < {n.claim.name for n in half}
+
+
+def test_a_node_that_is_not_worth_moving_says_why() -> None:
+    plan = decide(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium")))
+    assert going(plan) == {}
+    assert "Underutilized Node" in kept(plan)
+    assert "$0.0520/h" in kept(plan)
+    unready = (node_class(conditions=(Condition("Ready", "False", "NoImages", "no image"),)),)
+    plan = decide(world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium"), classes=unready))
+    assert "no new node could be launched for them at present" in kept(plan)
+
+
+def test_between_looks_at_consolidation_nodes_stay_and_the_reasons_are_those_of_the_last_look() -> None:
+    idle = world(own(1, small("a")), own(2, small("b")))
+    assert going(decide(idle))
+    assert not going(decide(msgspec.structs.replace(idle, consolidate=False)))
+    full = world(own(1, running("a", cpu="1900m", memory="3Gi"), kind="t3.medium"))
+    last = decide(full)
+    later = decide(msgspec.structs.replace(full, consolidate=False, memory=last.memory))
+    assert last.blocked == later.blocked != ()
+
+
+def test_a_saving_has_to_be_worth_the_pods_that_move() -> None:
+    """Moving many pods for a few hundredths of a price is no gain."""
+    pods = [running(f"p{n}", cpu="100m", memory="200Mi") for n in range(18)]
+    slightly = {ClassName("default"): (instance_type("new.large", 2, 8, 0.1), *TYPES[1:])}
+    assert gone(own(1, *pods), instance_types=slightly) == {}
+
+
+# 23. What comes first.
+
+
+def test_a_node_goes_once_its_replacement_is_initialised() -> None:
+    leaving = own(1, running("a", cpu="1500m", memory="2Gi"))
+    first = decide(world(leaving))
+    (gone_node,) = (a for a in first.actions if isinstance(a, DisruptNode))
+    (launch,) = first.launches
+    assert gone_node.waits_for == (launch.draft.name,)
+    marked = msgspec.structs.replace(
+        leaving.claim,
+        meta=msgspec.structs.replace(leaving.claim.meta, annotations={names.REPLACED_BY: '["workers-2"]'}),
+        conditions=(*leaving.claim.conditions, Condition("DisruptionReason", "True", "Underutilized", "", NOW)),
+    )
+    tainted = msgspec.structs.replace(leaving.node, taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),))
+    waiting = leaving._replace(claim=marked, node=tainted)
+    coming = own(2, kind="t3.medium", conditions=conditions("Launched", "Registered", at=NOW))
+    assert gone(waiting, coming) == {}
+    assert gone(waiting, own(2, kind="t3.medium")) == {"workers-1": "Underutilized"}
+    # 23.4: it never came.
+    failed = msgspec.structs.replace(coming.claim, meta=msgspec.structs.replace(coming.claim.meta, deleted_at=NOW))
+    plan = decide(world(waiting, coming._replace(claim=failed)))
+    assert going(plan) == {}
+    assert [a.claim.name for a in plan.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
+    assert "replacement/workers-1" in plan.holds.backoffs
+    # It came, and is not initialised after an hour.
+    late = decide(world(waiting, coming, now=NOW + timedelta(hours=1)))
+    assert [a.claim.name for a in late.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
+
+
+def test_a_replacement_for_less_has_as_many_values_as_min_values_ask() -> None:
+    there = own(1, running("a", cpu="1500m", memory="2Gi"))
+    for least, replaced in ((1, True), (2, False)):
+        wanted = Requirement(names.INSTANCE_TYPE, "In", tuple(KIND), min_values=least)
+        pools = (msgspec.structs.replace(ANY, requirements=(wanted,)),)
+        assert bool(gone(there, pools=pools)) == replaced
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "backs_off"),
+    [(["sold out"], False), (["sold out", "sold out"], False), (["denied"], True), (["sold out", "bought"], True)],
+)
+def test_a_node_does_not_back_off_if_all_its_replacements_were_sold_out(outcomes: list[str], backs_off: bool) -> None:
+    replacements, answers = [], {}
+    for number, outcome in enumerate(outcomes):
+        name = f"new-{number}"
+        if outcome == "bought":
+            replacements.append(claim(name, instance=machine(2, claim=name)))
+        else:
+            replacements.append(claim(name, meta=meta(name, labels={names.NODEPOOL: "workers"}, deleted_at=NOW)))
+        # The one that was bought has got its instance at the second attempt.
+        answers[replacements[-1].uid] = LastAnswer(1, "Refused", "", capacity=outcome != "denied", at=NOW)
+    old = own(
+        1,
+        running("a", cpu="1500m", memory="2Gi"),
+        annotations={names.REPLACED_BY: json.dumps([one.name for one in replacements])},
+        conditions=(*conditions(*READY, at=OLD), Condition("DisruptionReason", "True", "Expired", "", NOW)),
+        taints=(Taint(names.DISRUPTED_TAINT, "NoSchedule"),),
+    )
+    plan = decide(world(old, claims=(old.claim, *replacements), memory=Memory(answers=answers)))
+    assert [a.claim.name for a in plan.actions if isinstance(a, UndisruptNode)] == ["workers-1"]
+    assert ("replacement/workers-1" in plan.holds.backoffs) == backs_off
+
+
+def test_a_node_whose_replacement_failed_is_left_alone_for_a_while() -> None:
+    there = own(1, running("a", cpu="1500m", memory="2Gi"))
+    again = decide(world(there, approvals=after_failed_replacement(there.claim)))
+    assert going(again) == {}
+    assert "the last replacement for node" in kept(again)
+
+
+# 24. Drift, expiry, repair.
+
+
+@pytest.mark.parametrize(
+    ("about", "told"),
+    [
+        ({"annotations": HASHED | {names.NODEPOOL_HASH: "0"}}, "NodePool workers has changed"),
+        ({"labels": {names.ZONE: "ap-northeast-2b"}}, "no longer allows topology.kubernetes.io/zone"),
+        ({"labels": {names.INSTANCE_TYPE: "t1.micro"}}, "instance type t1.micro is no longer offered"),
+        ({"image_id": "ami-0"}, "image ami-0 is no longer selected by EC2NodeClass default"),
+    ],
+)
+def test_what_drifts(about: dict[str, Any], told: str) -> None:
+    zones = msgspec.structs.replace(ANY, requirements=(Requirement(names.ZONE, "In", (ZONE_A,)),))
+    assert gone(own(1, running("a", cpu="1900m", memory="6Gi"), annotations=HASHED), pools=(zones,)) == {}
+    plan = decide(world(own(1, running("a", cpu="1900m", memory="6Gi"), **about), pools=(zones,)))
+    assert going(plan) == {"workers-1": "Drifted"}
+    assert any(told in a.reason.message for a in plan.actions if isinstance(a, DisruptNode))
+
+
+def test_hashes_of_another_version_are_not_compared() -> None:
+    other = {names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "of another release"}
+    assert gone(own(1, running("a", cpu="1900m", memory="6Gi"), annotations=other)) == {}
+
+
+def test_subnets_and_security_groups_of_the_instance_drift_too() -> None:
+    there = own(1, running("a", cpu="1900m", memory="6Gi"))
+    for changed in ({"subnet_id": "subnet-old"}, {"security_groups": ("sg-old",)}):
+        moved = there._replace(machine=msgspec.structs.replace(there.machine, **changed))
+        assert gone(moved) == {"workers-1": "Drifted"}, changed
+    same = {"subnet_id": "subnet-a", "security_groups": ("sg-1",)}
+    assert gone(there._replace(machine=msgspec.structs.replace(there.machine, **same))) == {}
+
+
+def test_a_drifted_node_of_a_static_pool_is_replaced_first_whatever_is_on_it() -> None:
+    old = HASHED | {names.NODEPOOL_HASH: "0"}
+    static = msgspec.structs.replace(ANY, replicas=2)
+    plan = decide(world(own(1, annotations=old), own(2, annotations=HASHED), pools=(static,)))
+    (drifted,) = (a for a in plan.actions if isinstance(a, DisruptNode))
+    (launch,) = plan.launches
+    assert (drifted.claim.name, drifted.waits_for) == ("workers-1", (launch.draft.name,))
+    full = msgspec.structs.replace(static, limits={"nodes": 1})
+    assert len(gone(own(1, annotations=old), own(2, annotations=old), pools=(full,))) == 0
+
+
+def test_a_node_of_a_full_reservation_does_not_drift() -> None:
+    reservation = CapacityReservation("cr-1", "t3.large", ZONE_A, 1)
+    held = own(1, running("a", cpu="1900m"), labels={names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"})
+    held = held._replace(machine=msgspec.structs.replace(held.machine, capacity_type="reserved"))
+    classes = (node_class(reservations=(reservation,), subnets=(Subnet("subnet-a", ZONE_A),)),)
+    assert gone(held, classes=classes, pools=(pool(budgets=OPEN),)) == {}
+    assert gone(held, pools=(pool(budgets=OPEN),)) == {"workers-1": "Drifted"}
+    # The reservation may have ended since EC2 was asked for instances.
+    assert gone(held, pools=(pool(budgets=OPEN),), machines_at=NOW, reservations_at=NOW) == {}
+
+
+def test_a_node_that_outlives_its_reservation_stays_and_is_labelled_as_on_demand() -> None:
+    held = own(1, running("a", cpu="1900m"), labels={names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"})
+    plan = decide(world(held, pools=(pool(budgets=OPEN),)))
+    [labels] = [a.labels for a in plan.actions if isinstance(a, RelabelNode)]
+    assert labels == {names.CAPACITY_TYPE: "on-demand"} | dict.fromkeys(names.OF_RESERVATIONS)
+    assert going(plan) == {}
+    right = own(1, running("a", cpu="1900m"))
+    assert [a for a in decide(world(right)).actions if isinstance(a, RelabelNode)] == []
+
+
+def test_a_pool_at_its_limit_can_replace_its_nodes() -> None:
+    old = HASHED | {names.NODEPOOL_HASH: "0"}
+    full = msgspec.structs.replace(ANY, limits={"cpu": 2000})
+    plan = decide(world(own(1, running("a", cpu="1900m"), annotations=old), pools=(full,)))
+    assert going(plan) == {"workers-1": "Drifted"}
+    assert len(plan.launches) == 1
+
+
+def test_drifted_nodes_are_replaced_first_within_the_budget_and_empty_ones_go_before_others() -> None:
+    old = HASHED | {names.NODEPOOL_HASH: "0"}
+    used = [own(n, running(f"a{n}", cpu="1900m", memory="6Gi"), annotations=old) for n in range(1, 5)]
+    two = (msgspec.structs.replace(ANY, budgets=(Budget(nodes="2"),)),)
+    plan = decide(world(*used, own(9, annotations=old), pools=two))
+    assert len(going(plan)) == 2
+    assert "workers-9" in going(plan)
+    (launch,) = plan.launches
+    assert launch.reason.code == "Drifted"
+
+
+def test_unlike_karpenter_an_expired_node_is_replaced_before_it_goes() -> None:
+    plan = decide(world(own(1, running("a", cpu="1900m", memory="6Gi"), expire_after_seconds=3600)))
+    (expired,) = (a for a in plan.actions if isinstance(a, DisruptNode))
+    (launch,) = plan.launches
+    assert (expired.reason.code, expired.waits_for) == ("Expired", (launch.draft.name,))
+    young = decide(world(own(1, running("a", cpu="1900m", memory="6Gi"), expire_after_seconds=9 * 3600 + 60)))
+    assert going(young) == {}
+    assert young.next_at == NOW + timedelta(minutes=1)
+
+
+def test_a_node_that_is_ill_for_half_an_hour_is_replaced_unless_many_are() -> None:
+    def ill(number: int, minutes: int) -> Own:
+        return own(number, small(f"i{number}"), ready="Unknown", ready_since=NOW - timedelta(minutes=minutes))
+
+    well = [own(n, running(f"w{n}", cpu="1900m", memory="6Gi")) for n in range(10, 19)]
+    calm = {"pools": (pool(budgets=OPEN),)}
+    assert gone(ill(1, 29), *well, **calm) == {}
+    assert gone(ill(1, 30), *well, **calm) == {"workers-1": "Unhealthy"}
+    assert gone(ill(1, 30), *well, limits=DecisionSettings(repair=False), **calm) == {}
+    plan = decide(world(*(ill(n, 60) for n in range(1, 5)), *well, **calm))
+    assert going(plan) == {}
+    assert "4 of 13 nodes of NodePool workers are unhealthy" in kept(plan)
+
+
+def test_nodes_of_an_older_kubernetes_go_when_the_pool_asks_for_a_newer_one() -> None:
+    old = own(1, running("a", cpu="1900m", memory="6Gi"), kubelet_version="v1.35.4")
+    assert gone(old) == {}
+    about = meta("workers", annotations={names.KUBERNETES_VERSION: "1.36"})
+    assert gone(old, pools=(msgspec.structs.replace(ANY, meta=about),)) == {"workers-1": "Drifted"}
+
+
+def test_names_of_replacements_are_new_each_time() -> None:
+    plan = decide(world(*(own(n, running(f"a{n}", cpu="1500m", memory="2Gi")) for n in range(1, 5)), pods=(pod(),)))
+    drafted = [ClaimName(launch.draft.name) for launch in plan.launches]
+    assert len(set(drafted)) == len(drafted)

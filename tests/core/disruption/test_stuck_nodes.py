@@ -1,0 +1,117 @@
+"""Nodes that would have to go although something on them has no other place: what holds them, and what they hold."""
+
+from datetime import datetime, timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import DisruptNode
+from agent.model.constraints import Requirement
+from agent.model.ec2 import CapacityError
+from agent.model.kubernetes import Budget, Condition
+from agent.model.plan import DecisionSettings, Memory, Plan
+from tests.build import NOW, node_class
+from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, Own, going, kept, own, running, world
+from tests.core.disruption.stuck_nodes_helpers import HOUR, full, with_local_volume
+
+OLD = HASHED | {names.NODEPOOL_HASH: "0"}
+ONE = (msgspec.structs.replace(ANY, budgets=(Budget(nodes="1"),)),)
+
+
+def bound(number: int, **fields: Any) -> Own:
+    """A node with a pod that only a label of this very node admits."""
+    return own(number, running(f"p{number}", node_selector={"disk": "big"}), **fields)
+
+
+def told(plan: Plan) -> str:
+    return "; ".join(a.reason.message for a in plan.actions if isinstance(a, DisruptNode))
+
+
+def test_a_drifted_node_that_cannot_be_replaced_leaves_the_budget_to_empty_ones() -> None:
+    plan = decide(world(bound(1, annotations=OLD), own(2, annotations=HASHED), pools=ONE))
+    assert going(plan) == {"workers-2": "Empty"}
+    assert "Drifted Pod default/p1: its pod default/p1 has no place afterwards" in kept(plan)
+    assert "already going" not in kept(plan)
+
+
+@pytest.mark.parametrize("stuck", [1, 3, 9])
+def test_nor_does_it_keep_other_drifted_nodes_however_many_come_before_them(stuck: int) -> None:
+    first = [bound(n, annotations=OLD) for n in range(1, stuck + 1)]
+    plan = decide(world(*first, own(20, full("a"), annotations=OLD), own(21, full("b"), annotations=OLD), pools=ONE))
+    assert going(plan) == {"workers-20": "Drifted"}
+    assert len(plan.launches) == 1
+    assert "and 1 is already going or not ready" in kept(plan)
+
+
+def test_where_brakes_let_only_one_node_be_bought_one_drifted_node_is_replaced() -> None:
+    old = [own(n, running(f"a{n}", cpu="1500m"), running(f"b{n}", cpu="300m"), annotations=OLD) for n in range(1, 9)]
+    plan = decide(world(*old, limits=DecisionSettings(launches_per_minute=1)))
+    assert (len(going(plan)), len(plan.launches)) == (1, 1)
+    none = decide(world(*old, limits=DecisionSettings(max_nodes=8)))
+    assert going(none) == {}
+    assert "has no place afterwards" in kept(none)
+
+
+SMALLER = (msgspec.structs.replace(ANY, requirements=(Requirement(names.INSTANCE_TYPE, "In", ("t3.large",)),)),)
+
+
+@pytest.mark.parametrize("due", [{"annotations": OLD}, {"expire_after_seconds": 1}], ids=["drifted", "expired"])
+@pytest.mark.parametrize(
+    ("max_nodes", "launched", "goes"), [(4, (), True), (3, (), False), (4, (NOW - timedelta(seconds=5),), False)]
+)
+def test_a_node_that_needs_more_replacements_than_a_minute_allows_begins_with_a_whole_minute(
+    due: dict[str, Any], max_nodes: int, launched: tuple[datetime, ...], goes: bool
+) -> None:
+    large = own(1, *(running(name, cpu="1200m") for name in "abc"), kind="t3.xlarge", **due)
+    limits = DecisionSettings(launches_per_minute=2, max_nodes=max_nodes)
+    plan = decide(world(large, pools=SMALLER, limits=limits, memory=Memory(launches=launched)))
+    assert (len(going(plan)), len(plan.launches)) == ((1, 2) if goes else (0, 0))
+    assert ("maxNodes" in kept(plan)) == (max_nodes == 3)
+    assert ("launchesPerMinute allows only 2 new nodes in a minute" in kept(plan)) == bool(launched)
+
+
+def test_an_expired_node_with_a_disposable_volume_goes_and_the_plan_says_what_is_lost() -> None:
+    there = with_local_volume(1, is_disposable=True, expire_after_seconds=HOUR)
+    plan = decide(world(there.pop("node"), **there))
+    assert going(plan) == {"workers-1": "Expired"}
+    assert "the disposable data of PersistentVolumeClaim default/data is lost" in told(plan)
+    assert not plan.launches
+    drifted = with_local_volume(1, annotations=OLD)
+    plan = decide(world(drifted.pop("node"), **drifted))
+    assert going(plan) == {}
+    assert "the data of PersistentVolumeClaim default/data (volume disk) is on its disk" in kept(plan)
+
+
+def test_an_interrupted_node_says_what_has_no_place_too() -> None:
+    plan = decide(world(bound(1, interruption=NOW)))
+    assert going(plan) == {"workers-1": "Interrupted"}
+    assert "its pod default/p1 has no place afterwards" in told(plan)
+
+
+UNREADY = (node_class(conditions=(Condition("Ready", "False", "NoImages", "no image"),)),)
+
+
+@pytest.mark.parametrize(
+    ("trouble", "why"),
+    [
+        ({"classes": UNREADY}, "is not ready: no image"),
+        ({"memory": (CapacityError("", NOW + timedelta(minutes=3)),)}, "EC2 has no capacity"),
+        ({"provision": False}, "needs a new node first"),
+    ],
+)
+def test_expiry_waits_while_nothing_can_be_bought(trouble: dict[str, Any], why: str) -> None:
+    there = own(1, full("a"), expire_after_seconds=HOUR)
+    assert going(decide(world(there))) == {"workers-1": "Expired"}
+    asked = world(there)
+    if "memory" in trouble:
+        trouble = {"memory": msgspec.structs.replace(asked.memory, capacity_errors=trouble["memory"])}
+    plan = decide(msgspec.structs.replace(asked, **trouble))
+    assert going(plan) == {}
+    assert why in kept(plan)
+    # One without pods needs nothing to be bought, and a pod that never can have another place holds nothing.
+    alone = with_local_volume(2, is_disposable=True, expire_after_seconds=HOUR)
+    asked = world(own(1, expire_after_seconds=HOUR), alone.pop("node"), **alone)
+    assert set(going(decide(msgspec.structs.replace(asked, **trouble)))) == {"workers-1", "workers-2"}

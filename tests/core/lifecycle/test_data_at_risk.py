@@ -1,0 +1,144 @@
+"""Data is kept off spot and outlasts its claim, and people are told when a pod and its data have parted."""
+
+import json
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.cluster import ClusterState
+from agent.core.decide import decide
+from agent.core.lifecycle.data_records import record_update
+from agent.model import names
+from agent.model.constraints import Requirement
+from agent.model.messages import Message
+from agent.model.plan import Approvals
+from agent.model.volumes import StorageClass, Volume, VolumeClaim
+from tests.build import NOW, machine, meta, pod, pool, snapshot
+from tests.core.disruption.rules_disruption_helpers import OLD, going, own, running, small, spotty, world
+
+HOME = machine(1).id
+FOLDER = Volume(meta("disk"), claim="default/rows", host_folder="/srv/rows", is_retained=True)
+LOCAL = replace(FOLDER, terms=((Requirement(names.HOSTNAME, "In", (HOME,)),),))
+ROWS = VolumeClaim(meta("rows", namespace="default"), "disk")
+WRITES = {"host_folder": "/srv/rows"}
+
+
+def told(plan, code):
+    return " ".join(notice.reason.message for notice in plan.notices if notice.reason.code == code)
+
+
+def recorded(*records):
+    return own(1, node_name=HOME, annotations={names.SEEN_DATA: json.dumps(dict.fromkeys(records, OLD.isoformat()))})
+
+
+@pytest.mark.parametrize(
+    ("volume", "records", "stays"),
+    [
+        pytest.param(LOCAL, [], True, id="released"),
+        pytest.param(replace(LOCAL, is_retained=False), [], False, id="not retained"),
+        pytest.param(replace(LOCAL, claim=""), [], False, id="never used"),
+        pytest.param(replace(LOCAL, claim=""), ["volume:disk"], True, id="offered again"),
+        pytest.param(replace(LOCAL, storage_class="scratch"), [], False, id="disposable"),
+        pytest.param(FOLDER, ["claim:default/rows"], True, id="a folder"),
+        pytest.param(FOLDER, [], False, id="a folder elsewhere"),
+        pytest.param(Volume(meta("other")), ["volume:disk"], False, id="deleted"),
+    ],
+)
+def test_a_retained_volume_keeps_its_node_without_a_claim(volume, records, stays):
+    classes = (StorageClass(meta("scratch"), is_disposable=True),)
+    assert bool(going(decide(world(recorded(*records), volumes=(volume,), storage_classes=classes)))) != stays
+
+
+def test_the_record_of_a_retained_folder_follows_it_to_its_next_claim():
+    def next_records(node, **fields):
+        update = record_update(ClusterState.of(world(node, volumes=(FOLDER,), **fields)), node.claim)
+        return list(json.loads(update.annotations[names.SEEN_DATA]))
+
+    assert next_records(recorded("claim:default/rows")) == ["volume:disk"]
+    assert next_records(recorded("volume:disk"), volume_claims=(ROWS,)) == ["claim:default/rows"]
+
+
+def plan_for_volume(provisioner, allowed=("spot", "on-demand"), *, is_disposable=False, **fields):
+    return decide(
+        snapshot(
+            pods=(pod(claims=("rows",), **fields),),
+            volume_claims=(replace(ROWS, volume="", is_disposable=is_disposable),),
+            storage_classes=(StorageClass(meta("usual"), provisioner, late=True, is_default=True),),
+            pools=(pool(requirements=(Requirement(names.CAPACITY_TYPE, "In", allowed),)),),
+            instance_types=spotty(2),
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    ("provisioner", "fields", "bought"),
+    [
+        ("rancher.io/local-path", {}, "on-demand"),
+        ("topolvm.io", {}, "on-demand"),
+        ("ebs.csi.aws.com", WRITES, "on-demand"),
+        ("ebs.csi.aws.com", {}, "spot"),
+        ("cluster.local/nfs-subdir-external-provisioner", {}, "spot"),
+        ("rancher.io/local-path", {"is_disposable": True}, "spot"),
+        ("rancher.io/local-path", {"allowed": ("spot",)}, "spot"),
+        ("rancher.io/local-path", {"node_selector": {names.CAPACITY_TYPE: "spot"}}, "spot"),
+    ],
+)
+def test_new_local_data_gets_on_demand_where_that_is_allowed(provisioner, fields, bought):
+    [launch] = plan_for_volume(provisioner, **fields).launches
+    assert launch.capacity_type == bought
+
+
+def test_that_preference_is_not_blamed_for_a_refusal():
+    local, other = (plan_for_volume(name, ("spot",), cpu="99").refusals for name in ("topolvm.io", "ebs.csi.aws.com"))
+    assert local == other != ()
+
+
+@pytest.mark.parametrize(
+    ("fields", "words"),
+    [
+        ({"claims": ("rows",)}, f"its volume ties it to node {HOME}, where other pods take its room; delete one"),
+        ({"node_selector": {names.HOSTNAME: HOME}}, "give this pod a higher PriorityClass"),
+        ({"claims": ("rows",), "cpu": "3"}, "too small for it; lower its requests"),
+    ],
+)
+def test_a_pod_without_room_on_its_only_node_is_told_the_remedy(fields, words):
+    full = own(1, running("neighbour", cpu="1500m"))
+    assert words in str(decide(world(full, pods=(pod(**fields),), volumes=(LOCAL,), volume_claims=(ROWS,))).refusals)
+
+
+def test_the_command_that_gives_a_folder_up_can_be_pasted():
+    on_spot = own(1, small("wiki", **WRITES), node_name=HOME, labels={names.CAPACITY_TYPE: "spot"})
+    [step] = Message.of(told(decide(world(on_spot)), "DataOnSpot")).steps
+    assert step.command == "kubectl annotate pod -n default wiki joinery.sh/disposable=true"
+
+
+def test_lost_data_is_told_for_a_day_unless_its_node_was_deleted_on_purpose():
+    node = own(1, small("wiki", **WRITES))
+    node = node._replace(machine=replace(node.machine, state="terminated"))
+    afterwards = snapshot(approvals=Approvals(holds=decide(world(node)).holds))
+    deleted = node._replace(claim=replace(node.claim, meta=replace(node.claim.meta, deleted_at=NOW)))
+
+    assert "/srv/rows of pod default/wiki" in told(decide(afterwards), "DataLost")
+    assert not told(decide(replace(afterwards, now=NOW + timedelta(days=1))), "DataLost")
+    assert not told(decide(world(deleted)), "DataLost")
+
+
+@pytest.mark.parametrize("data", [WRITES, {"claims": ("rows",)}], ids=["hostPath", "volume"])
+def test_a_pod_that_starts_away_from_its_folder_is_told_until_it_is_back(data):
+    def then(before, node, **fields):
+        pods = (small(f"wiki-{node}", node=machine(node).id, owner_uid="wiki", **data, **fields),) if node else ()
+        fixed = snapshot(nodes=(own(1).node, own(2).node), pods=pods, volumes=(FOLDER,), volume_claims=(ROWS,))
+        return decide(replace(fixed, memory=before.memory, approvals=Approvals(holds=before.holds)))
+
+    new = decide(snapshot())
+    between_pods = then(then(new, 1), None)
+    away = then(between_pods, 2)
+    after_restart = then(replace(away, memory=new.memory), 2)
+    cache = then(away, 2, meta=meta("wiki-2", namespace="default", annotations={names.DISPOSABLE: "true"}))
+    on_purpose = then(between_pods, 2, node_selector={names.HOSTNAME: machine(2).id})
+
+    for plan in (away, after_restart):
+        assert f"nodeSelector kubernetes.io/hostname={HOME};" in told(plan, "DataLeftBehind")
+    for plan in (between_pods, then(away, 1), cache, on_purpose):
+        assert not told(plan, "DataLeftBehind")

@@ -1,0 +1,109 @@
+"""Zones by their ids, which are the same in all accounts: topology.k8s.aws/zone-id."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+from hypothesis import given
+
+from agent.aws.shipped import shipped_catalog
+from agent.core.cluster import StateNode
+from agent.core.decide import decide
+from agent.core.provisioning.instance_types import Market, instance_types
+from agent.core.provisioning.scheduler import schedule
+from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.model import names
+from agent.model.actions import RecordLaunch
+from agent.model.constraints import Requirement
+from agent.model.ec2 import InstanceType, Subnet
+from agent.model.kubernetes import Pod
+from tests.build import TYPES, ZONE_A, ZONE_C, claim, machine, node_class, pod, pool, snapshot
+from tests.core.scheduling.laws_topology_helpers import LAWS, worlds
+from tests.core.scheduling.neighbours import ZONES, app, domains, question, spread
+
+IDS = {zone: f"apne2-az{n}" for n, zone in enumerate(ZONES, 1)}
+IN_C = Requirement(names.ZONE_ID, "In", (IDS[ZONE_C],))
+
+
+def by_id(value: Any) -> Any:
+    """What it says of zones, said of their ids."""
+    text = msgspec.json.encode(value).decode().replace(names.ZONE, names.ZONE_ID)
+    for zone, zone_id in IDS.items():
+        text = text.replace(zone, zone_id)
+    return msgspec.json.decode(text, type=type(value))
+
+
+def identified(types: Iterable[InstanceType]) -> tuple[InstanceType, ...]:
+    """Types whose zones' ids are known."""
+    return tuple(
+        msgspec.structs.replace(
+            t, offerings=tuple(msgspec.structs.replace(o, zone_id=IDS[o.zone]) for o in t.offerings)
+        )
+        for t in types
+    )
+
+
+def labelled(pair: StateNode) -> StateNode:
+    """The node with the id of its zone."""
+    node = pair.node
+    assert node is not None
+    zone = node.meta.labels.get(names.ZONE, "")
+    labels = node.meta.labels | ({names.ZONE_ID: IDS[zone]} if zone else {})
+    return StateNode(msgspec.structs.replace(node, meta=msgspec.structs.replace(node.meta, labels=labels)))
+
+
+def outcome(plan: SchedulingResult) -> object:
+    bought = [(x.instance_type, x.zone, x.capacity_type, x.price_nano_usd, x.pods) for x in plan.launches]
+    return bought, plan.placements, [refusal.pod for refusal in plan.refusals]
+
+
+@LAWS
+@given(worlds())
+def test_whoever_speaks_of_ids_gets_what_the_zones_would_have_given(asked: SchedulingInput) -> None:
+    asked = msgspec.structs.replace(
+        asked,
+        instance_types={name: identified(types) for name, types in asked.instance_types.items()},
+        nodes=tuple(map(labelled, asked.nodes)),
+    )
+    same = msgspec.structs.replace(
+        asked,
+        pods=tuple(map(by_id, asked.pods)),
+        bound=tuple(map(by_id, asked.bound)),
+        pools=tuple(map(by_id, asked.pools)),
+    )
+    assert outcome(schedule(same)) == outcome(schedule(asked))
+
+
+def test_a_pool_that_names_an_id_buys_in_that_zone_alone() -> None:
+    wanted = pool(requirements=(IN_C,))
+    known = node_class(subnets=(Subnet("subnet-a", ZONE_A, IDS[ZONE_A]), Subnet("subnet-c", ZONE_C, IDS[ZONE_C])))
+    [launch] = decide(
+        snapshot(pods=(pod(),), pools=(wanted,), classes=(known,), instance_types={known.name: identified(TYPES)})
+    ).launches
+    assert launch.zone == ZONE_C
+    assert IN_C in launch.draft.requirements
+    assert names.ZONE_ID not in launch.draft.labels, "the instance decides"
+
+
+def test_an_id_that_no_subnet_has_is_refused_by_name() -> None:
+    plan = schedule(question(pod(node_selector={names.ZONE_ID: "use1-az1"})))
+    [refusal] = plan.refusals
+    assert "topology.k8s.aws/zone-id=use1-az1" in str(refusal.reasons)
+
+
+def test_pods_are_spread_over_ids() -> None:
+    pods: tuple[Pod, ...] = app(6, cpu="1500m", spread=(spread(names.ZONE_ID),))
+    asked = question(*pods, instance_types={node_class().name: identified(question().instance_types["default"])})  # type: ignore[index]
+    assert domains(asked, schedule(asked), names.ZONE_ID) == dict.fromkeys(IDS.values(), 2)
+
+
+def test_subnets_say_which_id_a_zone_has_and_nodes_are_labelled_with_it() -> None:
+    known = node_class(subnets=(Subnet("subnet-a", ZONE_A, IDS[ZONE_A]),))
+    facts = [fact for fact in shipped_catalog().types if fact.name == "t3.large"]
+    market = Market({fact.name: (ZONE_A,) for fact in facts}, {fact.name: 10**8 for fact in facts})
+    types = instance_types(facts, market, known)
+    plan = decide(
+        snapshot(claims=(claim(),), machines=(machine(),), classes=(known,), instance_types={known.name: types})
+    )
+    [record] = [action for action in plan.actions if isinstance(action, RecordLaunch)]
+    assert record.labels[names.ZONE_ID] == IDS[ZONE_A]
