@@ -23,14 +23,14 @@ import yaml
 from agent.aws.shipped import shipped_catalog
 from benchmarks.report import Row, machine, table
 from benchmarks.watching import Stopwatch
-from tests.virtual import cloud
-from tests.virtual import history as h
-from tests.virtual.kubernetes import CLASSES, GONE, PODS, POOLS, Json
-from tests.virtual.land import Joining
-from tests.virtual.websites import Website
-from tests.virtual.work import Work
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import CLASS, POOL, World
+from tests.virtual.checks import history as h
+from tests.virtual.models import cloud
+from tests.virtual.models.api_server import CLASSES, GONE, PODS, POOLS, Json
+from tests.virtual.models.components import Joining
+from tests.virtual.models.jobs import Work
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import CLASS, POOL, World
 
 HOUR, DAY = 3600, 86_400
 GENERAL = Path(__file__).parents[1] / "examples" / "general.yaml"
@@ -144,8 +144,8 @@ def _set_up(world: World) -> None:
     daemon_sets = {"systemReserved": {"cpu": "250m", "memory": "256Mi"}}
     world.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"kubelet": daemon_sets}})
     Website(world, "door", replicas=0, service={"type": "NodePort"})
-    world.land.spreads = True
-    world.land.joining = lambda _: Joining(boot_seconds=50.0)
+    world.components.spreads = True
+    world.components.joining = lambda _: Joining(boot_seconds=50.0)
     world.listing_seconds = 120.0
     world.cycle_seconds = 0.25
     world.watch_seconds = 4 * HOUR

@@ -17,9 +17,9 @@ from agent.report import headroom_text
 from benchmarks import days
 from benchmarks.report import machine
 from benchmarks.watching import Recorder, Stopwatch
-from tests.virtual.kubernetes import POOLS
+from tests.virtual.models.api_server import POOLS
+from tests.virtual.models.world import POOL, World
 from tests.virtual.ordinary.weeks import DAY, STORIES, weeks
-from tests.virtual.world import POOL, World
 
 
 def play(story: str, seed: int, record: Path, annotations: dict[str, str]) -> tuple[float, Waits, Recorder]:

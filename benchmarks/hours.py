@@ -14,10 +14,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.report import machine
+from tests.virtual.checks.invariants import Violation
 from tests.virtual.histories import FEATURES, Played, draw, play, shrunk_test
-from tests.virtual.invariants import Violation
 from tests.virtual.known_misses import KNOWN_SEEDS, Results
-from tests.virtual.pinned import pinned_pool
+from tests.virtual.process_pool import pinned_pool
 
 DRAWN = [name for name, feature in FEATURES.items() if feature.share]
 

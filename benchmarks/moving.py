@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from benchmarks.report import Row
+from tests.virtual.models.websites import Website, name_target_group
+from tests.virtual.models.world import World
 from tests.virtual.scenarios import drift
-from tests.virtual.websites import Website, name_target_group
-from tests.virtual.world import World
 
 NODE_PORT = {"type": "NodePort"}
 CASES = {

@@ -25,13 +25,14 @@ from agent.report.reporting import Reporting
 from agent.report.weeks_picture import picture
 from benchmarks.report import Row, machine, table
 from tests.chat import Chat
-from tests.virtual import cloud, history
-from tests.virtual.kubernetes import CLASSES, EPOCH, NODES, POOLS
-from tests.virtual.line import Mishap
+from tests.virtual.checks import history
+from tests.virtual.models import cloud
+from tests.virtual.models.api_server import CLASSES, EPOCH, NODES, POOLS
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.network import Mishap
+from tests.virtual.models.world import CLASS, POOL, Market, World
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, Site, _offered
 from tests.virtual.ordinary.weeks import DAEMONS, DAY, PLATFORM, Calendar, server
-from tests.virtual.process import Process
-from tests.virtual.world import CLASS, POOL, Market, World
 
 ALERTS = Path(__file__).resolve().parents[1] / "monitoring/alerts.yaml"
 RIGHTS_AT = 3 * HOUR
@@ -98,7 +99,7 @@ class Installation(World):
         def report() -> None:
             beat, lines = None, []
             while True:
-                process.line.check()
+                process.network.check()
                 # The reports change only with a cycle, and a resting daemon has one every few minutes here.
                 if beat is not process.journal.beat:
                     beat = process.journal.beat
@@ -110,7 +111,7 @@ class Installation(World):
                 self.fibers.sleep(MINUTE - self.fibers.now % MINUTE)
 
         denial = Mishap("refuse", "UnauthorizedOperation")
-        process.line.mishap = lambda call: None if self.has_rights or call.service == "kube" else denial
+        process.network.mishap = lambda call: None if self.has_rights or call.service == "kube" else denial
         process.loop.observer = replace(process.loop.observer, fixed_instances=self._fixed_instances)
         parts = process.chores, process.actor, process.interruptions
         reporting = Reporting(

@@ -8,8 +8,8 @@ from agent.model.plan import Snapshot
 from agent.model.waits import Waits
 from agent.report.demand import Demand, Recorded, read_demand
 from benchmarks.report import Row
-from tests.virtual.kubernetes import GONE, PODS, Json
-from tests.virtual.world import World
+from tests.virtual.models.api_server import GONE, PODS, Json
+from tests.virtual.models.world import World
 
 LOOK_SECONDS = 20
 INSTALLED_SECONDS = 900
@@ -39,7 +39,7 @@ class Stopwatch:
 
     def rows(self, name: str) -> list[Row]:
         """Return the waits as rows of a table, with the boot that they assume."""
-        waits, joining = self.waits(), self._world.land.joining(None)
+        waits, joining = self.waits(), self._world.components.joining(None)
         return [
             Row(f"{name}: new pods", (waits.pods,), "in all", digits=0),
             Row(f"{name}: those that waited for a node", (waits.waited,), "in all", digits=0),

@@ -18,8 +18,8 @@ from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 from benchmarks.report import Row, machine, table
 from benchmarks.watching import Recorder, Stopwatch
-from tests.virtual import cloud
-from tests.virtual.land import requests_of
+from tests.virtual.models import cloud
+from tests.virtual.models.components import requests_of
 from tests.virtual.ordinary.charts import charts
 from tests.virtual.ordinary.site import Site
 from tests.virtual.ordinary.weeks import DAEMONS, DAY, STORIES, daily_bills, weeks

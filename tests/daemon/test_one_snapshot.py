@@ -30,7 +30,7 @@ from tests.device_objects import claiming, request, resource, resource_claim, se
 from tests.kube.apiserver import ApiServer
 from tests.real.cluster.processes import wait_until
 from tests.report.plans import T0, claim, node, pod, pool, running
-from tests.virtual.world import Market, Resolver
+from tests.virtual.models.world import Market, Resolver
 
 NOW = datetime.fromisoformat(T0)
 SPREAD = (

@@ -6,8 +6,8 @@ from typing import Any
 
 from agent.model import names
 from agent.model.baking import BAKED
-from tests.virtual.kubernetes import CLASSES, Json
-from tests.virtual.world import CLASS, World
+from tests.virtual.models.api_server import CLASSES, Json
+from tests.virtual.models.world import CLASS, World
 
 ON: dict[str, Any] = {"bakeImages": True, "leaseDurationSeconds": 300}
 """The settings of these stories. They last for hours, in which a short Lease would be most of the work."""
@@ -63,11 +63,11 @@ def rebaked(world: World) -> None:
     prepare(world)
     ask(world)
     until(world, "Baked")
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(150)
     daemonset(world, "flannel:2")
-    world.land.deploy("web", 0)
+    world.components.deploy("web", 0)
     until(world, "Outdated")
     until(world, "Baked", 2 * HOUR)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(150)

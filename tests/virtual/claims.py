@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.model import names
-from tests.virtual.cloud import Instance
-from tests.virtual.kubernetes import Json
+from tests.virtual.models.api_server import Json
+from tests.virtual.models.cloud import Instance
 
 SAVINGS = {"Empty", "Underutilized"}
 UNBUDGETED = {"", "Interrupted", "Stopped", "Rebalance", "Expired", "GangIncomplete"}

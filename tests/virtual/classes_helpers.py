@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.virtual.kubernetes import CLASSES
-from tests.virtual.world import CLASS, World
+from tests.virtual.models.api_server import CLASSES
+from tests.virtual.models.world import CLASS, World
 
 
 def ask(world: World, **spec: Any) -> None:

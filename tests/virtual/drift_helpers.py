@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.model import names
-from tests.virtual.kubernetes import CLAIMS, CLASSES, POOLS, path_of
-from tests.virtual.world import POOL, World
+from tests.virtual.models.api_server import CLAIMS, CLASSES, POOLS, path_of
+from tests.virtual.models.world import POOL, World
 
 
 def nodes(world: World) -> set[str]:

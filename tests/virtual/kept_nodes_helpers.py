@@ -1,8 +1,8 @@
 """Helpers that test_kept_nodes.py shares with other tests."""
 
 from agent.model import names
-from tests.virtual.kubernetes import NODES, PODS, stamp
-from tests.virtual.work import Work
+from tests.virtual.models.api_server import NODES, PODS, stamp
+from tests.virtual.models.jobs import Work
 
 
 class Story:
@@ -18,7 +18,7 @@ class Story:
         self.world, self.work = world, Work(world.fibers, world.cluster)
 
     def deploy(self, name, replicas, **about):
-        self.world.land.deploy(name, replicas, **about)
+        self.world.components.deploy(name, replicas, **about)
         self.world.run(200)
 
     def submit(self, owner, seconds, **about):

@@ -11,10 +11,10 @@ import sys
 from collections import Counter
 from typing import Literal, NamedTuple
 
-from tests.virtual.line import Call, Mishap
-from tests.virtual.process import Process
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import Still, World
 from tests.virtual.scenarios import SCENARIOS
-from tests.virtual.world import Still, World
 
 Moment = Literal["before", "lost", "cut", "after"]
 MOMENTS: tuple[Moment, ...] = ("before", "lost", "cut", "after")
@@ -66,8 +66,8 @@ def play(scenario: str, blow: Blow | None = None) -> Outcome:
         return None
 
     def prepare(process: Process) -> None:
-        process.line.mishap = mishap
-        process.line.checkpoint = lambda effect, moment, number: hit(effect, number, moment)
+        process.network.mishap = mishap
+        process.network.checkpoint = lambda effect, moment, number: hit(effect, number, moment)
 
     with World(seed=1, **told.settings) as world:
         world.supervise("one", prepare)
@@ -79,7 +79,7 @@ def play(scenario: str, blow: Blow | None = None) -> Outcome:
         faults = [str(v) for v in world.violations()]
         effects: Counter[str] = Counter()
         for process in world.processes:
-            effects += process.line.begun
+            effects += process.network.begun
         return Outcome(tuple(faults), bool(struck), world.fleet(), effects, written)
 
 

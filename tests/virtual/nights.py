@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from agent.model import names
 from agent.report.fleet import needs_attention
-from tests.virtual import failures
 from tests.virtual.drift_helpers import roll
-from tests.virtual.histories.controllers import Controllers, is_deleted, name_of
-from tests.virtual.kubernetes import CLAIMS, POOLS
-from tests.virtual.land import is_ready
-from tests.virtual.websites import Website
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import POOL, World
+from tests.virtual.models import failures
+from tests.virtual.models.api_server import CLAIMS, POOLS
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.controllers import Controllers, is_deleted, name_of
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import POOL, World
 
 CLOSES, OPENS, ENDS = 20, 100, 125
 """In minutes since the world began, which is at six."""
@@ -83,7 +83,7 @@ def play(night: Night, seed: int = 1) -> Outcome:
 
         def take_room(collection, _kind, claim):
             if night.newcomer and collection == CLAIMS and is_deleted(claim):
-                world.land.deploy("newcomer", 1, cpu=night.newcomer, memory="256Mi")
+                world.components.deploy("newcomer", 1, cpu=night.newcomer, memory="256Mi")
 
         world.cluster.watchers.append(take_room)
         faults, draining, nodes = dict[str, str](), dict[str, int](), 0
@@ -121,7 +121,7 @@ def _prepare(world, night):
         controllers.ebs.install_chart(night.controllers or 2, on_fixed_nodes=not night.controllers)
     for name in (f"db{number}" for number in range(night.databases)):
         controllers.stateful[name] = (Deployment(name, 1, "1200m", "512Mi", owner="StatefulSet"), "ebs")
-        world.land.soon()
+        world.components.soon()
     for number, app in enumerate(night.apps):
         world.run(120)
         name = f"app{number}"

@@ -15,12 +15,12 @@ from agent.kube.approvals import PEAK_MEMORY
 from agent.model import names
 from tests.virtual.baking import ON, rebaked
 from tests.virtual.drift_helpers import as_before_the_upgrade
-from tests.virtual.job_queue import Queue
-from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, PODS, POOLS, Json, path_of
-from tests.virtual.land import Joining
-from tests.virtual.websites import Website, name_target_group
-from tests.virtual.work import Work
-from tests.virtual.world import CLASS, POOL, World
+from tests.virtual.models.api_server import ATTACHMENTS, CLAIMS, CLASSES, NODES, OVERLAYS, PODS, POOLS, Json, path_of
+from tests.virtual.models.components import Joining
+from tests.virtual.models.job_queue import Queue
+from tests.virtual.models.jobs import Work
+from tests.virtual.models.websites import Website, name_target_group
+from tests.virtual.models.world import CLASS, POOL, World
 
 HOUR = 3600.0
 HANDING_OVER: Json = {"handOver": True, "idle_seconds": 60}
@@ -54,15 +54,15 @@ def grown_and_shrunk(world: World) -> None:
     world.cluster.put("/apis/autoscaling.x-k8s.io/v1beta1/namespaces/default/capacitybuffers/spare", BUFFER)
     world.template(terminationGracePeriod="10m")
     world.run(30)
-    world.land.deploy("scan", 3, cpu="1500m")
+    world.components.deploy("scan", 3, cpu="1500m")
     world.run(200)
-    world.land.deploy("scan", 1)
+    world.components.deploy("scan", 1)
 
 
 def drained(world: World) -> None:
     """Somebody deletes the claim of a node with pods behind a budget: they move before it goes."""
     world.run(20)
-    world.land.deploy("web", 2, cpu="1500m")
+    world.components.deploy("web", 2, cpu="1500m")
     budget(world, "web", 1)
     world.run(150)
     delete_claim(world)
@@ -72,7 +72,7 @@ def overdue(world: World) -> None:
     """A budget that allows nothing, and a deadline that ends it."""
     world.template(terminationGracePeriod="3m")
     world.run(20)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     budget(world, "web", 0)
     world.run(150)
     delete_claim(world)
@@ -98,7 +98,7 @@ def switched_over(world: World) -> None:
             world.fibers.after(20.0, lambda: budget(world, "db", 1))
 
     world.run(20)
-    world.land.deploy("db", 1)
+    world.components.deploy("db", 1)
     budget(world, "db", 0)
     world.cluster.watchers.append(operate)
     world.run(150)
@@ -160,31 +160,31 @@ def unreserved(world: World) -> None:
 def protected(world: World) -> None:
     """Machines do not join for an hour, then they do again."""
     heals = world.fibers.now + HOUR
-    world.land.joining = lambda _: Joining(boot_seconds=None if world.fibers.now < heals else 40.0)
+    world.components.joining = lambda _: Joining(boot_seconds=None if world.fibers.now < heals else 40.0)
     world.run(20)
-    world.land.deploy("web", 4, cpu="1500m")
+    world.components.deploy("web", 4, cpu="1500m")
     world.run(HOUR)
 
 
 def rewritten(world: World) -> None:
     """The class gets another script: its old launch template is used by nothing any more."""
     world.run(20)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(120)
     held = world.cluster.get(f"/{CLASSES}/{CLASS}")
     assert held is not None
     spec = held["spec"] | {"userData": held["spec"]["userData"] + "echo changed\n"}
     world.cluster.put(f"/{CLASSES}/{CLASS}", {"spec": spec})
-    world.land.deploy("web", 0)
+    world.components.deploy("web", 0)
     world.run(HOUR)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(120)
 
 
 def forgotten(world: World) -> None:
     """A claim vanishes although its node is there (its finalizer was taken off by hand): it is rebuilt."""
     world.run(20)
-    world.land.deploy("web", 2, cpu="1500m")
+    world.components.deploy("web", 2, cpu="1500m")
     world.run(150)
     if world.claims():
         world.cluster.remove(f"/{CLAIMS}/{world.claims()[0]['metadata']['name']}")
@@ -208,29 +208,29 @@ def pruned(world: World) -> None:
         world.cluster.answer("DELETE", f"/{POOLS}/{POOL}", b"{}")
         delete_claim(world)
         world.run(1300)
-        world.land.deploy("web", 0)
+        world.components.deploy("web", 0)
 
 
 def replaced(world: World) -> None:
     """Most of what a large node was bought for ends: a smaller one comes first, then it goes."""
     world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"})
     world.run(20)
-    world.land.deploy("big", 1, cpu="3", memory="1Gi")
+    world.components.deploy("big", 1, cpu="3", memory="1Gi")
     world.run(150)
-    world.land.deploy("web", 1, cpu="300m", memory="1Gi")
+    world.components.deploy("web", 1, cpu="300m", memory="1Gi")
     world.run(30)
-    world.land.deploy("big", 0)
+    world.components.deploy("big", 0)
 
 
 def finished(world: World) -> None:
     """A CI runner is left on a large node: the node takes no new pods, and goes when the runner has finished."""
     world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"})
     world.run(20)
-    world.land.deploy("big", 1, cpu="3", memory="1Gi")
+    world.components.deploy("big", 1, cpu="3", memory="1Gi")
     world.run(150)
     Work(world.fibers, world.cluster).submit("EphemeralRunner", 900, cpu="300m")
     world.run(30)
-    world.land.deploy("big", 0)
+    world.components.deploy("big", 0)
     world.run(900)
 
 
@@ -238,7 +238,7 @@ def overfilled(world: World) -> None:
     """A pod without requests uses most of its node, which gets the soft taint."""
     node = _with_a_pod(world)
     assert node is not None
-    world.land.deploy("chart", 1, cpu="0", memory="0")
+    world.components.deploy("chart", 1, cpu="0", memory="0")
     peaks = {"Deployment default/chart": [[world.cluster.now().date().isoformat(), 1600, 2016]]}
     data = {"data": {PEAK_MEMORY: msgspec.json.encode(peaks).decode()}}
     world.cluster.put(f"/api/v1/namespaces/{names.NAMESPACE}/configmaps/joinery-approvals", {"metadata": {}} | data)
@@ -251,7 +251,7 @@ def taken_back(world: World) -> None:
     types = {"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}
     world.template(requirements=[types])
     world.run(20)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(150)
     for instance in world.cloud.alive():
         if world.record.ours(instance):
@@ -322,7 +322,7 @@ def budget(world: World, app: str, unavailable: int = 0, **rule: int) -> None:
     spec = {"selector": {"matchLabels": {"app": app}}} | (rule or {"maxUnavailable": unavailable})
     path = f"/apis/policy/v1/namespaces/default/poddisruptionbudgets/{app}"
     world.cluster.put(path, {"metadata": {}, "spec": spec, "status": {"disruptionsAllowed": 0}})
-    world.land.soon()
+    world.components.soon()
 
 
 def delete_claim(world: World) -> None:
@@ -337,7 +337,7 @@ def delete_claim(world: World) -> None:
 def _with_a_pod(world: World) -> Json | None:
     """The node that was bought for one pod, which runs there."""
     world.run(20)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(150)
     return _first_node(world)
 

@@ -22,10 +22,10 @@ from agent.report.fleet import Fleet, verdict
 from agent.report.summary import summary
 from tests.daemon.faults.playing import HOUR, cluster, ours, running, settled, terminated
 from tests.virtual.baking import ON, ask, condition, daemonset, edit_class, prepare, until
-from tests.virtual.cloud import REGION, Instance
-from tests.virtual.kubernetes import CLASSES, CSRS, POOLS
-from tests.virtual.land import Joining
-from tests.virtual.world import APPROVALS, CLASS, POOL, World
+from tests.virtual.models.api_server import CLASSES, CSRS, POOLS
+from tests.virtual.models.cloud import REGION, Instance
+from tests.virtual.models.components import Joining
+from tests.virtual.models.world import APPROVALS, CLASS, POOL, World
 
 REFUSALS = ("InvalidSnapshot.NotFound", "InvalidParameterCombination", "AuthFailure", "OptInRequired")
 
@@ -42,8 +42,8 @@ def baking(**settings: Any) -> Iterator[World]:
 
 def new_node_image(world: World) -> str:
     """Let one more node be bought, and return its image."""
-    before, app = {instance.id for instance in ours(world)}, f"app-{len(world.land.deployments)}"
-    world.land.deploy(app, 1, cpu="1500m")
+    before, app = {instance.id for instance in ours(world)}, f"app-{len(world.components.deployments)}"
+    world.components.deploy(app, 1, cpu="1500m")
     world.until(lambda: running(world, app) == 1, HOUR)
     [new] = [instance for instance in ours(world) if instance.id not in before]
     return new.image
@@ -97,13 +97,13 @@ def test_the_builder_is_small_has_no_role_and_no_token_and_pulls_what_ready_may_
 def test_the_first_bake_waits_until_a_node_has_become_ready_and_later_ones_do_not() -> None:
     with cluster(**ON, registrationTimeoutSeconds=240) as world:
         prepare(world)
-        world.land.joining = lambda _: Joining(boot_seconds=None)
-        world.land.deploy("web", 1)
+        world.components.joining = lambda _: Joining(boot_seconds=None)
+        world.components.deploy("web", 1)
         world.run(600)
         assert (condition(world)["reason"], world.images.builders) == ("AwaitingNode", [])
-        world.land.joining = lambda _: Joining()
+        world.components.joining = lambda _: Joining()
         until(world, "Baked")
-        world.land.deploy("web", 0)
+        world.components.deploy("web", 0)
         world.until(lambda: not ours(world), HOUR)
         world.resolver.images = (Image("ami-2", "ubuntu"),)
         until(world, "Baking")
@@ -154,7 +154,7 @@ def test_a_builder_is_not_admitted_to_the_cluster() -> None:
         world.until(lambda: bool(world.images.builders))
         world.run(20)
         token = world.cluster.user(world.cloud.parameters[world.settings.token_parameter][-1]) or ""
-        world.land.request_certificate(world.images.builders[0].id, token, lambda: None)
+        world.components.request_certificate(world.images.builders[0].id, token, lambda: None)
         world.run(30)
         [answer] = world.cluster.items(CSRS)[-1]["status"]["conditions"]
         assert (answer["type"], "builder" in answer["message"]) == ("Denied", True)
@@ -188,8 +188,8 @@ def test_turning_baking_off_replaces_no_node_and_leaves_nothing() -> None:
         assert (new_node_image(world), condition(world)) == ("ami-1", {})
         world.run(2 * HOUR)
         assert (terminated(world), len(world.images.own())) == ([], 1)
-        for app in list(world.land.deployments):
-            world.land.deploy(app, 0)
+        for app in list(world.components.deployments):
+            world.components.deploy(app, 0)
         assert (settled(world), world.images.own()) == ([], [])
         assert names.BAKES not in (world.cluster.get(f"/{CLASSES}/{CLASS}") or {})["metadata"]["annotations"]
 
@@ -297,7 +297,7 @@ def test_an_image_from_which_no_node_starts_is_given_up_for_the_plain_one(how: s
         if how in REFUSALS:
             world.cloud.refuses_image = lambda image: how * (image == bad.id)
         else:
-            world.land.joining = joining
+            world.components.joining = joining
         assert new_node_image(world) == "ami-1"
         restart(world)
         assert (new_node_image(world), condition(world)["reason"]) == ("ami-1", "ImageRejected")
@@ -308,7 +308,7 @@ def test_one_failed_join_does_not_discredit_an_image_from_which_nodes_run() -> N
     with baking(registrationTimeoutSeconds=240) as world:
         until(world, "Baked")
         image, fates = new_node_image(world), [Joining(), Joining(boot_seconds=None)]
-        world.land.joining = lambda _: fates.pop()
+        world.components.joining = lambda _: fates.pop()
         assert (new_node_image(world), fates, condition(world)["reason"]) == (image, [], "Baked")
 
 
@@ -316,7 +316,7 @@ def test_an_image_stays_proven_when_its_nodes_are_gone_and_the_daemon_has_restar
     with baking() as world:
         until(world, "Baked")
         image, fates = new_node_image(world), ["Client.InternalError"]
-        world.land.deploy("app-0", 0)
+        world.components.deploy("app-0", 0)
         world.until(lambda: not ours(world), HOUR)
         restart(world)
         world.cloud.stillborn = lambda _: fates.pop() if fates else ""
@@ -336,11 +336,11 @@ def test_an_image_is_not_blamed_for_what_fails_with_the_plain_one_too(how: str) 
         if how == "is refused":
             world.cloud.refuses_image = lambda _: "UnauthorizedOperation"
         else:
-            world.land.joining = powering_off
-        world.land.deploy("web", 1, cpu="1500m")
+            world.components.joining = powering_off
+        world.components.deploy("web", 1, cpu="1500m")
         world.run(200)
         assert (condition(world)["status"], condition(world)["reason"]) == ("False", "ImageSuspected")
-        world.cloud.refuses_image, world.land.joining = usual, lambda _: Joining()
+        world.cloud.refuses_image, world.components.joining = usual, lambda _: Joining()
         restart(world)
         until(world, "Baked")
         assert (new_node_image(world), len(world.images.builders)) == (image.id, 1)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from agent.model import names
-from tests.virtual.kubernetes import CLAIMS, CLASSES, NODES, POOLS, Json
-from tests.virtual.land import Joining
-from tests.virtual.line import Call
-from tests.virtual.world import CLASS, POOL, World
+from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES, POOLS, Json
+from tests.virtual.models.components import Joining
+from tests.virtual.models.network import Call
+from tests.virtual.models.world import CLASS, POOL, World
 
 BY_HAND: Json = {
     "apiVersion": "karpenter.sh/v1",
@@ -37,7 +37,7 @@ def with_a_node(world: World) -> Json:
     """Start the daemon, let it buy a node for one pod, and return the claim."""
     world.start("one")
     world.run(20)
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(150)
     [claim] = world.claims()
     return claim
@@ -71,7 +71,7 @@ def test_ready_follows_the_steps_of_a_claim_without_a_write_of_its_own() -> None
         world.pool(disruption={"consolidateAfter": "Never"})
         daemon = world.start("one")
         world.run(20)
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         seen: list[tuple[str, str] | None] = [None]
         while seen[-1] != ("True", "Ready") and world.fibers.now < 600:
             world.run(0.5)
@@ -79,7 +79,7 @@ def test_ready_follows_the_steps_of_a_claim_without_a_write_of_its_own() -> None
         steps = [("Unknown", "NodeNotFound"), ("Unknown", "NodeNotReady"), ("True", "Ready")]
         assert list(dict.fromkeys(seen)) == [None, *steps]
         world.settle()
-        assert daemon.line.begun["write_claim_status"] == 0
+        assert daemon.network.begun["write_claim_status"] == 0
 
 
 def test_a_claim_of_an_earlier_release_gets_ready_and_the_finalizer() -> None:
@@ -118,7 +118,7 @@ def test_consolidatable_holds_from_consolidate_after_until_the_next_pod_comes() 
         assert "Consolidatable" not in only_claim(world)
         world.run(300)
         assert only_claim(world)["Consolidatable"] == ("True", "Consolidatable")
-        world.land.deploy("small", 1, cpu="100m", memory="64Mi")
+        world.components.deploy("small", 1, cpu="100m", memory="64Mi")
         world.run(20)
         assert "Consolidatable" not in only_claim(world)
 
@@ -145,7 +145,7 @@ def test_a_claim_stays_as_long_as_a_finalizer_of_somebody_else_keeps_its_node() 
         claim = with_a_node(world)
         node = f"/{NODES}/{claim['status']['nodeName']}"
         world.cluster.change(node, {"metadata": {"finalizers": [names.TERMINATION_FINALIZER, "example.com/backup"]}})
-        world.land.deploy("web", 0)
+        world.components.deploy("web", 0)
         world.settle()
         assert only_claim(world)["InstanceTerminating"][0] == "True"
         assert not any(world.record.ours(i) for i in world.cloud.alive())
@@ -171,8 +171,8 @@ def test_a_finalizer_that_somebody_removes_at_the_same_moment_is_not_written_bac
                     paths.pop(call.effect), {"metadata": {"finalizers": [names.TERMINATION_FINALIZER]}}
                 )
 
-        world.processes[0].line.mishap = interfere
-        world.land.deploy("web", 0)
+        world.processes[0].network.mishap = interfere
+        world.components.deploy("web", 0)
         world.until(lambda: "release_node" not in paths)
         world.until(lambda: not world.claims(), 5)
         assert not paths
@@ -186,7 +186,7 @@ def test_a_drifted_node_is_given_back_after_ten_minutes_and_a_late_replacement_i
         def is_tainted() -> bool:
             return names.DISRUPTED_TAINT in str(world.cluster.get(f"/{NODES}/{old['status']['nodeName']}"))
 
-        world.land.joining = lambda _: Joining(boot_seconds=780.0)
+        world.components.joining = lambda _: Joining(boot_seconds=780.0)
         label_pool(world, team="b")
         world.until(is_tainted, 30)
         world.run(580)

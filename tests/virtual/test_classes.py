@@ -12,10 +12,10 @@ from agent.manifests.cluster.readers import assumed_class
 from agent.model import names
 from agent.model.ec2 import PlacementGroup
 from tests.daemon.faults.playing import HOUR, cluster, nodes, ours, running, settled
-from tests.virtual import cloud, world
 from tests.virtual.classes_helpers import ask
-from tests.virtual.kubernetes import CLAIMS, CLASSES
-from tests.virtual.world import CLASS, World
+from tests.virtual.models import cloud, world
+from tests.virtual.models.api_server import CLAIMS, CLASSES
+from tests.virtual.models.world import CLASS, World
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def with_efa(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def test_the_context_of_a_class_is_in_each_of_its_requests_and_other_requests_have_none() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 1, cpu="1500m")
+        world.components.deploy("scan", 1, cpu="1500m")
         world.run(120)
         ask(world, context="shared")
         world.run(300)
@@ -51,7 +51,7 @@ def labels(world: World, key: str) -> list[str]:
 
 def test_nodes_move_into_the_placement_group_that_a_class_selects_and_say_so() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(120)
         assert labels(world, names.PLACEMENT_GROUP) == ["", ""]
         place(world, "spread")
@@ -70,7 +70,7 @@ def test_nodes_move_into_the_placement_group_that_a_class_selects_and_say_so() -
 def test_a_node_says_in_which_partition_ec2_has_put_it() -> None:
     with cluster() as world:
         place(world, "partition", 3)
-        world.land.deploy("scan", 1, cpu="1500m")
+        world.components.deploy("scan", 1, cpu="1500m")
         world.run(120)
         assert labels(world, names.PARTITION) == ["3"]
         assert [i.placement for i in ours(world)] == [{"GroupId": "pg-1"}]
@@ -85,7 +85,7 @@ def test_pods_that_spread_over_partitions_get_a_node_in_each() -> None:
     }
     with cluster() as world:
         place(world, "partition", 3)
-        world.land.deploy("kafka", 3, cpu="500m", extra={"topologySpreadConstraints": [spread]})
+        world.components.deploy("kafka", 3, cpu="500m", extra={"topologySpreadConstraints": [spread]})
         world.run(180)
         assert labels(world, names.PARTITION) == ["1", "2", "3"]
         assert settled(world) == []
@@ -95,19 +95,19 @@ def test_pods_that_spread_over_partitions_get_a_node_in_each() -> None:
 def test_a_node_has_adapters_for_efa_if_its_pods_ask_for_them() -> None:
     types = {"key": names.INSTANCE_TYPE, "operator": "In", "values": ["g4dn.8xlarge"]}
     asked = {"requests": {"cpu": "20", "memory": "2Gi", names.EFA: "1"}}
-    with cluster() as land:
-        land.template(requirements=[types])
-        land.pool(limits={"cpu": 100, "memory": "1000Gi"})
-        land.land.deploy("web", 1, cpu="20")
-        land.run(60)
-        [usual] = land.claims()
-        land.land.deploy("train", 1, extra={"containers": [{"name": "main", "resources": asked}]})
-        land.run(120)
-        [efa] = [c for c in land.cluster.items(CLAIMS) if c["metadata"]["name"] != usual["metadata"]["name"]]
-        assert [i.interfaces for i in ours(land)] == [[], ["interface", "efa-only"]]
+    with cluster() as story:
+        story.template(requirements=[types])
+        story.pool(limits={"cpu": 100, "memory": "1000Gi"})
+        story.components.deploy("web", 1, cpu="20")
+        story.run(60)
+        [usual] = story.claims()
+        story.components.deploy("train", 1, extra={"containers": [{"name": "main", "resources": asked}]})
+        story.run(120)
+        [efa] = [c for c in story.cluster.items(CLAIMS) if c["metadata"]["name"] != usual["metadata"]["name"]]
+        assert [i.interfaces for i in ours(story)] == [[], ["interface", "efa-only"]]
         assert [c["status"]["allocatable"].get(names.EFA) for c in (usual, efa)] == [None, "1"]
-        assert running(land) == 2
-        assert settled(land) == []
+        assert running(story) == 2
+        assert settled(story) == []
 
 
 def test_nothing_is_launched_by_the_old_spec_while_aws_is_slow_to_resolve_the_new_one() -> None:
@@ -123,6 +123,6 @@ def test_nothing_is_launched_by_the_old_spec_while_aws_is_slow_to_resolve_the_ne
 
         world.resolver.resolve = slowly_and_elsewhere
         ask(world, subnetSelectorTerms=[{"id": "subnet-0c"}])
-        world.land.deploy("scan", 3, cpu="1500m")
+        world.components.deploy("scan", 3, cpu="1500m")
         world.run(15)
         assert {i.subnet for i in ours(world)} == {"subnet-c"}

@@ -6,10 +6,10 @@ import pytest
 
 from agent.model import names
 from agent.report.fleet import needs_attention
-from tests.virtual import workloads
-from tests.virtual.kubernetes import POOLS
-from tests.virtual.websites import Website
-from tests.virtual.world import POOL, World
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import POOLS
+from tests.virtual.models.websites import Website
+from tests.virtual.models.world import POOL, World
 
 HOUR = 3600.0
 
@@ -26,7 +26,7 @@ def test_a_pool_is_empty_at_night_and_full_again_when_people_come() -> None:
         assert (begun.hour, begun.minute) == (6, 0)
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 5, cpu="1500m")
+        world.components.deploy("web", 5, cpu="1500m")
         world.run(2 * HOUR - 21)
         assert world.pending() == ()
         assert world.fleet()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.virtual.kubernetes import CLAIMS, GONE, PODS, Json
-from tests.virtual.world import World
+from tests.virtual.models.api_server import CLAIMS, GONE, PODS, Json
+from tests.virtual.models.world import World
 
 AFTER_SECONDS = 45.0
 
@@ -37,9 +37,9 @@ def test_no_node_goes_before_it_has_been_empty_for_as_long_as_its_pool_says(seed
         world.start("one")
         world.run(20)
         for _ in range(6):
-            world.land.deploy("web", world.random.randint(2, 6), cpu="1500m")
+            world.components.deploy("web", world.random.randint(2, 6), cpu="1500m")
             world.run(200 + world.random.random())
-            world.land.deploy("web", 0)
+            world.components.deploy("web", 0)
             world.run(100 * world.random.random())
         world.run(300)
         assert len(idle) > 5

@@ -3,7 +3,7 @@
 from agent.model import names
 from agent.report.fleet import verdict
 from tests.chat import Chat
-from tests.virtual.kubernetes import NODES
+from tests.virtual.models.api_server import NODES
 from tests.virtual.told_helpers import Watched, world_with
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from agent.model import names
 from tests.daemon.faults.playing import cluster, ours
-from tests.virtual.kubernetes import OVERLAYS
-from tests.virtual.world import World
+from tests.virtual.models.api_server import OVERLAYS
+from tests.virtual.models.world import World
 
 
 def overlay(world: World, key: str, value: str, **price: str) -> None:
@@ -25,7 +25,7 @@ def test_a_type_that_is_paid_for_already_is_bought_before_those_with_a_lower_lis
     with cluster() as world:
         allow(world, capacity_type)
         overlay(world, names.INSTANCE_TYPE, "t3.xlarge", price="0.001")
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(30)
         [bought] = ours(world)
         assert bought.kind == "t3.xlarge"
@@ -36,6 +36,6 @@ def test_a_discount_that_keeps_the_order_leaves_the_choice_of_spot_to_ec2() -> N
     with cluster() as world:
         allow(world, "spot")
         overlay(world, names.ARCH, "amd64", priceAdjustment="-20%")
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(30)
         assert [i.fleet["SpotOptions"]["AllocationStrategy"] for i in ours(world)] == ["price-capacity-optimized"]

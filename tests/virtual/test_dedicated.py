@@ -11,7 +11,7 @@ import pytest
 from agent.model import names
 from tests.daemon.faults.failing_launches_helpers import add_lighter_pool
 from tests.daemon.faults.playing import BOTH, cluster, nodes, ours, running, settled
-from tests.virtual.world import World
+from tests.virtual.models.world import World
 
 PRICES = {"t3.large": 110_000_000, "t3.xlarge": 220_000_000}
 """With dedicated tenancy; t3.medium cannot have it here."""
@@ -38,7 +38,7 @@ def bought(world: World) -> list[tuple[str, str, str]]:
 def test_a_pool_that_requires_it_gets_dedicated_instances_at_their_price(asked: dict[str, object]) -> None:
     with region() as world:
         world.template(requirements=[asked, *BOTH])
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         assert settled(world) == []
         assert bought(world) == [("t3.large", "on-demand", "dedicated")]
         assert [node["metadata"]["labels"][names.TENANCY] for node in nodes(world)] == ["dedicated"]
@@ -49,9 +49,9 @@ def test_a_pool_that_requires_it_gets_dedicated_instances_at_their_price(asked: 
 def test_a_pool_that_allows_both_buys_dedicated_instances_only_for_pods_that_select_them() -> None:
     with region() as world:
         world.template(requirements=[tenancy("In", "default", "dedicated"), *BOTH])
-        world.land.deploy("web", 1, cpu="1500m")
+        world.components.deploy("web", 1, cpu="1500m")
         world.run(10)
-        world.land.deploy("vault", 1, extra=SELECTING)
+        world.components.deploy("vault", 1, extra=SELECTING)
         assert settled(world) == []
         assert bought(world) == [("t3.large", "on-demand", "dedicated"), ("t3.medium", "spot", "default")]
         assert running(world) == 2
@@ -59,7 +59,7 @@ def test_a_pool_that_allows_both_buys_dedicated_instances_only_for_pods_that_sel
 
 def test_a_pod_alone_does_not_make_a_pool_buy_dedicated_instances() -> None:
     with region() as world:
-        world.land.deploy("vault", 1, extra=SELECTING)
+        world.components.deploy("vault", 1, extra=SELECTING)
         world.run(60)
         assert bought(world) == []
 
@@ -71,6 +71,6 @@ def test_a_lack_of_dedicated_capacity_leaves_shared_hardware_to_other_pools() ->
         dedicated = lambda: [t["id"] for t in world.cloud.templates.values() if "Placement" in t["data"]]  # noqa: E731
         named = lambda body: body["LaunchTemplateConfigs"][0]["LaunchTemplateSpecification"]["LaunchTemplateId"]  # noqa: E731
         world.cloud.refuses = lambda body: "InsufficientInstanceCapacity" if named(body) in dedicated() else ""
-        world.land.deploy("scan", 1, memory="6Gi")
+        world.components.deploy("scan", 1, memory="6Gi")
         world.run(20)
         assert bought(world) == [("t3.large", "on-demand", "default")]

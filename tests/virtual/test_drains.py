@@ -6,14 +6,14 @@ import pytest
 
 from agent.model import names
 from agent.model.kubernetes import Condition
-from tests.virtual import workloads
-from tests.virtual.cloud import ZONES
-from tests.virtual.kubernetes import CLAIMS, CLASSES, NODES, PODS, POOLS, path_of, stamp
-from tests.virtual.land import Joining, condition, is_ready
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES, PODS, POOLS, path_of, stamp
+from tests.virtual.models.cloud import ZONES
+from tests.virtual.models.components import Joining, condition, is_ready
+from tests.virtual.models.jobs import Work
+from tests.virtual.models.websites import Website, name_target_group
+from tests.virtual.models.world import CLASS, POOL, World
 from tests.virtual.scenarios import drift
-from tests.virtual.websites import Website, name_target_group
-from tests.virtual.work import Work
-from tests.virtual.world import CLASS, POOL, World
 
 NODE_PORT = {"type": "NodePort", "ports": [{"port": 80, "nodePort": 30080}]}
 CONSOLIDATING = {"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "1m"}
@@ -250,7 +250,7 @@ def test_one_replica_serves_on_a_reclaimed_node_until_a_successor_does():
     with World(idle_seconds=60, interruptionQueue="notices") as world:
         world.stretch_seconds = 0
         start(world, "t3.medium", capacity=("spot",))
-        world.land.joining = lambda _: Joining(boot_seconds=30.0)
+        world.components.joining = lambda _: Joining(boot_seconds=30.0)
         web = site(world, "web", 3, "300m")
         world.run(600)
         began = world.fibers.now
@@ -475,7 +475,7 @@ def test_replicas_leave_a_zone_whose_last_node_keeps_their_successors_pending():
         world.start("one")
         world.run(20)
         web = site(world, "web", 4, "700m", extra=extra)
-        world.land.suits = keeps_skew
+        world.components.suits = keeps_skew
         world.run(600)
         began = world.fibers.now
         allow(ZONES[:1])
@@ -488,8 +488,8 @@ def add_fixed_node(world):
     kind = world.types()["t3.medium"]
     machine = world.cloud.start("t3.medium", ZONES[0], {names.TAG_ROLE: "base"})
     provider = f"aws:///{machine.zone}/{machine.id}"
-    world.land.add_node(machine.id, provider, [], (kind.capacity, kind.allocatable), machine)
-    world.land.make_ready(machine.id)
+    world.components.add_node(machine.id, provider, [], (kind.capacity, kind.allocatable), machine)
+    world.components.make_ready(machine.id)
     return f"/{NODES}/{machine.id}"
 
 

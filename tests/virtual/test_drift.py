@@ -6,8 +6,8 @@ import pytest
 
 from agent.model import names
 from tests.virtual.drift_helpers import as_before_the_upgrade, nodes, roll
-from tests.virtual.kubernetes import CLASSES, PODS, Json, path_of
-from tests.virtual.world import World
+from tests.virtual.models.api_server import CLASSES, PODS, Json, path_of
+from tests.virtual.models.world import World
 
 HOUR = 3600.0
 
@@ -28,7 +28,7 @@ def test_every_drifted_node_that_can_be_replaced_is_whatever_others_do(seed: int
         )
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 7, cpu="1500m")
+        world.components.deploy("web", 7, cpu="1500m")
         world.until(lambda: len(nodes(world)) >= 4 and not world.pending(), HOUR)
         world.run(300)
         running = [pod for pod in world.cluster.items(PODS) if "nodeName" in pod["spec"]]
@@ -37,7 +37,7 @@ def test_every_drifted_node_that_can_be_replaced_is_whatever_others_do(seed: int
         roll(world, 2)
         world.until(lambda: not (old - pinned) & nodes(world), 3 * HOUR, step=30.0)
         # One of them is emptied, and goes although the others still cannot.
-        world.land.deploy("web", 0)
+        world.components.deploy("web", 0)
         world.until(lambda: not nodes(world), HOUR, step=30.0)
         world.settle()
         assert pinned <= old
@@ -52,7 +52,7 @@ def test_the_upgrade_of_hashes_replaces_no_node_and_misses_no_edit(is_edited_bef
         path = path_of(CLASSES, node_class)
         world.cluster.change(path, {"spec": {"ecrCredentialProvider": False}})
         world.start("one")
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         world.until(lambda: bool(nodes(world)) and not world.pending(), HOUR)
         old = nodes(world)
         as_before_the_upgrade(world)

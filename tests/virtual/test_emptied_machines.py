@@ -9,9 +9,9 @@ from agent.model import names
 from agent.report.fleet import Running
 from agent.report.reporting import Reporting
 from tests.chat import Chat
-from tests.virtual.kubernetes import NODES
-from tests.virtual.process import Process
-from tests.virtual.world import ZONES, World
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.world import ZONES, World
 
 HOUR = 3600.0
 
@@ -28,10 +28,10 @@ class Team:
         kind = world.types()["t3.xlarge"]
         self.machines = [world.cloud.start(kind.name, ZONES[0], {}) for _ in range(3)]
         for one in self.machines:
-            world.land.add_node(one.id, f"aws:///{one.zone}/{one.id}", [], (kind.capacity, kind.allocatable), one)
+            world.components.add_node(one.id, f"aws:///{one.zone}/{one.id}", [], (kind.capacity, kind.allocatable), one)
             world.cluster.change(f"/{NODES}/{one.id}", {"metadata": {"labels": {names.INSTANCE_TYPE: kind.name}}})
-            world.land.make_ready(one.id)
-            world.land.deploy(f"app-{one.id}", 1, cpu="500m", memory="500Mi")
+            world.components.make_ready(one.id)
+            world.components.deploy(f"app-{one.id}", 1, cpu="500m", memory="500Mi")
         world.run(60)
         self.nodes = [f"/{NODES}/{one.id}" for one in self.machines]
         for node in self.nodes:

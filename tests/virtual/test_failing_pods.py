@@ -9,13 +9,13 @@ import pytest
 
 from agent.report.fleet import verdict
 from tests.chat import Chat
-from tests.virtual import failures
-from tests.virtual.failures import CRASHES, Kubelets, pods_of, waits
-from tests.virtual.kubernetes import NODES, PODS, path_of
-from tests.virtual.land import Joining, is_ready
+from tests.virtual.models import failures
+from tests.virtual.models.api_server import NODES, PODS, path_of
+from tests.virtual.models.components import Joining, is_ready
+from tests.virtual.models.failures import CRASHES, Kubelets, pods_of, waits
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import Deployment
 from tests.virtual.told_helpers import Watched, world_with
-from tests.virtual.websites import Website
-from tests.virtual.workloads import Deployment
 
 
 class Story(Watched):
@@ -93,14 +93,14 @@ def test_a_reboot_is_no_trouble(it: Story) -> None:
 
 def test_replicas_that_crash_only_on_new_nodes_are_told_once(it: Story) -> None:
     it.fail("web", CRASHES, but_on=it.instance.id)
-    it.world.land.deploy("web", 3)
+    it.world.components.deploy("web", 3)
     it.wait(9)
     it.assert_told("pods crash on", "CrashLoopBackOff", f"works on node {it.instance.id}")
-    it.world.land.deploy("web", 6)
+    it.world.components.deploy("web", 6)
     it.wait(5)
 
     assert not it.world.pending(), "more replicas may be what ends the crashes"
-    it.world.land.deploy("web", 1)
+    it.world.components.deploy("web", 1)
     it.assert_all_clear()
 
 
@@ -120,14 +120,14 @@ def test_the_fix_of_a_failing_service_gets_its_nodes(it: Story, failure: dict[st
 
 def test_an_application_that_crashes_everywhere_is_no_trouble(it: Story) -> None:
     it.fail("more", CRASHES)
-    it.world.land.deploy("more", 2, cpu="1500m")
+    it.world.components.deploy("more", 2, cpu="1500m")
     it.wait(12)
 
     it.assert_silent()
 
 
 def test_an_expendable_pod_that_waits_is_no_trouble(it: Story) -> None:
-    it.world.land.deploy("spare", 1, cpu="1500m", extra={"priority": -100})
+    it.world.components.deploy("spare", 1, cpu="1500m", extra={"priority": -100})
     it.wait(15)
 
     assert "nodeName" not in pods_of(it.world, "spare")[0]["spec"]
@@ -205,8 +205,8 @@ def test_a_pod_network_that_cannot_start_is_named(it: Story) -> None:
                 failures.add_daemon_pod(it.world, "calico", name, cpu="10m", is_bound=True)
 
     it.fail("calico", waits("ImagePullBackOff", "toomanyrequests"))
-    it.world.land.joining = lambda _: Joining(boot_seconds=120, ready_seconds=10**6)
-    it.world.land.controllers.append(run_calico)
+    it.world.components.joining = lambda _: Joining(boot_seconds=120, ready_seconds=10**6)
+    it.world.components.controllers.append(run_calico)
     it.grow()
     it.wait(12)
 

@@ -18,9 +18,9 @@ from agent.model.actions import DisruptNode
 from agent.model.ec2 import Image
 from agent.model.plan import Snapshot
 from agent.report.demand import Demand, read_demand
-from tests.virtual.cloud import nano_usd
-from tests.virtual.kubernetes import CLAIMS, CLASSES, POOLS
-from tests.virtual.world import CLASS, POOL, World
+from tests.virtual.models.api_server import CLAIMS, CLASSES, POOLS
+from tests.virtual.models.cloud import nano_usd
+from tests.virtual.models.world import CLASS, POOL, World
 
 HOUR = 3600.0
 CALM = {"consolidationPolicy": "WhenEmpty", "consolidateAfter": "30s", "budgets": [{"nodes": "100%"}]}
@@ -90,10 +90,10 @@ def test_the_fleet_becomes_what_was_said_before_the_pool_was_edited(edit: str) -
         world.pool(disruption=CALM)
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 9, cpu="1500m")
+        world.components.deploy("web", 9, cpu="1500m")
         world.until(lambda: not world.pending(), HOUR)
         world.run(600)
-        world.land.deploy("web", 5, cpu="1500m")
+        world.components.deploy("web", 5, cpu="1500m")
         world.run(600)
         EDITS[edit](world)
         said = forecast(edited(world))
@@ -114,7 +114,7 @@ def test_a_day_played_again_with_the_same_pool_costs_what_it_did(tmp_path: Path)
         demand, spent, began = Demand(tmp_path / "demand.jsonl"), 0.0, world.fibers.now
         while world.fibers.now - began < 24 * HOUR:
             if world.random.random() < 0.01:
-                world.land.deploy("queue", world.random.choice((0, 0, 3, 7)), cpu="1500m")
+                world.components.deploy("queue", world.random.choice((0, 0, 3, 7)), cpu="1500m")
             world.run(30)
             demand.update(seen(world))
             spent += sum(nano_usd(kind, how) for kind, _, how in world.fleet().elements()) * 30 / HOUR

@@ -3,11 +3,11 @@
 import pytest
 
 from tests.virtual import found
+from tests.virtual.checks.history import Evicted, Launched, PodDeleted, Said, Terminated
 from tests.virtual.claims import is_true, reason_of
-from tests.virtual.cloud import ZONES
 from tests.virtual.histories import History, play, step
-from tests.virtual.history import Evicted, Launched, PodDeleted, Said, Terminated
-from tests.virtual.kubernetes import CLAIMS
+from tests.virtual.models.api_server import CLAIMS
+from tests.virtual.models.cloud import ZONES
 
 FIRST_FIT = step(0, "scheduler_spreads", value=False)
 

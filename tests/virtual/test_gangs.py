@@ -6,15 +6,15 @@ from itertools import pairwise
 
 import pytest
 
-from tests.virtual.cloud import Instance
+from tests.virtual.checks.history import Disrupted, Ended, GivenUp, Launched
 from tests.virtual.drift_helpers import nodes, roll
-from tests.virtual.gangs import Gangs, HalfSets
-from tests.virtual.history import Disrupted, Ended, GivenUp, Launched
-from tests.virtual.kubernetes import NODES, stamp
-from tests.virtual.land import Joining
-from tests.virtual.line import Call, Mishap
-from tests.virtual.process import Process
-from tests.virtual.world import World
+from tests.virtual.models.api_server import NODES, stamp
+from tests.virtual.models.cloud import Instance
+from tests.virtual.models.components import Joining
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.gangs import Gangs, HalfSets
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 
 MINUTE, HOUR = 60.0, 3600.0
 ANY = ("*", "*", "*")
@@ -59,7 +59,7 @@ def test_half_a_set_is_given_back_within_minutes_and_tried_again_ever_later(cras
         return None
 
     def prepare(process: Process) -> None:
-        process.line.mishap = mishap
+        process.network.mishap = mishap
 
     with World(seed=1, idle_seconds=60.0) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "Never"})
@@ -85,8 +85,8 @@ def test_a_gang_at_its_limit_has_time_to_preempt_the_expendable_pods_that_took_i
     with World(seed=1, idle_seconds=60.0) as world:
         world.pool(limits={"nodes": 3})
         boots = [last_boot, 40.0, 40.0]
-        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
-        world.land.deploy("filler", 2, cpu="1", extra={"priority": -100})
+        world.components.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
+        world.components.deploy("filler", 2, cpu="1", extra={"priority": -100})
         world.supervise("one")
         world.run(20)
         gangs = Gangs(world)
@@ -102,7 +102,7 @@ def test_a_gang_keeps_its_nodes_while_one_that_did_not_join_is_bought_again() ->
     with World(seed=1, idle_seconds=60.0) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "0s"})
         boots = [None]
-        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else 40.0)
+        world.components.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else 40.0)
         world.supervise("one")
         world.run(20)
         job = Gangs(world).submit("train", 4)
@@ -113,7 +113,7 @@ def test_a_gang_keeps_its_nodes_while_one_that_did_not_join_is_bought_again() ->
 def test_a_gang_whose_last_node_never_joins_keeps_the_others_for_half_an_hour() -> None:
     with World(seed=1, idle_seconds=60.0) as world:
         boots = [40.0] * 3
-        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
+        world.components.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
         world.supervise("one")
         world.run(20)
         Gangs(world).submit("train", 4)
@@ -125,7 +125,7 @@ def test_a_gang_whose_last_node_never_joins_keeps_the_others_for_half_an_hour() 
 def test_the_check_notices_a_half_set_that_is_kept() -> None:
     with World(seed=1, idle_seconds=60.0) as world:
         boots = [40.0]
-        world.land.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
+        world.components.joining = lambda _: Joining(boot_seconds=boots.pop() if boots else None)
         process = world.start("one")
         world.run(20)
         Gangs(world).submit("train", 2)
@@ -157,7 +157,7 @@ def test_a_gang_restarts_once_when_all_of_its_nodes_are_replaced(cause: str) -> 
         )
         world.template(expireAfter="1h" if cause == "expiry" else "Never")
         boots = [40.0, 100.0, 200.0, 300.0] * 2
-        world.land.joining = lambda _: Joining(boot_seconds=boots.pop())
+        world.components.joining = lambda _: Joining(boot_seconds=boots.pop())
         world.supervise("one")
         world.run(20)
         job = Gangs(world).submit("train", 4)
@@ -194,7 +194,7 @@ def test_repairs_are_checked_against_budgets() -> None:
         )
         world.supervise("one")
         world.run(20)
-        world.land.deploy("web", 8, cpu="1500m")
+        world.components.deploy("web", 8, cpu="1500m")
         world.run(3 * MINUTE)
         for name in sorted(nodes(world))[:2]:
             silent = {"type": "Ready", "status": "Unknown", "lastTransitionTime": stamp(world.cluster.now())}

@@ -3,7 +3,7 @@
 import pytest
 
 from agent.model import names
-from tests.virtual.kubernetes import CLAIMS, path_of
+from tests.virtual.models.api_server import CLAIMS, path_of
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 
 
@@ -14,10 +14,10 @@ def halted():
         cluster.install(App("api", 1, 250, 256))
         cluster.run(10 * MINUTE)
         [old] = cluster.nodes()
-        usual, cluster.world.land.has_image = cluster.world.land.has_image, lambda _, node: node == old
+        usual, cluster.world.components.has_image = cluster.world.components.has_image, lambda _, node: node == old
         assert cluster.upgrade(15 * MINUTE) == {old}
         assert revisions(cluster) == [None, "5d8f7c"]
-        cluster.mend_registry = lambda: setattr(cluster.world.land, "has_image", usual)
+        cluster.mend_registry = lambda: setattr(cluster.world.components, "has_image", usual)
         yield cluster
         assert not cluster.failures()
 

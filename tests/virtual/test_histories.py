@@ -10,10 +10,10 @@ import pytest
 from agent.core.disruption.disrupt import METHODS
 from agent.manifests.cluster.kinds import KINDS
 from agent.settings import Settings
+from tests.virtual.checks.plants import PLANTS
 from tests.virtual.histories import FEATURES, History, draw, play, shrunk_test, step
 from tests.virtual.histories.pools import NOT_DRAWN
 from tests.virtual.histories.steps import SETTINGS
-from tests.virtual.plants import PLANTS
 
 REASONS = {
     "GangIncomplete": [step(0, "capacity_runs_out", left=1), step(60, "gang")],

@@ -11,11 +11,11 @@ from agent.kube.errors import KubeError
 from agent.kube.install import install
 from agent.kube.kinds import Manifest
 from agent.model.names import NAMESPACE
-from tests.virtual.fibers import Fibers, Killed
-from tests.virtual.kubelink import Weather, kube_api
-from tests.virtual.kubernetes import Cluster, Json
-from tests.virtual.line import Call, Line, Mishap
 from tests.virtual.matrix import Moment
+from tests.virtual.models.api_server import Cluster, Json
+from tests.virtual.models.kube_client import Weather, kube_api
+from tests.virtual.models.network import Call, Mishap, Network
+from tests.virtual.models.virtual_time import Fibers, Killed
 
 
 @cache
@@ -45,7 +45,7 @@ class Installation:
 
     def run(self, at: int = 0, moment: Moment | None = None) -> None:
         """Install once, disturbed at one write."""
-        line = Line(self.fibers, "install")
+        network = Network(self.fibers, "install")
         self.writes = 0
 
         def mishap(call: Call) -> Mishap | None:
@@ -55,18 +55,18 @@ class Installation:
             if self.writes != at:
                 # Killed after a write is killed before the next one.
                 if moment == "after" and self.writes == at + 1:
-                    line.kill()
+                    network.kill()
                     raise Killed
                 return None
             if moment == "before":
-                line.kill()
+                network.kill()
                 raise Killed
             return Mishap("cut" if moment == "cut" else "lost") if moment in {"cut", "lost"} else None
 
         def go() -> None:
-            line.mishap = mishap
+            network.mishap = mishap
             try:
-                install(kube_api(self.cluster, line, Weather(), Unrecorded()), manifests())
+                install(kube_api(self.cluster, network, Weather(), Unrecorded()), manifests())
             except KubeError:
                 assert moment is not None
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.virtual.failures import Kubelets, hang
-from tests.virtual.histories.controllers import name_of
-from tests.virtual.kubernetes import CLAIMS
+from tests.virtual.models.api_server import CLAIMS
+from tests.virtual.models.controllers import name_of
+from tests.virtual.models.failures import Kubelets, hang
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 
 
@@ -89,7 +89,7 @@ def test_no_repair_is_promised_that_the_brake_will_stop(team):
 def test_a_saving_that_the_scheduler_has_refused_is_not_repeated(team, kind):
     refused = team.add_fixed_worker("m5.xlarge")
     team.run(10 * MINUTE)
-    team.world.land.suits = lambda node, _pod: name_of(node) != refused
+    team.world.components.suits = lambda node, _pod: name_of(node) != refused
     team.install(App("web", 2, 300, 512, kind))
 
     team.run(3 * HOUR)

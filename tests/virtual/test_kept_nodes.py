@@ -3,12 +3,12 @@
 import pytest
 
 from agent.model import names
-from tests.virtual.history import Launched
+from tests.virtual.checks.history import Launched
 from tests.virtual.kept_nodes_helpers import Story, put_volume
-from tests.virtual.kubernetes import NODES, PODS, POOLS, path_of
-from tests.virtual.land import Joining
+from tests.virtual.models.api_server import NODES, PODS, POOLS, path_of
+from tests.virtual.models.components import Joining
+from tests.virtual.models.world import POOL, World
 from tests.virtual.scenarios import budget, delete_claim, drift
-from tests.virtual.world import POOL, World
 
 HOUR, FOR_EVER = 3600.0, 1e9
 CONSOLIDATING = {"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"}
@@ -73,7 +73,7 @@ def test_an_instance_that_loses_a_tag_keeps_its_pods_and_is_reported(world, tag)
     assert (story.node_of("web"), len(world.claims()), instance.alive) == (node, 1, True)
     assert tag in story.warnings()["TagsLost"]
     instance.tags[tag] = value
-    world.land.deploy("web", 0)
+    world.components.deploy("web", 0)
     world.run(HOUR)
     assert (instance.alive, story.warnings()) == (False, {})
 
@@ -81,8 +81,8 @@ def test_an_instance_that_loses_a_tag_keeps_its_pods_and_is_reported(world, tag)
 def test_pods_get_another_node_if_an_instance_loses_a_tag_before_it_joins(world):
     story = Story(world)
     story.deploy("web", 0)
-    world.land.joining = lambda _: Joining(boot_seconds=600)
-    world.land.deploy("web", 1)
+    world.components.joining = lambda _: Joining(boot_seconds=600)
+    world.components.deploy("web", 1)
     world.run(30)
     (instance,) = (one for one in world.cloud.alive() if names.TAG_POOL in one.tags)
     del instance.tags[names.TAG_CLUSTER]
@@ -114,7 +114,7 @@ def test_a_node_that_a_budget_keeps_leaves_the_pools_budget_to_empty_nodes(world
     story.deploy("db", 1, cpu="3")
     delete_claim(world)
     story.deploy("web", 3, cpu="3")
-    world.land.deploy("web", 0)
+    world.components.deploy("web", 0)
     world.run(HOUR)
     assert story.size() <= 2, "the node whose drain hangs, and its replacement"
 
@@ -135,8 +135,8 @@ def test_pods_that_tolerate_every_taint_leave_as_their_budget_allows(world):
 def test_a_pod_that_is_ending_is_not_cut_short_for_a_saving(world):
     story = Story(world, terminationGracePeriod="30m")
     story.deploy("worker", 1, grace_seconds=12 * 3600)
-    world.land.stuck |= {f"default/{pod['metadata']['name']}" for pod in world.cluster.items(PODS)}
-    world.land.deploy("worker", 0)
+    world.components.stuck |= {f"default/{pod['metadata']['name']}" for pod in world.cluster.items(PODS)}
+    world.components.deploy("worker", 0)
     world.run(2 * HOUR)
     assert (len(world.cluster.items(PODS)), story.size()) == (1, 1)
 
@@ -176,7 +176,7 @@ def test_a_node_that_waits_for_work_holds_up_neither_empty_nodes_nor_repairs(wor
 
 
 def test_work_that_tolerates_every_taint_and_keeps_coming_does_not_keep_an_expired_node(world, monkeypatch):
-    monkeypatch.setattr("tests.virtual.work.TOLERATED", {"operator": "Exists"})
+    monkeypatch.setattr("tests.virtual.models.jobs.TOLERATED", {"operator": "Exists"})
     story = Story(world, expireAfter="30m")
     story.submit("Job", 900, memory="5Gi")
     first = story.node_of("job")
@@ -201,7 +201,7 @@ def test_at_the_cap_a_node_that_waits_for_work_does_not_keep_a_dead_one(world):
     story.submit("EphemeralRunner", FOR_EVER, cpu="3")
     story.deploy("web", 1, cpu="3")
     world.run(0.5 * HOUR)
-    world.land.make_unready(dead := story.node_of("web"))
+    world.components.make_unready(dead := story.node_of("web"))
     story.report(dead, "Ready", "Unknown", "NodeStatusUnknown")
     world.run(2 * HOUR)
     assert story.node(dead) is None
@@ -212,8 +212,8 @@ def test_the_taint_for_a_saving_causes_no_purchase(world):
     for name in ("one", "two"):
         story.work.submit("Job", 40 * HOUR, cpu="500m", memory="100Mi")
         story.deploy(name, 1, cpu="3200m", memory="100Mi")
-    world.land.deploy("one", 0)
-    world.land.deploy("two", 0)
+    world.components.deploy("one", 0)
+    world.components.deploy("two", 0)
     world.run(900)
     assert names.FINISHING_TAINT in str(world.cluster.items(NODES))
     for _ in range(2):
@@ -250,7 +250,7 @@ def test_a_saving_is_called_off_when_a_job_loses_its_last_retry(world):
     story = Story(world, ("t3.medium", "t3.xlarge"), {"disruption": CONSOLIDATING})
     story.deploy("big", 1, cpu="3")
     story.submit("Job", 20 * HOUR, cpu="300m", retries=1)
-    world.land.deploy("big", 0)
+    world.components.deploy("big", 0)
     world.until(lambda: len(world.claims()) == 2, HOUR, step=5)
     world.cluster.change("/apis/batch/v1/namespaces/default/jobs/job-1", {"status": {"failed": 1}})
     world.run(HOUR)
@@ -276,7 +276,7 @@ def test_a_pod_that_was_made_smaller_in_place_is_moved_in_vain_only_once(world):
     Story(world, ("t3.medium", "t3.xlarge"), {"disruption": CONSOLIDATING})
     started = set()
     smaller = {"spec": {"containers": [{"name": "main", "resources": {"requests": {"cpu": "300m", "memory": "1Gi"}}}]}}
-    world.land.deploy("jvm", 1, cpu="3", memory="1Gi")
+    world.components.deploy("jvm", 1, cpu="3", memory="1Gi")
     for _ in range(4 * 30):
         world.run(120)
         for pod in world.cluster.items(PODS):

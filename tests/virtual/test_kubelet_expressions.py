@@ -8,7 +8,7 @@ import re
 from agent.join.formats import script_in
 from tests.daemon.faults.playing import cluster, ours, running, settled
 from tests.virtual.classes_helpers import ask
-from tests.virtual.world import World
+from tests.virtual.models.world import World
 
 KUBELET = {"maxPods": "vcpus * 4 + memory_mib / 4096", "kubeReserved": {"memory": "11 * max_pods + 255", "cpu": "80m"}}
 
@@ -26,9 +26,9 @@ def told(world: World) -> list[tuple[str, str, str]]:
 def test_each_type_is_planned_and_launched_with_its_own_values() -> None:
     with cluster() as world:
         ask(world, kubelet=KUBELET)
-        world.land.deploy("large", 1, cpu="3900m")
+        world.components.deploy("large", 1, cpu="3900m")
         world.run(90)
-        world.land.deploy("small", 1)
+        world.components.deploy("small", 1)
         assert settled(world) == []
         assert told(world) == [("t3.medium", "9", "368Mi"), ("t3.xlarge", "20", "480Mi")]
         assert sorted(int(claim["status"]["allocatable"]["pods"]) for claim in world.claims()) == [9, 20]
@@ -39,7 +39,7 @@ def test_a_launch_that_falls_back_to_another_type_gets_the_values_of_that_type()
         ask(world, kubelet=KUBELET)
         world.cloud.capacity["t3.medium", "*", "*"] = 0
         world.cloud.capacity["t3.large", "*", "*"] = 0
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(90)
         assert told(world) == [("t3.xlarge", "20", "480Mi")]
         assert running(world) == 1

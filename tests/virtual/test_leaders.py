@@ -6,12 +6,12 @@ from functools import cache
 
 import pytest
 
-from tests.virtual import history as h
-from tests.virtual.line import Call, Mishap
+from tests.virtual.checks import history as h
 from tests.virtual.matrix import Blow
-from tests.virtual.process import Process
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 from tests.virtual.scenarios import grown_and_shrunk
-from tests.virtual.world import World
 
 LEASE_SECONDS = 60
 ATTEMPT_SECONDS = LEASE_SECONDS * 2 / 15 * 1.2
@@ -42,8 +42,8 @@ class Pair:
             world.settle()
 
     def _prepare(self, process: Process) -> None:
-        process.line.mishap = self._mishap
-        process.line.checkpoint = self._at
+        process.network.mishap = self._mishap
+        process.network.checkpoint = self._at
 
     def _mishap(self, call: Call) -> Mishap | None:
         away = self._partitioned and self.struck is not None and call.service == "kube"
@@ -106,7 +106,7 @@ def test_a_leader_that_was_stopped_for_two_leases_wakes_up_as_a_standby() -> Non
         world.run(1.0)
         world.start(TWO)
         world.run(30)
-        world.land.deploy("scan", 2)
+        world.components.deploy("scan", 2)
         world.until(lambda: len(world.claims()) == 1, step=0.01)
         world.fibers.freeze(ONE, 2 * LEASE_SECONDS)
         woken = world.fibers.now + 2 * LEASE_SECONDS

@@ -9,16 +9,16 @@ import pytest
 
 from agent.model import names
 from agent.report.fleet import needs_attention
-from tests.virtual import history as h
-from tests.virtual.cloud import ZONES
-from tests.virtual.histories.controllers import IN_DEFAULT, label, name_of
+from tests.virtual.checks import history as h
 from tests.virtual.histories.pools import require
 from tests.virtual.histories.run import Run
-from tests.virtual.kubernetes import NODES, POOLS
-from tests.virtual.land import Joining
-from tests.virtual.websites import Website
-from tests.virtual.workloads import TOLERATED, Deployment
-from tests.virtual.world import POOL, World
+from tests.virtual.models.api_server import NODES, POOLS
+from tests.virtual.models.cloud import ZONES
+from tests.virtual.models.components import Joining
+from tests.virtual.models.controllers import IN_DEFAULT, label, name_of
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import TOLERATED, Deployment
+from tests.virtual.models.world import POOL, World
 
 HOUR = 3600
 SAVING = {"spec": {"disruption": {"consolidationPolicy": "WhenEmptyOrUnderutilized"}}}
@@ -52,12 +52,12 @@ def on_each_new_node(run, act):
                 seen.add(name_of(node))
                 act(name_of(node))
 
-    run.land.controllers.append(controller)
+    run.components.controllers.append(controller)
 
 
 def start_pod(run, node, owner, **about):
     pod = Deployment("agent", cpu="700m", memory="100Mi", owner=owner, **about).pod()
-    run.land._bind(run.cluster.put(f"{IN_DEFAULT}/pods/agent-{node}", pod), node)
+    run.components._bind(run.cluster.put(f"{IN_DEFAULT}/pods/agent-{node}", pod), node)
 
 
 def add_unforeseen_daemonset(run):
@@ -76,22 +76,22 @@ def add_unforeseen_daemonset(run):
 def test_after_an_unforeseen_daemonset_nodes_are_larger_also_for_savings_and_after_a_restart(run):
     run.edit_pool(SAVING)
     add_unforeseen_daemonset(run)
-    run.land.deploy("web", 1, cpu="1500m")
+    run.components.deploy("web", 1, cpu="1500m")
     run.world.run(900)
     assert ([one.kind for one in bought(run)], run.world.pending()) == (["t3.medium", "t3.xlarge"], ())
     assert "DaemonSet default/agent took room" in troubles(run)
     assert needs_attention(run.world.processes[-1].status()) == ()
-    run.land.deploy("web", 0)
+    run.components.deploy("web", 0)
     run.world.run(300)
     run.world.processes[-1].kill()
-    run.land.deploy("web", 1)
+    run.components.deploy("web", 1)
     run.world.run(600)
     assert ([one.kind for one in bought(run)[2:]], run.world.pending()) == (["t3.xlarge"], ())
 
 
 def test_an_unforeseen_daemonset_that_leaves_enough_room_changes_nothing(run):
     add_unforeseen_daemonset(run)
-    run.land.deploy("web", 1, cpu="1")
+    run.components.deploy("web", 1, cpu="1")
     run.world.run(200)
     assert (len(bought(run)), run.world.pending(), troubles(run)) == (1, (), "")
 
@@ -120,7 +120,7 @@ def assert_that_purchases_slow_down(run):
 def test_whatever_keeps_a_pod_off_its_new_nodes_they_are_bought_ever_more_slowly_and_with_a_word(run, cause):
     run.world.pool(limits={})
     on_each_new_node(run, lambda node: CAUSES[cause](run, node))
-    run.land.deploy("web", 1, cpu="1500m", selector={"role": "worker"})
+    run.components.deploy("web", 1, cpu="1500m", selector={"role": "worker"})
     assert_that_purchases_slow_down(run)
 
 
@@ -134,10 +134,10 @@ def test_nor_is_spare_room_bought_again_and_again(run):
 def test_a_pod_whose_nodes_more_urgent_pods_take_gets_the_next_at_once(run):
     def submit(node):
         if len(bought(run)) < 6:
-            run.land.deploy(f"urgent-{node}", 1, cpu="1500m", extra={"priority": 10})
+            run.components.deploy(f"urgent-{node}", 1, cpu="1500m", extra={"priority": 10})
 
     run.cloud.on_launch = lambda one, usual=run.cloud.on_launch: (usual(one), submit(one.id))
-    run.land.deploy("web", 1, cpu="1500m")
+    run.components.deploy("web", 1, cpu="1500m")
     run.world.run(150)
     assert (run.world.pending(), troubles(run)) == ((), "")
 
@@ -148,7 +148,7 @@ def end_early(run, is_doomed, end):
             run.world.fibers.after(240, lambda: instance.alive and end(instance))
         return Joining()
 
-    run.land.joining = joining
+    run.components.joining = joining
 
 
 @pytest.mark.parametrize("on_demand_by", ["the same pool", "another pool"])
@@ -172,14 +172,14 @@ def test_after_two_spot_nodes_were_taken_back_early_the_next_is_on_demand_for_a_
 def test_early_notices_beside_spot_nodes_that_last_cause_nothing_on_demand(run):
     require(run, names.CAPACITY_TYPE, ["spot", "on-demand"])
     end_early(run, lambda _: len(bought(run)) in {1, 3}, run.cloud.take_back)
-    run.land.deploy("web", 2, cpu="1500m")
+    run.components.deploy("web", 2, cpu="1500m")
     run.world.run(1200)
     assert [one.capacity_type for one in bought(run)] == ["spot"] * 4
 
 
 def test_a_type_whose_instances_fail_soon_in_a_zone_is_bought_in_another(run):
     end_early(run, lambda one: one.zone == ZONES[0], lambda one: run.cloud.end(one, "Server.InternalError"))
-    run.land.deploy("web", 1)
+    run.components.deploy("web", 1)
     run.world.run(1500)
     *failed, last = (one.zone for one in bought(run))
     assert (len(failed) <= 3, last, run.world.pending()) == (True, ZONES[1], ())
@@ -193,10 +193,10 @@ def test_a_node_that_stays_although_it_never_starts_stops_counting_as_room(run, 
 
     run.world.template(startupTaints=[STARTUP])
     on_each_new_node(run, lambda node: run.world.fibers.after(20, lambda: start_agent(node)))
-    run.land.deploy("web", 1, cpu="500m", memory="256Mi")
+    run.components.deploy("web", 1, cpu="500m", memory="256Mi")
     run.world.run(20)
     tolerant = {"tolerations": [TOLERATED, {"key": STARTUP["key"], "operator": "Exists"}]}
-    run.land.deploy("operator", int(is_used), cpu="100m", memory="100Mi", extra=tolerant)
+    run.components.deploy("operator", int(is_used), cpu="100m", memory="100Mi", extra=tolerant)
     run.world.run(1700)
     assert (len(bought(run)), len(run.world.pending())) == (1, 1)
     run.world.run(400)

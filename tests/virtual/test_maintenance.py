@@ -4,9 +4,9 @@ import pytest
 
 from agent.model import names
 from tests.virtual.drift_helpers import nodes
-from tests.virtual.kubernetes import PODS
-from tests.virtual.line import Mishap
-from tests.virtual.world import World
+from tests.virtual.models.api_server import PODS
+from tests.virtual.models.network import Mishap
+from tests.virtual.models.world import World
 
 MINUTE, HOUR = 60.0, 3600.0
 
@@ -17,7 +17,7 @@ class Story:
     def __init__(self, world: World, seconds: float) -> None:
         self.world, self.daemon = world, world.start("one")
         world.listing_seconds = world.chore_seconds = 10 * MINUTE
-        world.land.deploy("db", 1, annotations={names.DO_NOT_DISRUPT: "true"})
+        world.components.deploy("db", 1, annotations={names.DO_NOT_DISRUPT: "true"})
         world.run(5 * MINUTE)
         [node], self._pods = nodes(world), self._uids()
         self.instance = world.cloud.instances[node]
@@ -70,6 +70,6 @@ def test_the_date_stands_while_ec2_does_not_answer(world):
     story = Story(world, 80 * MINUTE)
     story.instance.stops_at = None
     refusal = Mishap("refuse", code="UnauthorizedOperation")
-    story.daemon.line.mishap = lambda call: refusal if call.action == "DescribeInstanceStatus" else None
+    story.daemon.network.mishap = lambda call: refusal if call.action == "DescribeInstanceStatus" else None
     story.poll_and_run(76 * MINUTE)
     assert not story.pod_runs

@@ -13,9 +13,9 @@ import pytest
 from agent.kube.api import KubeApi
 from agent.model.ec2 import CapacityError
 from agent.model.plan import Lesson
-from tests.virtual.fibers import Fibers
-from tests.virtual.process import Process
-from tests.virtual.world import World
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.virtual_time import Fibers
+from tests.virtual.models.world import World
 
 CHANGES = 12
 NOT_OURS = (World, Fibers, KubeApi, type, Process)
@@ -52,12 +52,12 @@ def _inside(value: Any) -> Iterator[tuple[str, Any]]:
 def churn(world: World, times: int) -> None:
     """Work comes and goes; nodes are launched, drained and removed."""
     for _ in range(times):
-        world.land.deploy("big", 1, cpu="3")
-        world.land.deploy("web", 3, cpu="300m")
+        world.components.deploy("big", 1, cpu="3")
+        world.components.deploy("web", 3, cpu="300m")
         world.run(200)
-        world.land.deploy("big", 0)
+        world.components.deploy("big", 0)
         world.run(400)
-        world.land.deploy("web", 0)
+        world.components.deploy("web", 0)
         world.run(400)
 
 

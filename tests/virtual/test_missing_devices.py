@@ -10,9 +10,9 @@ import pytest
 from agent.kube import approvals, paths
 from agent.model import names
 from tests.device_objects import Json, request, resource, selectors, template
-from tests.virtual.history import Launched
-from tests.virtual.kubernetes import NODES, OVERLAYS
-from tests.virtual.world import World
+from tests.virtual.checks.history import Launched
+from tests.virtual.models.api_server import NODES, OVERLAYS
+from tests.virtual.models.world import World
 
 DRIVER = "fpga.example.com"
 API = "/apis/resource.k8s.io/v1"
@@ -56,10 +56,10 @@ def world() -> Iterator[World]:
         made.cluster.put(f"{API}/deviceclasses/fpga", resource("DeviceClass", "fpga", of_driver))
         wanted = template("t", request(f"device.attributes['{DRIVER}'].model == 'new'", of="fpga"))
         made.cluster.put(f"{API}/namespaces/default/resourceclaimtemplates/t", wanted)
-        made.land.objects_to = lambda _: "cannot allocate all claims"
+        made.components.objects_to = lambda _: "cannot allocate all claims"
         made.start("one")
         made.run(20)
-        made.land.deploy("web", 1, extra=CLAIMING)
+        made.components.deploy("web", 1, extra=CLAIMING)
         made.run(180)
         assert bought(made) == 1
         yield made
@@ -72,7 +72,7 @@ def test_one_failed_node_is_the_last_until_somebody_resumes(world: World, model:
     world.run(HOUR)
     world.processes[-1].kill()
     world.start("two")
-    world.land.deploy("other", 1, extra=CLAIMING)
+    world.components.deploy("other", 1, extra=CLAIMING)
     world.run(2 * HOUR)
     assert (bought(world), world.claims()) == (1, [])
     assert why in trouble(world)
@@ -93,18 +93,18 @@ def test_the_pause_ends_if_the_node_publishes_the_right_device_after_all(world: 
     world.run(5)
     assert "other devices" in trouble(world)
     publish(world, "new")
-    world.land.deploy("web", 2)
+    world.components.deploy("web", 2)
     world.until(lambda: bought(world) == 2, 60)
 
 
 def test_after_a_node_that_works_a_failed_one_pauses_the_pool_for_an_hour(world: World) -> None:
     publish(world, "new")
-    world.land.objects_to = lambda _: ""
-    world.land.soon()
+    world.components.objects_to = lambda _: ""
+    world.components.soon()
     world.until(lambda: not world.pending())
     world.cluster.put(f"{API}/namespaces/default/resourceclaims/held", held_on(world))
-    world.land.objects_to = lambda _: "cannot allocate all claims"
-    world.land.deploy("web", 2)
+    world.components.objects_to = lambda _: "cannot allocate all claims"
+    world.components.deploy("web", 2)
     world.run(HOUR * 1.4)
     assert bought(world) == 2
     world.until(lambda: bought(world) == 3, HOUR / 4, step=60)
@@ -112,8 +112,8 @@ def test_after_a_node_that_works_a_failed_one_pauses_the_pool_for_an_hour(world:
 
 def test_a_node_is_not_drained_for_a_replacement_with_other_devices(world: World) -> None:
     publish(world, "new")
-    world.land.objects_to = lambda _: ""
-    world.land.soon()
+    world.components.objects_to = lambda _: ""
+    world.components.soon()
     world.until(lambda: not world.pending())
     [first] = world.claims()
     world.cluster.put(f"{API}/namespaces/default/resourceclaims/held", held_on(world))

@@ -1,12 +1,12 @@
 """A website keeps serving while its node is replaced, and nothing waits for ever when AWS or the cluster says no."""
 
 from agent.model import names
-from tests.virtual.kubernetes import NODES
-from tests.virtual.line import Mishap
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.network import Mishap
+from tests.virtual.models.target_groups import ARN
+from tests.virtual.models.websites import Website, name_target_group
+from tests.virtual.models.world import World
 from tests.virtual.scenarios import drift
-from tests.virtual.target_groups import ARN
-from tests.virtual.websites import Website, name_target_group
-from tests.virtual.world import World
 
 
 def running(world, replicas=1, **about):
@@ -27,7 +27,7 @@ def gone_after(world, node):
 
 
 def refuse(process, action, code):
-    process.line.mishap = lambda call: Mishap("refuse", code) if action in {call.action, call.effect} else None
+    process.network.mishap = lambda call: Mishap("refuse", code) if action in {call.action, call.effect} else None
 
 
 def test_three_replicas_on_one_node_never_drop_below_two_and_nothing_else_is_waited_for():

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.virtual import history as h
-from tests.virtual.histories.controllers import IN_DEFAULT
-from tests.virtual.kubernetes import CLAIMS, NODES, path_of, stamp
+from tests.virtual.checks import history as h
+from tests.virtual.models.api_server import CLAIMS, NODES, path_of, stamp
+from tests.virtual.models.controllers import IN_DEFAULT
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 
 

@@ -2,13 +2,13 @@
 
 import pytest
 
-from tests.virtual import history as h
-from tests.virtual.histories.controllers import IN_DEFAULT
+from tests.virtual.checks import history as h
 from tests.virtual.histories.pods import apart
-from tests.virtual.histories.postgres import Postgres
-from tests.virtual.land import Joining
+from tests.virtual.models.components import Joining
+from tests.virtual.models.controllers import IN_DEFAULT
+from tests.virtual.models.postgres import Postgres
+from tests.virtual.models.workloads import START_SECONDS, Deployment
 from tests.virtual.ordinary.site import site
-from tests.virtual.workloads import START_SECONDS, Deployment
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ class Database(Postgres):
 
 
 def reclaim(team, *nodes):
-    team.world.land.joining = lambda _: Joining(boot_seconds=15)
+    team.world.components.joining = lambda _: Joining(boot_seconds=15)
     for node in nodes:
         team.world.cloud.take_back(team.world.cloud.instances[node])
     team.run(600)
@@ -82,7 +82,7 @@ def test_the_replacement_waits_for_a_pod_that_is_created_late(team, delay, outli
     database = Database(team, 1, delay_seconds=delay)
     remove_empty_nodes_at_once(team)
     if outlives_node:
-        team.world.land.stuck.add("default/pg-0")
+        team.world.components.stuck.add("default/pg-0")
 
     reclaim(team, *team.nodes())
 
@@ -94,7 +94,7 @@ def test_the_replacement_waits_for_a_pod_that_is_created_late(team, delay, outli
 def test_the_old_machine_is_the_way_back_for_a_pod_that_is_created_late(team, delay):
     Database(team, 1, has_budgets=False, delay_seconds=delay)
     [old] = team.nodes()
-    team.world.land.has_image = lambda _pod, node: node == old
+    team.world.components.has_image = lambda _pod, node: node == old
 
     assert team.upgrade(900) == {old}
     assert len(team.evictions(0)) == 1

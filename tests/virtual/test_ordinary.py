@@ -8,8 +8,8 @@ import pytest
 from agent.core.disruption.assumed_memory import ASSUMED_BYTES
 from agent.model import names
 from agent.model.quantity import parse_amount
-from tests.virtual.histories.controllers import IN_DEFAULT, label, name_of
-from tests.virtual.kubernetes import CLAIMS, NODES, PODS, path_of, stamp
+from tests.virtual.models.api_server import CLAIMS, NODES, PODS, path_of, stamp
+from tests.virtual.models.controllers import IN_DEFAULT, label, name_of
 from tests.virtual.ordinary.clusters import ARGO, CLUSTERS, MONITORING, database, play_hours
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 
@@ -171,7 +171,7 @@ def move_database_whose_image_is_gone(cluster):
     cluster.install(database("postgres"))
     cluster.run(5 * MINUTE)
     [old] = cluster.nodes()
-    cluster.world.land.has_image = lambda _, node: node == old
+    cluster.world.components.has_image = lambda _, node: node == old
     assert cluster.upgrade(30 * MINUTE) == {old}
     [message] = cluster.chat.lines
     return old, message
@@ -211,7 +211,7 @@ def test_the_old_machine_goes_when_its_failing_workload_is_scaled_to_zero():
         cluster.install(App("legacy", 1, 100, 128))
         cluster.run(5 * MINUTE)
         [old] = cluster.nodes()
-        cluster.world.land.has_image = lambda _, node: node == old
+        cluster.world.components.has_image = lambda _, node: node == old
         assert cluster.upgrade(30 * MINUTE) == {old}
         cluster.scale("legacy", 0)
         cluster.run(10 * MINUTE)
@@ -233,12 +233,12 @@ def test_a_database_stays_while_its_neighbour_fails_on_the_new_node_until_the_cl
         cluster.install(database("postgres"), App("legacy", 1, 100, 128), App("api", 1, 100, 128))
         cluster.run(5 * MINUTE)
         [old] = cluster.nodes()
-        cluster.world.land.has_image = lambda pod, node: node == old or label(pod, "app") == "api"
+        cluster.world.components.has_image = lambda pod, node: node == old or label(pod, "app") == "api"
         cluster.upgrade(30 * MINUTE)
         assert cluster.nodes_of("postgres") == [old]
 
         [broken] = cluster.nodes_of("api")
-        cluster.world.land.has_image = lambda pod, node: node != broken or label(pod, "app") == "api"
+        cluster.world.components.has_image = lambda pod, node: node != broken or label(pod, "app") == "api"
         assert cluster.upgrade(HOUR) == set()
         assert cluster.nodes_of("legacy") == cluster.nodes_of("postgres") == list(cluster.nodes())
 
@@ -300,7 +300,7 @@ def test_data_on_a_spot_node_is_told_before_it_is_lost():
 def test_the_old_machine_ends_once_the_successor_has_been_mended():
     with site("m5") as cluster:
         old, _ = move_database_whose_image_is_gone(cluster)
-        cluster.world.land.has_image = lambda _pod, _node: True
+        cluster.world.components.has_image = lambda _pod, _node: True
         [pod] = cluster.controllers.pods_of("postgres")
         cluster.cluster.answer("DELETE", path_of(PODS, pod), b"{}")
         cluster.run(5 * MINUTE)
@@ -333,8 +333,8 @@ def test_a_dead_machine_that_its_data_keeps_holds_up_only_the_pods_of_that_data(
         [old], world = cluster.nodes(), cluster.world
         daemon = world.processes[-1]
         daemon.spawn(daemon.poll_ec2, "polling")
-        world.land.silent.add(old)
-        world.land.make_unready(old)
+        world.components.silent.add(old)
+        world.components.make_unready(old)
         since = {"type": "Ready", "status": "Unknown", "lastTransitionTime": stamp(world.cluster.now())}
         world.cluster.change(f"/{NODES}/{old}", {"status": {"conditions": [since]}})
         if is_stopped:

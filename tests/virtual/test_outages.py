@@ -4,16 +4,16 @@ import pytest
 
 from agent.model import names
 from tests.chat import Chat
-from tests.virtual import workloads
 from tests.virtual.drift_helpers import nodes, roll
-from tests.virtual.failures import Kubelets
 from tests.virtual.kept_nodes_helpers import put_volume
-from tests.virtual.kubernetes import NODES, PODS
-from tests.virtual.land import condition, is_ready
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import NODES, PODS
+from tests.virtual.models.components import condition, is_ready
+from tests.virtual.models.failures import Kubelets
+from tests.virtual.models.websites import APPS, Website
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import World
 from tests.virtual.told_helpers import Watched, world_with
-from tests.virtual.websites import APPS, Website
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import World
 
 DEFAULT = "/api/v1/namespaces/default"
 
@@ -34,8 +34,8 @@ def keep_running(world, name, template):
         if world.cluster.get(f"{DEFAULT}/pods/{name}") is None:
             world.cluster.put(f"{DEFAULT}/pods/{name}", template.pod())
 
-    world.land.controllers.append(reconcile)
-    world.land.soon()
+    world.components.controllers.append(reconcile)
+    world.components.soon()
 
 
 def drift(world, seconds=1200):
@@ -75,13 +75,13 @@ def test_a_database_does_not_leave_for_room_that_another_is_about_to_take(world)
     run_databases(world)
     roll(world, 1)
     world.until(lambda: any("deletionTimestamp" in pod["metadata"] for pod in world.cluster.items(PODS)), step=0.5)
-    world.land.paused = True  # the first database's successor is created late
+    world.components.paused = True  # the first database's successor is created late
     world.run(10)
     world.pool(disruption={"consolidateAfter": "10m", "budgets": [{"nodes": "2"}]})
     world.run(60)
 
     assert len(world.cluster.items(PODS)) == 2
-    world.land.paused = False
+    world.components.paused = False
     world.until(lambda: all("generation" in claim["metadata"]["labels"] for claim in world.claims()), 1200, 10)
 
 
@@ -100,8 +100,8 @@ def test_a_site_serves_and_deploys_while_new_nodes_get_no_network(world):
             pod["spec"]["nodeName"] = node
             world.cluster.put(f"{DEFAULT}/pods/calico-{node}", pod)
 
-    world.land.controllers.append(start_agents)
-    world.land.has_image = lambda _, node: has_network[node]
+    world.components.controllers.append(start_agents)
+    world.components.has_image = lambda _, node: has_network[node]
     site = Website(world)
     world.run(300)
     old, began, can_start = nodes(world), world.fibers.now, False
@@ -142,7 +142,7 @@ def test_a_retained_volume_keeps_its_node_with_a_warning_until_it_is_deleted(tmp
         watched, volume = Watched(world), "/api/v1/persistentvolumes/disk"
         claim = put_volume(world, watched.instance.id)
         world.cluster.change(volume, {"spec": {"persistentVolumeReclaimPolicy": "Retain"}})
-        world.land.deploy("web", 0)
+        world.components.deploy("web", 0)
         world.cluster.remove(claim)
         watched.wait(16)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
+from tests.virtual.checks.invariants import pauses_kept
+from tests.virtual.checks.plants import IN_DEPARTURES, PLANTS
 from tests.virtual.departures import playing
 from tests.virtual.departures.cases import Case
 from tests.virtual.histories import History, play
-from tests.virtual.invariants import pauses_kept
-from tests.virtual.plants import IN_DEPARTURES, PLANTS
 
 
 @pytest.mark.parametrize("name", PLANTS)

@@ -8,11 +8,11 @@ from itertools import pairwise
 import pytest
 
 from agent.model import names
-from tests.virtual.cloud import Instance
-from tests.virtual.history import Launched
-from tests.virtual.kubernetes import CLAIMS, CLASSES, NODES
-from tests.virtual.land import Joining
-from tests.virtual.world import CLASS, World
+from tests.virtual.checks.history import Launched
+from tests.virtual.models.api_server import CLAIMS, CLASSES, NODES
+from tests.virtual.models.cloud import Instance
+from tests.virtual.models.components import Joining
+from tests.virtual.models.world import CLASS, World
 
 HOURS = 2
 Fate = Callable[[World, Instance], None]
@@ -35,7 +35,7 @@ def taken_back_while_it_boots(world: World, instance: Instance) -> None:
 
 
 def never_joins(world: World, _: Instance) -> None:
-    world.land.joining = lambda _: Joining(boot_seconds=None)
+    world.components.joining = lambda _: Joining(boot_seconds=None)
 
 
 def taken_back_as_soon_as_it_is_ready(world: World, instance: Instance) -> None:
@@ -84,7 +84,7 @@ def doomed(fate: Fate, *, queue: bool) -> Iterator[World]:
         world.cloud.on_launch = on_launch
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         yield world
 
 
@@ -128,7 +128,7 @@ def test_a_restarted_daemon_keeps_to_the_launch_rate() -> None:
         world.pool(limits={"nodes": 6})
         world.supervise("one")
         world.run(20)
-        world.land.deploy("web", 40, cpu="1500m")
+        world.components.deploy("web", 40, cpu="1500m")
         world.until(lambda: len(world.claims()) == 2)
         world.run(10)  # both launches are over, so the next daemon takes no part in them
         world.processes[-1].kill()

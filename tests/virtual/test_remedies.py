@@ -16,11 +16,11 @@ from agent.core.forecast.workloads import answers
 from agent.core.lifecycle.edits import Edit
 from agent.core.lifecycle.move_causes import WINDOW, Cause
 from agent.model import names
-from tests.virtual.histories.controllers import IN_DEFAULT, is_deleted
 from tests.virtual.histories.pods import IN_BUDGETS
-from tests.virtual.kubernetes import CLAIMS, PODS, Json, path_of
+from tests.virtual.models.api_server import CLAIMS, PODS, Json, path_of
+from tests.virtual.models.controllers import IN_DEFAULT, is_deleted
+from tests.virtual.models.websites import HASH
 from tests.virtual.ordinary.site import MINUTE, App, Site
-from tests.virtual.websites import HASH
 from tests.virtual.workloads_helpers import DISPOSABLE, OPTED_IN, Chart, make_old, oversized
 
 SAVING, UPGRADE = "saving", "upgrade"
@@ -161,7 +161,7 @@ class Owner:
 
     def add_instance(self) -> None:
         self.team.controllers.stateful[self.workload.name][0].replicas += 1
-        self.team.world.land.soon()
+        self.team.world.components.soon()
 
     def deploy_instead(self) -> None:
         self.team.install(App(self.workload.name, 1, 200, 1024, service=None))

@@ -1,9 +1,9 @@
 """Nodes that an operator empties with `joinery replace`: what is bought for their pods."""
 
 from agent.model import names
-from tests.virtual.history import Launched
-from tests.virtual.kubernetes import NODES
-from tests.virtual.world import ZONES, World
+from tests.virtual.checks.history import Launched
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.world import ZONES, World
 
 
 def test_pods_of_nodes_that_are_marked_one_after_the_other_share_a_new_node() -> None:
@@ -15,9 +15,9 @@ def test_pods_of_nodes_that_are_marked_one_after_the_other_share_a_new_node() ->
         for number in range(3):
             machine = world.cloud.start("t3.medium", ZONES[0], {names.TAG_ROLE: "base"})
             provider = f"aws:///{machine.zone}/{machine.id}"
-            world.land.add_node(machine.id, provider, [], (kind.capacity, kind.allocatable), machine)
-            world.land.make_ready(machine.id)
-            world.land.deploy(f"web-{number}", 1, cpu="500m", memory="500Mi")
+            world.components.add_node(machine.id, provider, [], (kind.capacity, kind.allocatable), machine)
+            world.components.make_ready(machine.id)
+            world.components.deploy(f"web-{number}", 1, cpu="500m", memory="500Mi")
             world.run(10)
             fixed.append(f"/{NODES}/{machine.id}")
             world.cluster.change(fixed[-1], {"spec": {"unschedulable": True}})

@@ -6,12 +6,12 @@ from itertools import pairwise
 
 import pytest
 
-from tests.virtual.cloud import Instance
-from tests.virtual.history import Ended, Launched
-from tests.virtual.job_queue import Queue
-from tests.virtual.line import Call, Mishap
-from tests.virtual.requests import cordoned
-from tests.virtual.world import World
+from tests.virtual.checks.history import Ended, Launched
+from tests.virtual.checks.requests import cordoned
+from tests.virtual.models.cloud import Instance
+from tests.virtual.models.job_queue import Queue
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 
 MINUTE = 60.0
 ANY = ("*", "*", "*")
@@ -43,8 +43,8 @@ def test_beside_other_pending_pods_the_scheduler_has_time_to_see_the_nominations
         return Mishap("refuse", "409") if is_refused else None
 
     with World(seed=1) as world:
-        world.start("one").line.mishap = record
-        world.land.deploy("rival", 1, cpu="1000")
+        world.start("one").network.mishap = record
+        world.components.deploy("rival", 1, cpu="1000")
         world.run(20)
         job = Queue(world).submit("train", 1)
         world.until(lambda: job.is_admitted)

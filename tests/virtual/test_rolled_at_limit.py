@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.model import names
-from tests.virtual.world import World
+from tests.virtual.models.world import World
 
 HOUR = 3600.0
 
@@ -15,7 +15,7 @@ def test_a_pool_near_its_limit_replaces_only_nodes_whose_pods_keep_a_place() -> 
         )
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 5, cpu="1500m")
+        world.components.deploy("web", 5, cpu="1500m")
         world.until(lambda: not world.pending(), HOUR)
         world.run(600)
         larger = {"key": names.INSTANCE_TYPE, "operator": "In", "values": ["t3.xlarge"]}

@@ -3,13 +3,13 @@
 import pytest
 
 from agent.model import names
-from tests.virtual import failures
-from tests.virtual.calico import Mesh
 from tests.virtual.drift_helpers import roll
-from tests.virtual.kubernetes import NODES
-from tests.virtual.land import is_ready
-from tests.virtual.websites import Website
-from tests.virtual.world import World
+from tests.virtual.models import failures
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.calico import Mesh
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.websites import Website
+from tests.virtual.models.world import World
 
 
 @pytest.mark.parametrize("move", ["drift", "replace"])

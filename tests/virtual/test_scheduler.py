@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from agent.model import names
-from tests.virtual.history import Launched
-from tests.virtual.kubernetes import NODES
-from tests.virtual.line import Call, Mishap
-from tests.virtual.world import World
+from tests.virtual.checks.history import Launched
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 
 WORDS = "node(s) didn't match the pod's fancy"
 
@@ -21,19 +21,19 @@ def our_nodes(world: World) -> int:
 
 def test_a_pod_that_the_scheduler_does_not_want_holds_no_node_and_gets_no_other() -> None:
     with World(seed=1, idle_seconds=30.0) as world:
-        world.land.objects_to = lambda pod: WORDS if pod["metadata"]["labels"]["app"] == "odd" else ""
+        world.components.objects_to = lambda pod: WORDS if pod["metadata"]["labels"]["app"] == "odd" else ""
         world.start("one")
         world.run(20)
-        world.land.deploy("odd", 1)
+        world.components.deploy("odd", 1)
         world.run(50 * 60)
         assert bought(world) == 1
         assert our_nodes(world) == 0
         told = [str(e) for e in world.cluster.events if "kube-scheduler does not bind it" in str(e)]
         assert any(WORDS in text for text in told)
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         world.run(300)
         assert our_nodes(world) == 1, "others get theirs"
-        world.land.objects_to = lambda _: ""
+        world.components.objects_to = lambda _: ""
         world.run(3600)
         assert world.pending() == (), "its reason has passed, so it is tried again"
 
@@ -43,13 +43,13 @@ def test_a_scheduler_that_is_away_costs_no_pod_its_node() -> None:
     with World(seed=1, idle_seconds=30.0) as world:
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         world.run(20)
-        world.land.paused = True
+        world.components.paused = True
         world.run(900)
         assert our_nodes(world) == 1
-        world.land.paused = False
-        world.land.soon()
+        world.components.paused = False
+        world.components.soon()
         world.run(60)
         assert world.pending() == ()
         assert bought(world) == 1
@@ -60,21 +60,21 @@ def test_a_node_opens_without_nominations_where_only_the_scheduler_may_make_them
         return Mishap("refuse", "403") if call.effect == "nominate" else None
 
     with World(seed=1) as world:
-        world.start("one", lambda process: setattr(process.line, "mishap", refuse))
+        world.start("one", lambda process: setattr(process.network, "mishap", refuse))
         world.run(20)
-        world.land.deploy("web", 3)
+        world.components.deploy("web", 3)
         world.run(120)
-        assert world.processes[0].line.begun["nominate"] > 0
+        assert world.processes[0].network.begun["nominate"] > 0
         assert world.pending() == ()
 
 
 def test_pods_that_the_scheduler_refuses_on_a_node_with_room_cost_one_more_node_and_no_third() -> None:
     with World(seed=1, idle_seconds=30.0) as world:
-        world.land.objects_to = lambda pod: WORDS if pod["metadata"]["labels"]["app"] == "odd" else ""
+        world.components.objects_to = lambda pod: WORDS if pod["metadata"]["labels"]["app"] == "odd" else ""
         world.start("one")
         world.run(20)
-        world.land.deploy("web", 1, cpu="100m", memory="100Mi")
+        world.components.deploy("web", 1, cpu="100m", memory="100Mi")
         world.run(300)
-        world.land.deploy("odd", 3, cpu="100m", memory="100Mi")
+        world.components.deploy("odd", 3, cpu="100m", memory="100Mi")
         world.run(100 * 60)
         assert (bought(world), our_nodes(world)) == (2, 1)

@@ -13,11 +13,11 @@ from agent.model import names
 from agent.model.ec2 import Subnet
 from agent.model.names import Zone
 from agent.report.summary import summary
-from tests.virtual.cloud import REGION, TYPES, ZONES, Instance
-from tests.virtual.job_queue import CONSUMES, Queue
-from tests.virtual.kubernetes import NODES, PODS, stamp
-from tests.virtual.land import Joining, condition
-from tests.virtual.world import World
+from tests.virtual.models.api_server import NODES, PODS, stamp
+from tests.virtual.models.cloud import REGION, TYPES, ZONES, Instance
+from tests.virtual.models.components import Joining, condition
+from tests.virtual.models.job_queue import CONSUMES, Queue
+from tests.virtual.models.world import World
 
 TIMEOUT = 15 * 60.0
 """How long a machine may take to join."""
@@ -37,7 +37,7 @@ def breaking(world: World, is_broken: Callable[[Instance], bool]) -> list[tuple[
         launched.append((instance.kind, instance.zone))
         return Joining(boot_seconds=None) if is_broken(instance) else Joining()
 
-    world.land.joining = joining
+    world.components.joining = joining
     return launched
 
 
@@ -55,14 +55,14 @@ def avoided(world: World) -> list[str]:
 def test_the_launch_after_a_failed_join_leaves_the_zone_out_also_after_a_restart(world: World) -> None:
     launched = breaking(world, lambda instance: instance.zone == ZONES[0])
     world.start("one")
-    world.land.deploy("web", 1, cpu="1500m")
+    world.components.deploy("web", 1, cpu="1500m")
     world.run(TIMEOUT + 240)
     assert (world.pending(), launched) == ((), [("t3.medium", zone) for zone in ZONES])
     (sentence,) = avoided(world)
     assert f"avoids {ZONES[0]} until " in sentence
     world.processes[-1].kill()
     world.start("two")
-    world.land.deploy("web", 2)
+    world.components.deploy("web", 2)
     world.run(600)
     assert (world.pending(), launched[2:]) == ((), [("t3.medium", ZONES[1])])
     world.run(1800)
@@ -72,7 +72,7 @@ def test_the_launch_after_a_failed_join_leaves_the_zone_out_also_after_a_restart
 def test_a_pod_that_needs_the_avoided_zone_still_gets_a_node_there(world: World) -> None:
     launched = breaking(world, lambda _: len(launched) == 1)
     world.start("one")
-    world.land.deploy("web", 1, selector={names.ZONE: ZONES[0]})
+    world.components.deploy("web", 1, selector={names.ZONE: ZONES[0]})
     world.run(TIMEOUT + 240)
     assert (world.pending(), launched, avoided(world)) == ((), [("t3.medium", ZONES[0])] * 2, [])
 
@@ -80,7 +80,7 @@ def test_a_pod_that_needs_the_avoided_zone_still_gets_a_node_there(world: World)
 def test_a_type_that_joins_in_no_zone_is_left_out(world: World) -> None:
     launched = breaking(world, lambda instance: instance.kind == "t3.medium")
     world.start("one")
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(2 * TIMEOUT + 300)
     assert (world.pending(), [kind for kind, _ in launched]) == ((), ["t3.medium", "t3.medium", "t3.large"])
     assert "t3.medium until " in avoided(world)[0]
@@ -110,9 +110,9 @@ def test_a_full_subnet_is_left_out_at_once_and_no_other(world: World, full: set[
     world.resolver.resolve = lambda *_: found  # type: ignore[method-assign]
     refusing(world, "InsufficientFreeAddressesInSubnet", lambda override: override["SubnetId"] in full)
     world.start("one")
-    world.land.deploy("pinned", 1, selector={names.ZONE: ZONES[0]})
+    world.components.deploy("pinned", 1, selector={names.ZONE: ZONES[0]})
     world.run(40)
-    world.land.deploy("free", int(used == "elsewhere"))
+    world.components.deploy("free", int(used == "elsewhere"))
     world.run(20)
     assert [instance.subnet for instance in ours(world)] == [used]
     assert len(world.claims()) == 1
@@ -124,7 +124,7 @@ def test_a_quota_that_is_too_small_for_the_planned_node_is_spent_on_a_smaller_on
 
     refusing(world, "VcpuLimitExceeded", exceeds)
     world.start("one")
-    world.land.deploy("web", 3, cpu="500m", memory="4500Mi")
+    world.components.deploy("web", 3, cpu="500m", memory="4500Mi")
     world.run(150)
     assert ([instance.kind for instance in ours(world)], len(world.pending())) == (["t3.large"], 2)
 
@@ -134,8 +134,8 @@ def test_a_quota_that_is_too_small_for_the_planned_node_is_spent_on_a_smaller_on
 def test_a_burst_does_not_take_the_quota_from_another_workload(world: World, zones, others: int, priority: int) -> None:
     refusing(world, "VcpuLimitExceeded", lambda _: len(ours(world)) >= others)
     world.start("one")
-    world.land.deploy("burst", 6, cpu="1500m", selector={names.ZONE: zones[0]})
-    world.land.deploy("other", others, cpu="1500m", selector={names.ZONE: zones[1]}, extra={"priority": priority})
+    world.components.deploy("burst", 6, cpu="1500m", selector={names.ZONE: zones[0]})
+    world.components.deploy("other", others, cpu="1500m", selector={names.ZONE: zones[1]}, extra={"priority": priority})
     world.run(120)
     assert {name.partition("-")[0] for name in world.pending()} == {"burst"}
 
@@ -144,11 +144,11 @@ def test_a_burst_does_not_take_the_quota_from_another_workload(world: World, zon
 def test_the_cap_does_not_keep_a_dear_node_from_being_replaced_by_a_cheap_one(world: World) -> None:
     world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"})
     world.start("one")
-    world.land.deploy("big", 1, cpu="3")
-    world.land.deploy("web", 1, cpu="300m", memory="200Mi")
+    world.components.deploy("big", 1, cpu="3")
+    world.components.deploy("web", 1, cpu="300m", memory="200Mi")
     world.run(300)
     assert [instance.kind for instance in ours(world)] == ["t3.xlarge"]
-    world.land.deploy("big", 0)
+    world.components.deploy("big", 0)
     world.run(900)
     assert [instance.kind for instance in ours(world)] == ["t3.medium"]
 
@@ -159,9 +159,9 @@ def test_a_node_is_cordoned_until_it_is_ready_and_its_pod_is_nominated_only_then
         (pod,) = world.cluster.items(PODS)
         return node["spec"].get("unschedulable"), pod["status"].get("nominatedNodeName") == node["metadata"]["name"]
 
-    world.land.joining = lambda _: Joining(ready_seconds=100)
+    world.components.joining = lambda _: Joining(ready_seconds=100)
     world.start("one")
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(120)
     assert state() == (True, False)
     world.run(100)
@@ -170,14 +170,14 @@ def test_a_node_is_cordoned_until_it_is_ready_and_its_pod_is_nominated_only_then
 
 def test_nodes_that_are_ready_together_are_uncordoned_when_the_pods_of_all_are_nominated(world: World) -> None:
     world.pool(limits={})
-    world.land.joining = lambda _: Joining(ready_seconds=1e6)
+    world.components.joining = lambda _: Joining(ready_seconds=1e6)
     world.start("one")
-    world.land.deploy("large", 12, cpu="1100m", memory="256Mi")
-    world.land.deploy("small", 24, cpu="400m", memory="256Mi")
+    world.components.deploy("large", 12, cpu="1100m", memory="256Mi")
+    world.components.deploy("small", 24, cpu="400m", memory="256Mi")
     world.run(100)
     before = len(world.record.history)
     for instance in ours(world):
-        world.land.make_ready(instance.id)
+        world.components.make_ready(instance.id)
     world.run(2)
     effects = [getattr(record, "effect", "") for record in world.record.history[before:]]
     assert [one for one in effects if one in {"nominate", "uncordon"}] == ["nominate"] * 36 + ["uncordon"] * 12
@@ -194,15 +194,15 @@ def started(world: World) -> Queue:
 def test_a_request_is_bought_once_although_only_its_first_pod_set_names_it(world: World) -> None:
     job = started(world).submit("train", 4, cpu="3", comes=False)
     world.until(lambda: job.is_admitted)
-    world.land.deploy("master", 1, cpu="3", annotations={CONSUMES: "train"})
-    world.land.deploy("worker", 3, cpu="3")
+    world.components.deploy("master", 1, cpu="3", annotations={CONSUMES: "train"})
+    world.components.deploy("worker", 3, cpu="3")
     world.run(120)
     assert (len(ours(world)), world.pending()) == (4, ())
 
 
 def test_a_booked_node_that_reports_a_fault_is_replaced_before_the_job_starts(world: World) -> None:
     boots = iter([40.0, 400.0])
-    world.land.joining = lambda _: Joining(boot_seconds=next(boots, 40.0))
+    world.components.joining = lambda _: Joining(boot_seconds=next(boots, 40.0))
     job = started(world).submit("train", 2, cpu="3")
     world.run(100)
     (broken,) = (claim["status"]["nodeName"] for claim in world.claims() if "nodeName" in claim["status"])

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from agent.model import names
-from tests.virtual.cloud import TYPES, ZONES, Instance
-from tests.virtual.kubernetes import GONE, NODES, PODS, Json
-from tests.virtual.world import World
+from tests.virtual.models.api_server import GONE, NODES, PODS, Json
+from tests.virtual.models.cloud import TYPES, ZONES, Instance
+from tests.virtual.models.world import World
 
 BATCH_SECONDS = 1.0
 """Pods that come one after the other are decided together."""
@@ -52,7 +52,7 @@ def fallback_seconds() -> float:
         waits = mixed(world)
         world.cloud.capacity[("*", "*", "spot")] = 0
         for replicas in range(2, 10, 2):
-            world.land.deploy("web", replicas, cpu="1500m")
+            world.components.deploy("web", replicas, cpu="1500m")
             world.run(300)
         assert {kind for _, _, kind in world.fleet()} == {"on-demand"}
         return max(waits.seconds)
@@ -67,7 +67,7 @@ def test_no_pod_waits_for_longer_than_it_takes_to_fall_back_on_demand() -> None:
     with World(seed=7, **ABOUT) as world:
         waits, taken, bought = mixed(world), 0, set()
         while world.fibers.now < DAY:
-            world.land.deploy("web", world.random.randint(2, 12), cpu="1500m")
+            world.components.deploy("web", world.random.randint(2, 12), cpu="1500m")
             world.cloud.capacity = {
                 (kind, zone, "spot"): 0 for kind in TYPES for zone in ZONES if world.random.random() < 0.5
             }

@@ -1,7 +1,7 @@
 """A static pool at its limit is rolled over one node at a time, without ever exceeding the limit."""
 
 from agent.model import names
-from tests.virtual.world import World
+from tests.virtual.models.world import World
 
 
 def test_a_static_pool_at_its_limit_replaces_its_drifted_nodes_one_after_the_other() -> None:
@@ -9,7 +9,7 @@ def test_a_static_pool_at_its_limit_replaces_its_drifted_nodes_one_after_the_oth
         world.pool(replicas=3, limits={"nodes": "3"}, disruption={"budgets": [{"nodes": "100%"}]})
         world.start("one")
         world.run(300)
-        world.land.deploy("web", 3, cpu="1500m")
+        world.components.deploy("web", 3, cpu="1500m")
         world.run(60)
         world.template(requirements=[{"key": names.INSTANCE_TYPE, "operator": "In", "values": ["t3.large"]}])
 

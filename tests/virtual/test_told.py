@@ -17,10 +17,10 @@ from agent.report.fleet import verdict
 from agent.report.history import history_path
 from tests.chat import Chat
 from tests.virtual.baking import ON, prepare
-from tests.virtual.failures import hang
-from tests.virtual.kubernetes import CLAIMS, NODES, SECRETS
-from tests.virtual.land import Joining
-from tests.virtual.line import Mishap
+from tests.virtual.models.api_server import CLAIMS, NODES, SECRETS
+from tests.virtual.models.components import Joining
+from tests.virtual.models.failures import hang
+from tests.virtual.models.network import Mishap
 from tests.virtual.scenarios import budget
 from tests.virtual.told_helpers import Watched, world_with
 
@@ -49,7 +49,7 @@ def another_daemon_takes_over(it: Watched) -> None:
     first = it.world.processes[-1]
     it.world.start("two", it.prepare)
     it.wait(4)
-    first.line.died = lambda: None
+    first.network.died = lambda: None
     first.kill()
 
 
@@ -92,7 +92,7 @@ def ec2_keeps_refusing_launches(it: Watched) -> None:
 @story("UnauthorizedOperation")
 def ec2_refuses_to_terminate_and_the_daemon_is_restarted(it: Watched) -> None:
     it.refuse("TerminateInstances", "UnauthorizedOperation")
-    it.world.land.deploy("web", 0)
+    it.world.components.deploy("web", 0)
     it.wait(7)
     it.world.processes[-1].kill()
     it.wait(7)
@@ -125,48 +125,50 @@ def a_node_stays_not_ready(it: Watched) -> None:
 def a_new_node_keeps_a_startup_taint(it: Watched) -> None:
     taint = {"key": "example.com/starting", "effect": "NoSchedule"}
     it.world.template(startupTaints=[taint])
-    it.world.land.deploy("web", 0)
+    it.world.components.deploy("web", 0)
     it.grow()
-    it.world.land.deploy("more", 2, cpu="1500m")
+    it.world.components.deploy("more", 2, cpu="1500m")
     it.wait(12)
     it.world.template(startupTaints=[])
-    it.world.land.deploy("more", 0)
+    it.world.components.deploy("more", 0)
     it.wait(25)
 
 
 @story("has been joining for")
 def machines_do_not_join(it: Watched) -> None:
-    it.world.land.joining = lambda _: Joining(boot_seconds=None)
+    it.world.components.joining = lambda _: Joining(boot_seconds=None)
     it.grow()
     it.wait(20)
-    it.world.land.joining = lambda _: Joining()
+    it.world.components.joining = lambda _: Joining()
     it.wait(16)
 
 
 @story("has been joining for")
 def a_replacement_does_not_come(it: Watched) -> None:
-    it.world.land.joining = lambda _: Joining(boot_seconds=None)
+    it.world.components.joining = lambda _: Joining(boot_seconds=None)
     it.world.template(taints=[], expireAfter="700h")
     it.wait(12)
-    it.world.land.joining = lambda _: Joining()
+    it.world.components.joining = lambda _: Joining()
     it.wait(20)
 
 
 @story("a plugin says no")
 def the_scheduler_does_not_bind_a_pod(it: Watched) -> None:
-    it.world.land.objects_to = lambda pod: "a plugin says no" * pod["metadata"]["name"].startswith("more")
+    it.world.components.objects_to = lambda pod: "a plugin says no" * pod["metadata"]["name"].startswith("more")
     it.grow()
     it.wait(15)
-    it.world.land.deploy("more", 0)
+    it.world.components.deploy("more", 0)
 
 
 @story("example.com/unknown")
 def an_unknown_taint_keeps_a_pod_off(it: Watched) -> None:
-    it.world.land.joining = lambda _: Joining(startup_taints=({"key": "example.com/unknown", "effect": "NoSchedule"},))
+    it.world.components.joining = lambda _: Joining(
+        startup_taints=({"key": "example.com/unknown", "effect": "NoSchedule"},)
+    )
     it.grow()
     it.wait(10)
-    it.world.land.deploy("more", 0)
-    it.world.land.joining = lambda _: Joining()
+    it.world.components.deploy("more", 0)
+    it.world.components.joining = lambda _: Joining()
     it.world.template(startupTaints=[])
 
 
@@ -185,12 +187,12 @@ def a_watch_stalls(it: Watched) -> None:
 
 @story("joinery adopt")
 def all_claims_are_gone(it: Watched) -> None:
-    it.world.land.deploy("web", 8, cpu="1500m")
+    it.world.components.deploy("web", 8, cpu="1500m")
     it.wait(3)
     for claim in it.world.claims():
         it.world.cluster.remove(f"/{CLAIMS}/{claim['metadata']['name']}")
     it.wait(10)
-    it.world.land.deploy("web", 0)
+    it.world.components.deploy("web", 0)
     for instance in it.world.cloud.alive():
         if it.world.record.ours(instance):
             it.world.cloud.end(instance)

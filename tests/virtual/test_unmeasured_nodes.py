@@ -3,9 +3,9 @@
 import pytest
 
 from agent.report.fleet import verdict
-from tests.virtual.kubernetes import NODES, stamp
-from tests.virtual.land import condition
-from tests.virtual.ordinary.kubelets import Kubelets
+from tests.virtual.models.api_server import NODES, stamp
+from tests.virtual.models.components import condition
+from tests.virtual.models.kubelets import Kubelets
 from tests.virtual.ordinary.site import MINUTE, App, site
 
 

@@ -5,11 +5,11 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from tests.virtual import history as h
-from tests.virtual.histories.controllers import label, name_of
-from tests.virtual.kubernetes import NODES, PODS, path_of, time_of
+from tests.virtual.checks import history as h
+from tests.virtual.models.api_server import NODES, PODS, path_of, time_of
+from tests.virtual.models.controllers import label, name_of
+from tests.virtual.models.kubelets import Kubelets
 from tests.virtual.ordinary.charts import charts
-from tests.virtual.ordinary.kubelets import Kubelets
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 from tests.virtual.ordinary.weeks import with_imported_pool
 

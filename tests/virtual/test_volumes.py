@@ -6,13 +6,13 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from tests.virtual import failures
 from tests.virtual.drift_helpers import roll
-from tests.virtual.histories.controllers import Controllers, is_deleted
-from tests.virtual.kubernetes import NODES, PODS
-from tests.virtual.land import is_ready
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import World
+from tests.virtual.models import failures
+from tests.virtual.models.api_server import NODES, PODS
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.controllers import Controllers, is_deleted
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import World
 
 USUAL_MOVE_SECONDS = 20
 
@@ -23,7 +23,7 @@ class Database:
         self.ebs = self.controllers.ebs
         self.ebs.install_chart(**chart)
         self.controllers.stateful["db"] = (Deployment("db", 1, "500m", "512Mi", owner="StatefulSet"), "ebs")
-        world.land.soon()
+        world.components.soon()
 
     @property
     def node(self):
@@ -32,7 +32,7 @@ class Database:
     def serves(self):
         pods = self.controllers.pods_of("db")
         is_up = any(is_ready(pod) and not is_deleted(pod) for pod in pods)
-        return is_up and self.world.cloud.instances[self.node].alive and self.node not in self.world.land.silent
+        return is_up and self.world.cloud.instances[self.node].alive and self.node not in self.world.components.silent
 
     def seconds_down(self, within):
         down = 0

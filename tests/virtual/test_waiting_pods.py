@@ -3,13 +3,13 @@
 import pytest
 
 from agent.model import names
-from tests.virtual import workloads
-from tests.virtual.cloud import ZONES
-from tests.virtual.history import Launched
-from tests.virtual.kubernetes import NODES, PODS, path_of, stamp
-from tests.virtual.land import Joining, is_ready
-from tests.virtual.websites import Website
-from tests.virtual.world import World
+from tests.virtual.checks.history import Launched
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import NODES, PODS, path_of, stamp
+from tests.virtual.models.cloud import ZONES
+from tests.virtual.models.components import Joining, is_ready
+from tests.virtual.models.websites import Website
+from tests.virtual.models.world import World
 
 DRIVER_LABEL = "topology.ebs.csi.aws.com/zone"
 
@@ -54,7 +54,7 @@ def run_driver(world, start_seconds, label):
         world.fibers.after(50, lambda: arrive(instance))
 
     world.cloud.on_launch = on_launch
-    world.land.suits = lambda node, _: DRIVER_LABEL in node["metadata"]["labels"]
+    world.components.suits = lambda node, _: DRIVER_LABEL in node["metadata"]["labels"]
 
 
 def test_a_new_node_waits_for_the_driver_whose_label_its_pod_needs():
@@ -100,7 +100,7 @@ def test_a_pod_that_preempts_gets_a_node_if_its_victim_is_slow(stop_seconds, nod
 def test_a_broken_zone_is_still_avoided_when_the_only_type_is_suspected_too():
     with World(idle_seconds=60, registrationTimeoutSeconds=120) as world:
         start(world)
-        world.land.joining = lambda instance: Joining(None) if instance.zone == ZONES[0] else Joining()
+        world.components.joining = lambda instance: Joining(None) if instance.zone == ZONES[0] else Joining()
         pinned = site(world, "pinned", 1, "1500m", selector={names.ZONE: ZONES[0]})
         world.until(lambda: len(bought(world)) == 4, 900)
         pinned.scale(0)
@@ -124,9 +124,9 @@ def test_an_empty_node_gives_its_share_of_a_cap_to_a_pod_that_needs_a_larger_one
     with World(idle_seconds=60, maxNodes=1) as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "2h"})
         world.start("one")
-        world.land.deploy("small", 1, cpu="1", selector={names.INSTANCE_TYPE: "t3.medium"})
+        world.components.deploy("small", 1, cpu="1", selector={names.INSTANCE_TYPE: "t3.medium"})
         world.run(300)
-        world.land.deploy("small", 0)
-        world.land.deploy("large", 1, cpu="3")
+        world.components.deploy("small", 0)
+        world.components.deploy("large", 1, cpu="3")
         world.run(900)
         assert (world.pending(), [kind for kind, _, _ in world.fleet()]) == ((), ["t3.xlarge"])

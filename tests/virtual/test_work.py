@@ -8,19 +8,19 @@ from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.plan import Snapshot
-from tests.virtual.invariants import violations
-from tests.virtual.kubernetes import NODES
-from tests.virtual.plants import seeing
-from tests.virtual.websites import APPS
-from tests.virtual.work import Work
-from tests.virtual.world import World
+from tests.virtual.checks.invariants import violations
+from tests.virtual.checks.plants import seeing
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.jobs import Work
+from tests.virtual.models.websites import APPS
+from tests.virtual.models.world import World
 
 
 def oversized(world: World) -> None:
     """Leave a large node that is about to lose the pod it was bought for."""
     world.pool(disruption={"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"})
     world.run(20)
-    world.land.deploy("big", 1, cpu="3", memory="1Gi")
+    world.components.deploy("big", 1, cpu="3", memory="1Gi")
     world.run(150)
 
 
@@ -36,7 +36,7 @@ def test_a_job_without_retries_finishes_on_a_tainted_node_which_then_goes() -> N
         work = Work(world.fibers, world.cluster)
         work.submit("Job", 400, cpu="300m")
         world.run(10)
-        world.land.deploy("big", 0)
+        world.components.deploy("big", 0)
         world.run(200)
         assert names.FINISHING_TAINT in str(world.cluster.items(NODES))
         world.until(lambda: bool(work.ends))
@@ -52,7 +52,7 @@ def test_a_job_with_retries_moves_and_the_eviction_of_one_without_is_noticed(ret
         work = Work(world.fibers, world.cluster)
         work.submit("Job", 400, cpu="300m", retries=retries)
         world.run(10)
-        world.land.deploy("big", 0)
+        world.components.deploy("big", 0)
         world.until(lambda: bool(work.ends))
         assert work.ends == {"lost" if broken else "restarted": 1}
         assert {violation.invariant for violation in world.violations()} == broken
@@ -63,13 +63,13 @@ def test_a_pod_that_was_moved_rests_although_the_daemon_is_restarted(rest_second
     with World(seed=1, idle_seconds=20.0, moveAgainAfterSeconds=rest_seconds) as world:
         world.supervise("one")
         oversized(world)
-        world.land.deploy("web", 2, cpu="300m", memory="3Gi")
+        world.components.deploy("web", 2, cpu="300m", memory="3Gi")
         world.run(10)
-        world.land.deploy("big", 0)
+        world.components.deploy("big", 0)
         world.run(300)
         assert [kind for kind, _, _ in world.fleet().elements()] != ["t3.xlarge"]
-        world.processes[-1].line.kill()
-        world.land.deploy("web", 1)
+        world.processes[-1].network.kill()
+        world.components.deploy("web", 1)
         # Only its ReplicaSet shows that the workload has shrunk, and does not lack a pod.
         shrunk = {"metadata": {"uid": "rs-web"}, "spec": {"replicas": 1}}
         world.cluster.put(f"{APPS}/replicasets/web", shrunk)

@@ -7,8 +7,8 @@ import pytest
 
 from agent.core.forecast.workloads import WorkloadAnswer, answers
 from agent.model import names
-from tests.virtual.histories.controllers import is_deleted
-from tests.virtual.kubernetes import PODS, path_of
+from tests.virtual.models.api_server import PODS, path_of
+from tests.virtual.models.controllers import is_deleted
 from tests.virtual.ordinary.site import MINUTE, Site
 from tests.virtual.workloads_helpers import DISPOSABLE, METRICS, OPTED_IN, Chart, make_old, oversized
 

@@ -7,11 +7,11 @@ import pytest
 from agent.model import names
 from agent.report.fleet import needs_attention
 from tests.virtual.kept_nodes_helpers import Story, put_volume
-from tests.virtual.kubernetes import CLAIMS, NODES, PODS, POOLS, path_of
-from tests.virtual.land import Joining
-from tests.virtual.websites import Website
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import APPROVALS, POOL, World
+from tests.virtual.models.api_server import CLAIMS, NODES, PODS, POOLS, path_of
+from tests.virtual.models.components import Joining
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import APPROVALS, POOL, World
 
 POOL_PATH = f"/{POOLS}/{POOL}"
 WITH_AND_WITHOUT_QUEUE = pytest.mark.parametrize("world", [{}, {"interruptionQueue": "notices"}], indirect=True)
@@ -128,8 +128,8 @@ def test_a_folder_outlasts_its_pod_two_nights_off_and_a_new_daemon(world, story)
     site, instance = with_folder(story)
     for night in ("first", "second"):
         world.cloud.power_off(instance)
-        world.land.silent.add(instance.id)
-        world.land.make_unready(instance.id)
+        world.components.silent.add(instance.id)
+        world.components.make_unready(instance.id)
         world.run(300)
         for pod in site.pods():
             if pod["spec"].get("nodeName") == instance.id:
@@ -139,8 +139,8 @@ def test_a_folder_outlasts_its_pod_two_nights_off_and_a_new_daemon(world, story)
         world.run(2400)
         assert instance.state == "stopped"
         instance.states.append((world.fibers.now, "running"))
-        world.land.silent.clear()
-        world.land.make_ready(instance.id)
+        world.components.silent.clear()
+        world.components.make_ready(instance.id)
         world.run(900)
         assert instance.state == "running"
     assert "wrote to /srv/rows on its disk" in troubles(world)["NodeKept"]
@@ -197,7 +197,7 @@ def test_poweroff_stops_a_node_with_data_and_ends_one_without(world, story):
 
 @WITH_AND_WITHOUT_QUEUE
 def test_a_machine_that_gives_up_joining_still_ends(world, story):
-    world.land.joining = lambda _: Joining(boot_seconds=None)
+    world.components.joining = lambda _: Joining(boot_seconds=None)
     story.deploy("web", 1)
     [instance] = (instance for instance in world.cloud.alive() if instance.fleet)
     world.cloud.power_off(instance)
@@ -210,7 +210,7 @@ def test_a_machine_that_gives_up_joining_still_ends(world, story):
 def test_a_spot_instance_is_not_told_to_stop_since_it_cannot(world):
     world.template(requirements=[{"key": names.CAPACITY_TYPE, "operator": "In", "values": ["spot"]}])
     world.start("one")
-    world.land.deploy("web", 1)
+    world.components.deploy("web", 1)
     world.run(200)
     assert [instance.stops for instance in world.cloud.alive() if instance.fleet] == [False]
 

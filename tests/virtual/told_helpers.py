@@ -8,10 +8,10 @@ from pathlib import Path
 from agent.report.fleet import Running
 from agent.report.reporting import Reporting
 from tests.chat import Chat
-from tests.virtual.kubernetes import CLAIMS
-from tests.virtual.line import Call, Mishap
-from tests.virtual.process import Process
-from tests.virtual.world import World
+from tests.virtual.models.api_server import CLAIMS
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 
 MINUTE = 60.0
 
@@ -24,7 +24,7 @@ class Watched:
         self.mishap: Callable[[Call], Mishap | None] = lambda _: None
         self.reporting: Reporting
         world.supervise("one", self.prepare)
-        world.land.deploy("web", 1, cpu="1500m")
+        world.components.deploy("web", 1, cpu="1500m")
         world.run(2 * MINUTE)
         [self.instance] = [one for one in world.cloud.alive() if world.record.ours(one)]
 
@@ -41,7 +41,7 @@ class Watched:
                 reporting.send_heartbeat()
                 self.world.fibers.sleep(30)
 
-        process.line.mishap = lambda call: self.mishap(call)  # noqa: PLW0108 - it changes
+        process.network.mishap = lambda call: self.mishap(call)  # noqa: PLW0108 - it changes
         settings = self.world.settings
         self.reporting = reporting = Reporting(
             settings, process.journal, process.api, running, process.troubles, clock=process.clock
@@ -53,7 +53,7 @@ class Watched:
         self.mishap = lambda call: Mishap("refuse", code) if action in {call.action, call.service} else None
 
     def grow(self) -> None:
-        self.world.land.deploy("more", 1, cpu="1500m")
+        self.world.components.deploy("more", 1, cpu="1500m")
 
     def delete_claim(self) -> None:
         self.world.cluster.answer("DELETE", f"/{CLAIMS}/{self.world.claims()[0]['metadata']['name']}", b"{}")

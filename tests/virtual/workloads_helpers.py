@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from agent.model import names
-from tests.virtual.histories.controllers import EBS, IN_DEFAULT, VOLUMES
 from tests.virtual.histories.pods import IN_BUDGETS
-from tests.virtual.histories.postgres import Postgres
-from tests.virtual.kubernetes import PODS, POOLS, Json, path_of, stamp
+from tests.virtual.models.api_server import PODS, POOLS, Json, path_of, stamp
+from tests.virtual.models.controllers import EBS, IN_DEFAULT, VOLUMES
+from tests.virtual.models.postgres import Postgres
+from tests.virtual.models.websites import APPS
+from tests.virtual.models.world import POOL
 from tests.virtual.ordinary.site import MINUTE, App, Site, site
-from tests.virtual.websites import APPS
-from tests.virtual.world import POOL
 
 HTTP, METRICS = {"name": "http", "port": 80}, {"name": "metrics", "port": 9100}
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.virtual.kubernetes import CLASSES, POOLS
-from tests.virtual.world import CLASS, POOL, World
+from tests.virtual.models.api_server import CLASSES, POOLS
+from tests.virtual.models.world import CLASS, POOL, World
 
 
 def add_lighter_pool(world: World) -> None:

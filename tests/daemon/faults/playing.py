@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.model import names
-from tests.virtual import history as h
-from tests.virtual.cloud import Instance
-from tests.virtual.kubernetes import NODES, PODS, Json
-from tests.virtual.line import Call, Mishap
-from tests.virtual.process import Process
-from tests.virtual.world import World
+from tests.virtual.checks import history as h
+from tests.virtual.models.api_server import NODES, PODS, Json
+from tests.virtual.models.cloud import Instance
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 
 HOUR = 3600.0
 BOTH = [{"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot", "on-demand"]}]
@@ -38,7 +38,7 @@ def cluster(wire: Wire | None = None, **settings: Any) -> Iterator[World]:
     line = wire or Wire()
 
     def prepare(process: Process) -> None:
-        process.line.mishap = line
+        process.network.mishap = line
 
     with World(seed=1, **{"leaseDurationSeconds": 300} | settings) as world:
         world.pool(

@@ -8,8 +8,8 @@ from agent.core.decide import decide
 from agent.manifests.cluster import snapshots
 from agent.manifests.cluster.kinds import CLASSES, PODS, POOLS
 from tests.build import TYPES, node_class, pod, pool, snapshot
-from tests.virtual.kubernetes import CLAIMS, path_of
-from tests.virtual.world import World
+from tests.virtual.models.api_server import CLAIMS, path_of
+from tests.virtual.models.world import World
 
 CLAIMING = {"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}
 
@@ -31,10 +31,10 @@ def broken(*_):
 def test_plain_pods_get_their_nodes_and_the_fault_is_named(monkeypatch, function, part):
     monkeypatch.setattr(snapshots, function, broken)
     with World(seed=1) as world:
-        world.land.objects_to = lambda pod: "cannot allocate all claims" * ("resourceClaims" in pod["spec"])
+        world.components.objects_to = lambda pod: "cannot allocate all claims" * ("resourceClaims" in pod["spec"])
         world.start("one")
-        world.land.deploy("gpu", 1, extra=CLAIMING)
-        world.land.deploy("web", 3)
+        world.components.deploy("gpu", 1, extra=CLAIMING)
+        world.components.deploy("web", 3)
         world.run(240)
         _, plan = world.processes[-1].journal.last()
         assert [name.partition("-")[0] for name in world.pending()] == ["gpu"]
@@ -58,7 +58,7 @@ def test_a_class_whose_instance_types_cannot_be_computed_stops_no_other():
 def test_an_action_that_fails_for_hours_is_tried_about_once_a_minute():
     with World(seed=1) as world:
         world.start("one")
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         world.run(200)
         calls, answer = Counter(), world.cluster.answer
 

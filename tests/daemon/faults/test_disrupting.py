@@ -10,10 +10,10 @@ import pytest
 from agent.model import names
 from agent.model.names import InstanceTypeName
 from tests.daemon.faults.playing import HOUR, Wire, cluster, launched, nodes, ours, running, settled
-from tests.virtual.kubernetes import PODS, path_of
-from tests.virtual.land import Joining
+from tests.virtual.models.api_server import PODS, path_of
+from tests.virtual.models.components import Joining
+from tests.virtual.models.world import World
 from tests.virtual.scenarios import budget
-from tests.virtual.world import World
 
 
 def consolidates(world: World, **more: Any) -> None:
@@ -24,11 +24,11 @@ def consolidates(world: World, **more: Any) -> None:
 def oversized(world: World) -> None:
     """A large node of whose pods one small one is left."""
     consolidates(world)
-    world.land.deploy("big", 1, cpu="3", memory="1Gi")
-    world.land.deploy("web", 1, cpu="300m", memory="1Gi")
+    world.components.deploy("big", 1, cpu="3", memory="1Gi")
+    world.components.deploy("web", 1, cpu="300m", memory="1Gi")
     world.run(200)
     assert [i.kind for i in ours(world)] == ["t3.xlarge"]
-    world.land.deploy("big", 0)
+    world.components.deploy("big", 0)
 
 
 def marked(world: World) -> tuple[int, int]:
@@ -49,11 +49,11 @@ def watched(world: World, seconds: float, step: float = 5.0) -> Iterator[None]:
 def test_three_half_empty_nodes_become_one() -> None:
     with cluster(idle_seconds=60) as world:
         consolidates(world)
-        world.land.deploy("big", 3, cpu="1500m", memory="1Gi")
-        world.land.deploy("small", 3, cpu="300m", memory="256Mi")
+        world.components.deploy("big", 3, cpu="1500m", memory="1Gi")
+        world.components.deploy("small", 3, cpu="300m", memory="256Mi")
         world.run(200)
         assert len(ours(world)) == 3
-        world.land.deploy("big", 0)
+        world.components.deploy("big", 0)
         world.run(400)
         assert (len(ours(world)), running(world, "small"), launched(world)) == (1, 3, 3)
         assert settled(world) == []
@@ -63,11 +63,11 @@ def test_a_node_stays_until_its_replacement_is_there_and_when_that_never_comes()
     with cluster(registrationTimeoutSeconds=120) as world:
         oversized(world)
         [old] = ours(world)
-        world.land.joining = lambda _: Joining(boot_seconds=None)
+        world.components.joining = lambda _: Joining(boot_seconds=None)
         for _ in watched(world, 400):
             assert old.alive
             assert running(world, "web") == 1
-        world.land.joining = lambda _: Joining()
+        world.components.joining = lambda _: Joining()
         world.run(HOUR)
         assert [i.kind for i in ours(world)] == ["t3.medium"]
         assert settled(world) == []
@@ -91,7 +91,7 @@ def test_a_type_without_capacity_is_not_asked_for_again_and_again() -> None:
 def test_types_of_about_equal_price_do_not_take_turns() -> None:
     with cluster() as world:
         consolidates(world)
-        world.land.deploy("web", 2, cpu="1500m")
+        world.components.deploy("web", 2, cpu="1500m")
         world.run(200)
         before, prices = launched(world), world.market.offers.on_demand
         medium, large = InstanceTypeName("t3.medium"), InstanceTypeName("t3.large")
@@ -105,7 +105,7 @@ def test_types_of_about_equal_price_do_not_take_turns() -> None:
 def test_a_descheduler_that_evicts_a_pod_every_few_minutes_buys_no_nodes() -> None:
     with cluster() as world:
         consolidates(world)
-        world.land.deploy("web", 6, cpu="500m", memory="512Mi")
+        world.components.deploy("web", 6, cpu="500m", memory="512Mi")
         world.run(300)
         before = launched(world)
         for _ in range(20):
@@ -123,7 +123,9 @@ def test_preferences_that_the_scheduler_weighs_otherwise_lead_to_rest() -> None:
     preferred = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "podAffinityTerm": term}]}
     with cluster() as world:
         consolidates(world)
-        world.land.deploy("web", 3, cpu="300m", memory="256Mi", extra={"affinity": {"podAntiAffinity": preferred}})
+        world.components.deploy(
+            "web", 3, cpu="300m", memory="256Mi", extra={"affinity": {"podAntiAffinity": preferred}}
+        )
         world.run(2 * HOUR)
         assert running(world) == 3
         assert launched(world) <= 4
@@ -134,7 +136,7 @@ def test_preferences_that_the_scheduler_weighs_otherwise_lead_to_rest() -> None:
 def test_when_all_nodes_have_drifted_they_are_replaced_within_the_budget(allowed: str) -> None:
     with cluster() as world:
         consolidates(world, budgets=[{"nodes": allowed}])
-        world.land.deploy("web", 4, cpu="1500m")
+        world.components.deploy("web", 4, cpu="1500m")
         world.run(200)
         before = {i.id for i in ours(world)}
         pool = world.cluster.get("/apis/karpenter.sh/v1/nodepools/worker-scalable")
@@ -155,7 +157,7 @@ def test_an_old_node_is_replaced_first_and_waits_for_a_budget_until_its_deadline
     with cluster() as world:
         consolidates(world)
         world.template(expireAfter="1h", terminationGracePeriod="10m")
-        world.land.deploy("web", 1)
+        world.components.deploy("web", 1)
         budget(world, "web", minAvailable=1)
         world.run(200)
         [old] = ours(world)

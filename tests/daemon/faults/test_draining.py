@@ -7,10 +7,10 @@ import pytest
 
 from agent.model import names
 from tests.daemon.faults.playing import BOTH, HOUR, Wire, cluster, launched, nodes, ours, running, settled, terminated
-from tests.virtual.kubernetes import ATTACHMENTS, CLAIMS, GONE, NODES, PODS, Json
-from tests.virtual.line import Call, Mishap
+from tests.virtual.models.api_server import ATTACHMENTS, CLAIMS, GONE, NODES, PODS, Json
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import World
 from tests.virtual.scenarios import budget, crashed
-from tests.virtual.world import World
 
 
 def delete_claims(world: World) -> None:
@@ -20,7 +20,7 @@ def delete_claims(world: World) -> None:
 
 def test_two_nodes_that_drain_behind_one_budget_both_come_to_an_end() -> None:
     with cluster() as world:
-        world.land.deploy("web", 2, cpu="1500m")
+        world.components.deploy("web", 2, cpu="1500m")
         budget(world, "web", 1)
         world.run(200)
         assert len(ours(world)) == 2
@@ -39,13 +39,13 @@ def test_a_pod_that_comes_as_its_node_is_found_empty_is_not_lost(pinned: bool) -
     for wait in (1.0, 3.0):
         with cluster() as world:
             world.template(terminationGracePeriod="10m")
-            world.land.deploy("first", 1)
+            world.components.deploy("first", 1)
             world.run(200)
             world.cluster.put(f"/{NODES}/{world.foreign[1]}", {"spec": {"unschedulable": True}})
             world.weather.lag["pods"] = 6.0
-            world.land.deploy("first", 0)
+            world.components.deploy("first", 0)
             world.run(wait)
-            world.land.deploy("second", 1, annotations=annotations)
+            world.components.deploy("second", 1, annotations=annotations)
             world.run(30)
             world.weather.lag.clear()
             world.run(300)
@@ -59,10 +59,10 @@ def test_terminations_that_ec2_throttles_are_repeated_until_they_are_done() -> N
 
     wire = Wire()
     with cluster(wire) as world:
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(200)
         wire.fault = refused
-        world.land.deploy("scan", 0)
+        world.components.deploy("scan", 0)
         world.run(600)
         assert len(ours(world)) == 2
         assert len(world.claims()) == 2, "what is not ended is still counted"
@@ -76,11 +76,11 @@ def test_terminations_that_ec2_throttles_are_repeated_until_they_are_done() -> N
 def test_an_instance_with_termination_protection_is_reported_and_asked_for_seldom() -> None:
     wire = Wire()
     with cluster(wire) as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(200)
         [machine] = ours(world)
         machine.protected = True
-        world.land.deploy("scan", 0)
+        world.components.deploy("scan", 0)
         world.run(HOUR)
         assert machine.alive
         assert len(world.claims()) == 1
@@ -94,7 +94,7 @@ def test_an_instance_with_termination_protection_is_reported_and_asked_for_seldo
 
 def test_a_node_that_somebody_elses_finalizer_keeps_holds_up_no_other() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(200)
         kept = nodes(world)[0]["metadata"]["name"]
         path = f"/{NODES}/{kept}"
@@ -102,7 +102,7 @@ def test_a_node_that_somebody_elses_finalizer_keeps_holds_up_no_other() -> None:
         assert held is not None
         finalizers = [*held["metadata"].get("finalizers", []), "example.com/keep"]
         world.cluster.change(path, {"metadata": {"finalizers": finalizers}})
-        world.land.deploy("scan", 0)
+        world.components.deploy("scan", 0)
         world.run(1200)
         assert ours(world) == [], "no instance is paid for while somebody thinks about its Node"
         left = [n["metadata"]["name"] for n in nodes(world)]
@@ -118,11 +118,11 @@ def test_while_evictions_and_changes_of_nodes_fail_instances_are_still_launched(
 
     wire = Wire()
     with cluster(wire) as world:
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(200)
         wire.fault = refused
         delete_claims(world)
-        world.land.deploy("webhook", 1, cpu="1500m")
+        world.components.deploy("webhook", 1, cpu="1500m")
         world.run(300)
         assert launched(world) >= 3
         wire.fault = lambda _: None
@@ -133,12 +133,12 @@ def test_while_evictions_and_changes_of_nodes_fail_instances_are_still_launched(
 
 def test_a_node_that_somebody_cordoned_stays_so_and_gets_nothing() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 1, cpu="300m")
+        world.components.deploy("scan", 1, cpu="300m")
         world.run(200)
         [first] = nodes(world)
         path = f"/{NODES}/{first['metadata']['name']}"
         world.cluster.change(path, {"spec": {"unschedulable": True}})
-        world.land.deploy("more", 1, cpu="300m")
+        world.components.deploy("more", 1, cpu="300m")
         world.run(300)
         assert running(world) == 2
         assert launched(world) == 2
@@ -150,11 +150,11 @@ def test_a_node_that_somebody_cordoned_stays_so_and_gets_nothing() -> None:
 
 def test_a_pod_that_will_not_end_holds_its_node_for_a_minute_beyond_its_grace() -> None:
     with cluster(idle_seconds=60) as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(200)
         [pod] = world.cluster.items(PODS)
-        world.land.stuck.add(f"default/{pod['metadata']['name']}")
-        world.land.deploy("scan", 0)
+        world.components.stuck.add(f"default/{pod['metadata']['name']}")
+        world.components.deploy("scan", 0)
         world.run(5)
         delete_claims(world)
         world.run(300)
@@ -184,7 +184,7 @@ def test_a_crashed_instance_gives_its_pods_and_volumes_free_and_its_node_stays_u
 def test_a_drain_that_a_budget_holds_is_over_before_a_spot_instance_is_taken() -> None:
     with cluster(idle_seconds=60, interruptionQueue="notices") as world:
         world.template(requirements=BOTH)
-        world.land.deploy("web", 1, grace_seconds=600)
+        world.components.deploy("web", 1, grace_seconds=600)
         budget(world, "web", 0)
         world.run(200)
         [machine], [pod] = ours(world), world.cluster.items(PODS)
@@ -201,7 +201,7 @@ def test_a_drain_that_a_budget_holds_is_over_before_a_spot_instance_is_taken() -
 def test_notices_for_all_nodes_at_once_each_twice_taint_them_within_seconds_and_replace_each_once() -> None:
     with cluster(interruptionQueue="notices", launchesPerMinute=30) as world:
         world.template(requirements=BOTH)
-        world.land.deploy("web", 9, cpu="1500m")
+        world.components.deploy("web", 9, cpu="1500m")
         world.run(300)
         before = ours(world)
         for machine in before:

@@ -9,9 +9,9 @@ from agent.model import names
 from agent.report.summary import summary
 from tests.daemon.faults.failing_launches_helpers import add_lighter_pool
 from tests.daemon.faults.playing import BOTH, Wire, cluster, launched, ours, running
-from tests.virtual.cloud import REGION, ZONES, Json, Refusal
-from tests.virtual.line import Call, Mishap
-from tests.virtual.world import CLASS, POOL
+from tests.virtual.models.cloud import REGION, ZONES, Json, Refusal
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import CLASS, POOL
 
 CODES = ["InternalError", "UnauthorizedOperation", "InvalidParameterValue", "NeverSeenBefore", "Subnet.NotFound"]
 
@@ -37,7 +37,7 @@ def test_on_demand_is_bought_when_spot_keeps_failing(code: str, seconds: int, wh
             world.cloud.refuses = lambda body: code if is_spot(body) else ""
         else:
             world.cloud.capacity["*", "*", "spot"] = code
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(seconds)
         assert [(i.kind, i.capacity_type) for i in ours(world)] == [("t3.medium", "on-demand")]
         world.run(120)
@@ -52,7 +52,7 @@ def test_one_offering_that_fails_every_request_naming_it_does_not_hold_up_the_ot
 ) -> None:
     with cluster(idle_seconds=10.0) as world:
         world.cloud.refuses = lambda body: code if culprit in offerings(body) else ""
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(120)
         assert [i.kind for i in ours(world)] == ["t3.medium"]
 
@@ -62,7 +62,7 @@ def test_a_failure_of_a_few_seconds_does_not_send_a_pool_to_on_demand(code: str)
     with cluster(idle_seconds=10.0) as world:
         world.template(requirements=BOTH)
         world.cloud.refuses = lambda body: code if is_spot(body) else ""
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(7)
         world.cloud.refuses = lambda _: ""
         world.run(20)
@@ -73,7 +73,7 @@ def test_what_is_refused_to_one_pool_is_bought_by_the_next() -> None:
     with cluster(idle_seconds=10.0) as world:
         add_lighter_pool(world)
         world.cloud.refuses = lambda body: "UnauthorizedOperation" if is_of(body, POOL) else ""
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(45)
         assert [(i.kind, i.tags[names.TAG_POOL]) for i in ours(world)] == [("t3.medium", "spare")]
 
@@ -89,7 +89,7 @@ def test_a_pool_whose_launch_template_is_refused_gives_way_to_the_next() -> None
             return create(name, data, tags)
 
         world.cloud.create_template = only_spare
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(180)
         assert [i.tags[names.TAG_POOL] for i in ours(world)] == ["spare"]
 
@@ -104,7 +104,7 @@ def test_an_instance_that_ec2_launched_behind_its_errors_is_not_left_over() -> N
         world.template(requirements=BOTH)
         world.cloud.hidden_seconds = 40.0
         world.cloud.refuses = launches_anyway
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(300)
         assert [i.capacity_type for i in ours(world)] == ["on-demand"]
         assert running(world) == 1
@@ -116,7 +116,7 @@ def test_a_lasting_denial_is_told_in_ec2s_words_and_asked_seldom_and_ends_with_i
 
     wire = Wire(fault=denied)
     with cluster(wire, idle_seconds=10.0) as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(30)
         snapshot, plan = world.processes[-1].journal.last()
         [refusal] = plan.refusals

@@ -10,16 +10,16 @@ import pytest
 
 from agent.model import names
 from tests.daemon.faults.playing import HOUR, cluster, launched, nodes, ours, running, settled
-from tests.virtual.kubernetes import CSRS, NODES, POOLS, SECRETS
-from tests.virtual.land import Joining
-from tests.virtual.world import POOL
+from tests.virtual.models.api_server import CSRS, NODES, POOLS, SECRETS
+from tests.virtual.models.components import Joining
+from tests.virtual.models.world import POOL
 
 
 def test_machines_that_boot_for_longer_than_a_token_lives_join_with_its_successor() -> None:
     token = {"ttlSeconds": 1800, "rotateSeconds": 900, "overlapSeconds": 600}
     with cluster(registrationTimeoutSeconds=7200, token=token) as world:
-        world.land.joining = lambda _: Joining(boot_seconds=3000.0)
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.joining = lambda _: Joining(boot_seconds=3000.0)
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(HOUR + 60)
         assert running(world) == 2
         assert launched(world) == 2
@@ -28,7 +28,7 @@ def test_machines_that_boot_for_longer_than_a_token_lives_join_with_its_successo
 
 def test_a_token_that_somebody_deletes_is_replaced_before_the_next_machine_needs_it() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(30)
         for key in list(world.cluster.objects[SECRETS]):
             world.cluster.remove(f"/api/v1/namespaces/kube-system/secrets/{key.partition('/')[2]}")
@@ -42,7 +42,7 @@ def test_a_parameter_store_that_answers_with_the_version_before_lets_machines_jo
     with cluster() as world:
         world.run(1.2 * HOUR)
         world.cloud.old_parameters = True
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(200)
         assert running(world) == 2
         world.cloud.old_parameters = False
@@ -57,7 +57,7 @@ def test_a_clock_that_steps_by_ten_minutes_makes_no_token_that_does_not_work(min
         world.processes[-1].clock_offset = step
         world.record.skew = max(step, timedelta(0))
         world.expect_token_after(60.0)
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(300)
         assert launched(world) == 2
         world.run(HOUR)
@@ -71,12 +71,12 @@ def test_a_clock_that_steps_by_ten_minutes_makes_no_token_that_does_not_work(min
 def test_another_endpoint_or_authority_is_in_the_user_data_of_the_next_machine(field: str) -> None:
     value: Any = "10.9.9.9:6443" if field == "endpoint" else ("sha256:" + "b" * 64,)
     with cluster(idle_seconds=60) as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(200)
         [first] = ours(world)
         world.processes[-1].classes.facts = msgspec.structs.replace(world.facts, **{field: value})
         world.run(130)
-        world.land.deploy("more", 1, cpu="1500m")
+        world.components.deploy("more", 1, cpu="1500m")
         world.run(200)
         [second] = [i for i in ours(world) if i.id != first.id]
         assert second.user_data != first.user_data
@@ -86,15 +86,15 @@ def test_another_endpoint_or_authority_is_in_the_user_data_of_the_next_machine(f
 
 def test_machines_that_never_join_cost_at_most_what_it_takes_to_notice() -> None:
     with cluster(registrationTimeoutSeconds=300) as world:
-        world.land.joining = lambda _: Joining(boot_seconds=None)
-        world.land.deploy("scan", 4, cpu="1500m")
+        world.components.joining = lambda _: Joining(boot_seconds=None)
+        world.components.deploy("scan", 4, cpu="1500m")
         world.run(6 * HOUR)
         pool = world.cluster.get(f"/{POOLS}/{POOL}")
         assert pool is not None
         assert names.PROTECTED in pool["metadata"]["annotations"]
         # Ten failures, those under way with them, and one trial at a time, at last each hour.
         assert launched(world) <= 10 + 4 + 8
-        world.land.joining = lambda _: Joining()
+        world.components.joining = lambda _: Joining()
         world.run(2 * HOUR)
         assert running(world) == 4
         assert settled(world) == []
@@ -109,8 +109,8 @@ def test_a_machine_that_joins_just_as_it_is_given_up_leaves_nothing_behind(late:
             found.append(0.0)
             return Joining(boot_seconds=57.0 + late) if len(found) == 1 else Joining()
 
-        world.land.joining = how
-        world.land.deploy("scan", 1)
+        world.components.joining = how
+        world.components.deploy("scan", 1)
         world.run(600)
         assert running(world) == 1
         assert len(ours(world)) == 1
@@ -120,8 +120,8 @@ def test_a_machine_that_joins_just_as_it_is_given_up_leaves_nothing_behind(late:
 
 def test_a_node_that_does_not_say_which_instance_it_is_is_found_by_its_name() -> None:
     with cluster() as world:
-        world.land.joining = lambda _: Joining(provider_id="")
-        world.land.deploy("scan", 1)
+        world.components.joining = lambda _: Joining(provider_id="")
+        world.components.deploy("scan", 1)
         world.run(1200)
         assert len(ours(world)) <= 1
         assert launched(world) <= 2
@@ -141,7 +141,7 @@ def test_a_pile_of_requests_that_are_not_ours_holds_up_no_machine_of_ours() -> N
                 "groups": ["system:nodes"],
             }
             world.cluster.put(f"/{CSRS}/serving-{number}", {"metadata": {"name": f"serving-{number}"}, "spec": spec})
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(120)
         assert running(world) == 1
         decided = [c for c in world.cluster.items(CSRS) if c.get("status", {}).get("conditions")]
@@ -156,7 +156,7 @@ def test_a_machine_with_a_stolen_token_gets_no_certificate() -> None:
         token = world.cluster.user(published)
         assert token is not None
         signed: list[bool] = []
-        world.land.request_certificate(stranger.id, token, lambda: signed.append(True))
+        world.components.request_certificate(stranger.id, token, lambda: signed.append(True))
         world.run(300)
         assert signed == []
         request = world.cluster.items(CSRS)[0]
@@ -166,7 +166,7 @@ def test_a_machine_with_a_stolen_token_gets_no_certificate() -> None:
 
 def test_a_node_that_is_deleted_by_hand_takes_its_instance_along_though_its_kubelet_lives() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(200)
         [first] = ours(world)
         world.cluster.answer("DELETE", f"/{NODES}/{first.id}", msgspec.json.encode({}))

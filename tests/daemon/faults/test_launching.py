@@ -6,10 +6,10 @@ from agent.core.decide import decide
 from agent.model import names
 from benchmarks import mixes
 from tests.daemon.faults.playing import BOTH, HOUR, Wire, cluster, launched, ours, running, settled, terminated
-from tests.virtual.kubernetes import POOLS
-from tests.virtual.land import Joining
-from tests.virtual.line import Call, Mishap
-from tests.virtual.world import POOL
+from tests.virtual.models.api_server import POOLS
+from tests.virtual.models.components import Joining
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import POOL
 
 NEEDS_XLARGE = {"cpu": "3"}
 ROOMY = {"cpu": 200, "memory": "800Gi"}
@@ -19,7 +19,7 @@ def test_of_five_launches_the_three_that_ec2_has_are_kept_and_the_rest_planned_a
     with cluster() as world:
         world.pool(limits=ROOMY)
         world.cloud.capacity["t3.xlarge", "*", "*"] = 3
-        world.land.deploy("scan", 5, **NEEDS_XLARGE)
+        world.components.deploy("scan", 5, **NEEDS_XLARGE)
         world.run(HOUR)
         assert running(world) == 3
         del world.cloud.capacity["t3.xlarge", "*", "*"]
@@ -33,9 +33,9 @@ def test_a_shape_without_capacity_for_six_hours_holds_up_no_other_and_is_asked_f
     wire = Wire()
     with cluster(wire) as world:
         world.cloud.capacity["t3.xlarge", "*", "*"] = 0
-        world.land.deploy("large", 1, **NEEDS_XLARGE)
+        world.components.deploy("large", 1, **NEEDS_XLARGE)
         world.run(HOUR)
-        world.land.deploy("small", 1)
+        world.components.deploy("small", 1)
         world.run(120)
         assert running(world, "small") == 1
         world.run(5 * HOUR)
@@ -50,7 +50,7 @@ def test_a_shape_without_capacity_for_six_hours_holds_up_no_other_and_is_asked_f
 
 def test_capacity_that_comes_and_goes_each_minute_buys_nothing_twice() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 4, cpu="1500m")
+        world.components.deploy("scan", 4, cpu="1500m")
         for minute in range(30):
             world.cloud.capacity["t3.medium", "*", "*"] = minute % 2
             world.cloud.capacity["t3.large", "*", "*"] = (minute + 1) % 2
@@ -65,7 +65,7 @@ def test_an_account_without_spot_quota_buys_on_demand_where_the_pool_allows_it()
     with cluster() as world:
         world.template(requirements=BOTH)
         world.cloud.capacity["*", "*", "spot"] = "MaxSpotInstanceCountExceeded"
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(300)
         assert [i.capacity_type for i in ours(world)] == ["on-demand"] * len(ours(world)) != []
         assert running(world) == 2
@@ -75,7 +75,7 @@ def test_an_account_without_spot_quota_buys_on_demand_where_the_pool_allows_it()
 def test_a_full_subnet_sends_the_launch_to_the_other() -> None:
     with cluster() as world:
         world.cloud.capacity["*", "ap-northeast-2a", "*"] = "InsufficientFreeAddressesInSubnet"
-        world.land.deploy("scan", 2, cpu="1500m")
+        world.components.deploy("scan", 2, cpu="1500m")
         world.run(300)
         assert {i.zone for i in ours(world)} == {"ap-northeast-2c"}
         assert settled(world) == []
@@ -90,7 +90,7 @@ def test_a_storm_of_throttled_calls_loses_no_launch() -> None:
     with cluster(wire, launchesPerMinute=100, maxNodes=100) as world:
         world.pool(limits=ROOMY)
         wire.fault = throttled
-        world.land.deploy("scan", 15, **NEEDS_XLARGE)
+        world.components.deploy("scan", 15, **NEEDS_XLARGE)
         world.run(HOUR)
         assert running(world) == 15
         assert launched(world) == 15
@@ -101,7 +101,7 @@ def test_a_storm_of_throttled_calls_loses_no_launch() -> None:
 def test_instances_that_end_while_they_are_pending_put_the_pool_into_protected_mode() -> None:
     with cluster() as world:
         world.cloud.stillborn = lambda _: "Client.InternalError"
-        world.land.deploy("scan", 3, cpu="1500m")
+        world.components.deploy("scan", 3, cpu="1500m")
         world.run(6 * HOUR)
         pool = world.cluster.get(f"/{POOLS}/{POOL}")
         assert pool is not None
@@ -117,7 +117,7 @@ def test_instances_that_end_while_they_are_pending_put_the_pool_into_protected_m
 def test_an_instance_that_ec2_does_not_show_for_half_a_minute_is_not_bought_again() -> None:
     with cluster() as world:
         world.cloud.hidden_seconds = 30.0
-        world.land.deploy("scan", 3, cpu="1500m")
+        world.components.deploy("scan", 3, cpu="1500m")
         world.run(300)
         assert running(world) == 3
         assert launched(world) == 3
@@ -127,9 +127,9 @@ def test_an_instance_that_ec2_does_not_show_for_half_a_minute_is_not_bought_agai
 def test_states_that_ec2_tells_late_are_come_to_terms_with() -> None:
     with cluster() as world:
         world.cloud.lag_seconds = 45.0
-        world.land.deploy("scan", 3, cpu="1500m")
+        world.components.deploy("scan", 3, cpu="1500m")
         world.run(300)
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.run(300)
         assert len(ours(world)) == 1
         assert settled(world) == []
@@ -137,7 +137,7 @@ def test_states_that_ec2_tells_late_are_come_to_terms_with() -> None:
 
 def test_half_a_fleet_that_is_missing_from_a_list_is_neither_replaced_nor_terminated() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 4, cpu="1500m")
+        world.components.deploy("scan", 4, cpu="1500m")
         world.run(200)
         before = sorted(i.id for i in ours(world))
         half = set(before[: len(before) // 2])
@@ -152,8 +152,8 @@ def test_half_a_fleet_that_is_missing_from_a_list_is_neither_replaced_nor_termin
 
 def test_a_node_smaller_than_its_type_promises_is_learnt_from_and_not_bought_again_and_again() -> None:
     with cluster() as world:
-        world.land.joining = lambda _: Joining(memory_share=0.85)
-        world.land.deploy("scan", 1, cpu="500m", memory="3200Mi")
+        world.components.joining = lambda _: Joining(memory_share=0.85)
+        world.components.deploy("scan", 1, cpu="500m", memory="3200Mi")
         world.run(HOUR)
         assert running(world) == 1, "a larger type holds it"
         assert launched(world) <= 3
@@ -167,8 +167,8 @@ def test_a_taint_that_appears_on_every_new_node_buys_few_nodes_and_no_crowd() ->
     extra = ({"key": "network.example.com/broken", "effect": "NoSchedule"},)
     with cluster() as world:
         world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "10m"})
-        world.land.joining = lambda _: Joining(startup_taints=extra)
-        world.land.deploy("scan", 1)
+        world.components.joining = lambda _: Joining(startup_taints=extra)
+        world.components.deploy("scan", 1)
         world.run(300)
         assert launched(world) == 2
         world.run(HOUR)
@@ -179,13 +179,13 @@ def test_a_taint_that_appears_on_every_new_node_buys_few_nodes_and_no_crowd() ->
 
 def test_pods_that_the_scheduler_puts_elsewhere_leave_a_node_that_is_given_back() -> None:
     with cluster() as world:
-        world.land.deploy("scan", 1)
+        world.components.deploy("scan", 1)
         world.until(lambda: launched(world) == 1)
         # Before the node comes, a place is free on another: the scheduler takes what it sees.
         base = world.cluster.get(f"/api/v1/nodes/{world.foreign[1]}")
         assert base is not None
         world.cluster.change(f"/api/v1/nodes/{world.foreign[1]}", {"spec": {"taints": []}})
-        world.land.soon()
+        world.components.soon()
         world.run(600)
         assert running(world) == 1
         assert launched(world) == 1
@@ -196,9 +196,9 @@ def test_pods_that_the_scheduler_puts_elsewhere_leave_a_node_that_is_given_back(
 def test_pods_that_nothing_serves_delay_nobody() -> None:
     with cluster() as world:
         world.pool(limits=ROOMY)
-        world.land.deploy("impossible", 50, cpu="64")
+        world.components.deploy("impossible", 50, cpu="64")
         world.run(30)
-        world.land.deploy("scan", 20, cpu="900m")
+        world.components.deploy("scan", 20, cpu="900m")
         world.run(240)
         assert running(world, "scan") == 20
         assert running(world, "impossible") == 0

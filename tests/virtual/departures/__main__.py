@@ -8,7 +8,7 @@ import traceback
 from tests.virtual.departures.cases import VALUES, Case, covering, each_alone
 from tests.virtual.departures.playing import Played, play
 from tests.virtual.known_misses import KNOWN_CASES, Results
-from tests.virtual.pinned import pinned_pool
+from tests.virtual.process_pool import pinned_pool
 
 
 def _play(case: Case) -> Played:

@@ -6,10 +6,10 @@ import math
 from typing import TYPE_CHECKING
 
 from agent.model import names
-from tests.virtual.histories.controllers import has_taint, label
-from tests.virtual.kubernetes import NODES
-from tests.virtual.land import is_ready
-from tests.virtual.target_groups import INITIAL_SECONDS
+from tests.virtual.models.api_server import NODES
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.controllers import has_taint, label
+from tests.virtual.models.target_groups import INITIAL_SECONDS
 
 if TYPE_CHECKING:
     from tests.virtual.departures.stage import Stage

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator
 
 from agent.model import names
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
 from tests.virtual.claims import reason_of
 from tests.virtual.departures.balancers import CHECK_SECONDS
 from tests.virtual.departures.cases import KEPT, TIED
@@ -18,11 +18,11 @@ from tests.virtual.departures.pods import APP, OPERATOR, SLOW_STOP, START, WORK
 from tests.virtual.departures.reasons import REASONS
 from tests.virtual.departures.seen import Harm, Outage, Seen
 from tests.virtual.departures.stage import Stage
-from tests.virtual.histories.controllers import annotation, is_deleted, label, name_of
 from tests.virtual.histories.steps import MINUTE
-from tests.virtual.kubernetes import NODES, PODS, Json
-from tests.virtual.target_groups import DRAINING_SECONDS, INITIAL_SECONDS
-from tests.virtual.workloads import TOLERATED
+from tests.virtual.models.api_server import NODES, PODS, Json
+from tests.virtual.models.controllers import annotation, is_deleted, label, name_of
+from tests.virtual.models.target_groups import DRAINING_SECONDS, INITIAL_SECONDS
+from tests.virtual.models.workloads import TOLERATED
 
 SLACK = 30.0
 """For the cycles, calls and restarts around one step."""

@@ -11,19 +11,19 @@ from agent.model import names
 from agent.report.fleet import Fleet, needs_attention
 from agent.report.webhook import Webhook
 from tests.chat import Chat
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
 from tests.virtual.departures.cases import Case
 from tests.virtual.departures.judge import Judge, Limits
 from tests.virtual.departures.pods import APP, SLOW_STOP
 from tests.virtual.departures.seen import Harm, Seen
 from tests.virtual.departures.stage import Stage, settings_of
-from tests.virtual.histories.controllers import annotation, is_deleted, label
 from tests.virtual.histories.steps import HOUR, MINUTE
-from tests.virtual.kubernetes import GONE, NODES, PODS, Json
-from tests.virtual.land import is_ready
-from tests.virtual.process import Process
-from tests.virtual.target_groups import ARN
-from tests.virtual.world import World
+from tests.virtual.models.api_server import GONE, NODES, PODS, Json
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.controllers import annotation, is_deleted, label
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.target_groups import ARN
+from tests.virtual.models.world import World
 
 TICK = 5.0
 """How often the load balancer's health is looked at. Changes of pods and nodes are seen at once."""
@@ -200,7 +200,7 @@ class Player:
         """Note the pods that nobody has asked to shut down, although EC2 gave notice. A pinned one would come back."""
         stage = self.stage
         self._measure()
-        if node in stage.terminations and node not in stage.run.land.silent and stage.case.pods != "pinned":
+        if node in stage.terminations and node not in stage.run.components.silent and stage.case.pods != "pinned":
             for pod in stage.pods.on(node):
                 if not is_deleted(pod):
                     self.seen.killed.append(Harm(stage.now, node, f"{label(pod, 'app')} ends with its machine"))
@@ -219,7 +219,7 @@ class Player:
         world.idle_seconds = BUSY_SECONDS if is_busy else IDLE_SECONDS
         self._note_waits()
         process = world.processes[-1]
-        if not process.line.alive or not process.leadership.leading() or (status := process.status()) is None:
+        if not process.network.alive or not process.leadership.leading() or (status := process.status()) is None:
             return
         for node in stage.nodes:
             has_to_stay = stage.why(node) == "empty" and stage.pods.on(node)

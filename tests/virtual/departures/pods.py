@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 from agent.model import names
 from tests.virtual.departures.cases import DEPLOYMENTS, STATEFUL_SETS, TIED
-from tests.virtual.histories.controllers import IN_DEFAULT, VOLUMES, annotation, is_deleted, label, name_of
 from tests.virtual.histories.pods import CRITICAL, IN_BUDGETS, SERVICES, WORKER, app, deploy, guard, stateful
-from tests.virtual.histories.postgres import Postgres
 from tests.virtual.histories.steps import MINUTE
-from tests.virtual.kubernetes import NODES, PDBS, PODS, Json, path_of
-from tests.virtual.land import amounts, is_ready
-from tests.virtual.websites import Website
-from tests.virtual.workloads import NEVER_STARTS, NODE_POD, START_SECONDS, STOP_SECONDS, TOLERATED, Deployment
+from tests.virtual.models.api_server import NODES, PDBS, PODS, Json, path_of
+from tests.virtual.models.components import amounts, is_ready
+from tests.virtual.models.controllers import IN_DEFAULT, VOLUMES, annotation, is_deleted, label, name_of
+from tests.virtual.models.postgres import Postgres
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import NEVER_STARTS, NODE_POD, START_SECONDS, STOP_SECONDS, TOLERATED, Deployment
 
 if TYPE_CHECKING:
     from tests.virtual.departures.stage import Stage
@@ -96,7 +96,7 @@ class Pods:
         """Put on the second node what keeps it. The pod with a closed budget leaves no room beside it."""
         if second == "second-is-kept":
             size = amounts(self._cluster.objects[NODES][node]["status"]["allocatable"])
-            self._run.land.deploy(KEEPER, 1, cpu=f"{size.cpu_milli - 50}m", memory="128Mi", selector=WORKER)
+            self._run.components.deploy(KEEPER, 1, cpu=f"{size.cpu_milli - 50}m", memory="128Mi", selector=WORKER)
             guard(self._run, KEEPER, {"app": KEEPER}, {"minAvailable": 1})
         elif second in {"second-has-data", "second-is-dead"}:
             stateful(self._run, KEEPER, 1, "local-path")
@@ -123,7 +123,7 @@ class Pods:
     def _start_pinned(self, collection: str, kind: str, pod: Json) -> None:
         node = self._stage.nodes[0]
         if (collection, kind) == (PODS, "ADDED") and label(pod, "app") == APP and self._stage.is_up(node):
-            self._stage.world.fibers.after(0, lambda: self._run.land._bind(pod, node))
+            self._stage.world.fibers.after(0, lambda: self._run.components._bind(pod, node))
 
     def _create_node_pod(self, node: str, *, opens: bool) -> None:
         """Run Longhorn's instance manager. Its budget goes after a cordon, unless the node has a volume's last copy."""
@@ -139,18 +139,18 @@ class Pods:
                     "instance-manager", cpu="0", memory="0", owner="InstanceManager", labels={NODE_POD: node}
                 ).pod()
                 pod["spec"]["restartPolicy"] = "Never"
-                self._run.land._bind(self._cluster.put(path, pod), node)
+                self._run.components._bind(self._cluster.put(path, pod), node)
 
         path = f"{IN_DEFAULT}/pods/instance-manager-{node}"
         guard(self._run, node, {NODE_POD: node}, {"minAvailable": 1})
-        self._run.land.controllers.append(operate)
+        self._run.components.controllers.append(operate)
 
     def _create_database(self) -> None:
         """Run a primary, and a standby on a fixed node. A cordon causes a switchover, and a loss a slower failover."""
 
         def add_standby() -> None:
             standby = Deployment(APP, cpu="150m", memory="128Mi", owner="Cluster").pod()
-            self._run.land._bind(self._cluster.put(f"{IN_DEFAULT}/pods/{STANDBY}", standby), self._stage.base)
+            self._run.components._bind(self._cluster.put(f"{IN_DEFAULT}/pods/{STANDBY}", standby), self._stage.base)
             self._database.scale(2)
 
         self.replicas = 1
@@ -200,7 +200,7 @@ class Pods:
             if annotation(pod, NEVER_STARTS):
                 mended = self._cluster.change(path_of(PODS, pod), {"metadata": {"annotations": {NEVER_STARTS: None}}})
                 if "nodeName" in pod["spec"]:
-                    self._run.land._bind(mended, pod["spec"]["nodeName"])
+                    self._run.components._bind(mended, pod["spec"]["nodeName"])
         given_up = []
         if self._kind in TIED:
             self.scale_to_zero()

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from agent.model import names
 from tests.virtual.histories.faults import FAULTS, report, silence
 from tests.virtual.histories.steps import DAY, MINUTE
-from tests.virtual.kubernetes import CLAIMS, NODES, POOLS, path_of, stamp
-from tests.virtual.world import POOL
+from tests.virtual.models.api_server import CLAIMS, NODES, POOLS, path_of, stamp
+from tests.virtual.models.world import POOL
 
 if TYPE_CHECKING:
     from tests.virtual.departures.stage import Stage

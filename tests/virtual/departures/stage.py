@@ -7,22 +7,22 @@ import math
 from collections.abc import Callable
 
 from agent.model import names
-from tests.virtual.cloud import ZONES
 from tests.virtual.departures.balancers import Balancer
 from tests.virtual.departures.cases import KEPT, Case
 from tests.virtual.departures.pods import APP, KEEPER, NEIGHBOUR, VISITS_EVERY, Pods
 from tests.virtual.departures.reasons import REASONS
-from tests.virtual.histories.controllers import IN_DEFAULT, label, name_of
 from tests.virtual.histories.pods import SERVICES, WORKER
 from tests.virtual.histories.pools import require
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import MINUTE
-from tests.virtual.kubernetes import LEASES, NODES, PODS, POOLS, Json, path_of
-from tests.virtual.land import condition
-from tests.virtual.process import Process
-from tests.virtual.websites import name_target_group
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import POOL, World
+from tests.virtual.models.api_server import LEASES, NODES, PODS, POOLS, Json, path_of
+from tests.virtual.models.cloud import ZONES
+from tests.virtual.models.components import condition
+from tests.virtual.models.controllers import IN_DEFAULT, label, name_of
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.websites import name_target_group
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import POOL, World
 
 GRACE_PERIODS = {"grace-period": 30 * MINUTE, "short-grace-period": 5 * MINUTE}
 LEASE_SECONDS = 15
@@ -69,7 +69,7 @@ class Stage:
 
     def is_up(self, node: str) -> bool:
         instance = self.cloud.instances.get(node)
-        return instance is not None and instance.state == "running" and node not in self.run.land.silent
+        return instance is not None and instance.state == "running" and node not in self.run.components.silent
 
     # Before.
 
@@ -78,7 +78,7 @@ class Stage:
             process.spawn(process.poll_ec2, "polling")
             prepare(process)
 
-        self.run.land.suits = self._suits
+        self.run.components.suits = self._suits
         self._write_pools()
         self.world.supervise("one", started)
         self._get_nodes()
@@ -87,7 +87,7 @@ class Stage:
             spec = {"selector": {"app": "front"}} | SERVICES["NodePort"]
             self.cluster.put(f"{IN_DEFAULT}/services/front", {"metadata": {}, "spec": spec})
             front = self.cluster.put(f"{IN_DEFAULT}/pods/front", Deployment("front", cpu="100m", memory="64Mi").pod())
-            self.run.land._bind(front, self.base)
+            self.run.components._bind(front, self.base)
         self.world.run(30)
         if self.case.place == "room":
             self._add_room()
@@ -122,10 +122,10 @@ class Stage:
             self.nodes = [self._add_fixed_node("4") for _ in range(count)]
             self.world.run(90)
             return
-        land = self.run.land
-        land.deploy("ballast", 0 if self.case.is_static else count, cpu="3")
+        components = self.run.components
+        components.deploy("ballast", 0 if self.case.is_static else count, cpu="3")
         self.world.run(90)
-        del land.deployments["ballast"]
+        del components.deployments["ballast"]
         for pod in self.cluster.items(PODS):
             self.cluster.remove(path_of(PODS, pod))
         # The node that is kept is the older one, and so the first candidate.

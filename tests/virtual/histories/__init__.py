@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
+from tests.virtual.checks.invariants import Violation
 from tests.virtual.histories import add_ons, faults, memory, pods, pools
 from tests.virtual.histories.playing import Played, play
 from tests.virtual.histories.shrinking import as_test, shrink
 from tests.virtual.histories.steps import FEATURES, History, draw, step
-from tests.virtual.invariants import Violation
-from tests.virtual.process import Process
+from tests.virtual.models.daemon import Process
 
 __all__ = [
     "FEATURES",

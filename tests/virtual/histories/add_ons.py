@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.virtual.calico import Mesh
 from tests.virtual.histories import faults, pods  # noqa: F401 - they have features that those here need
 from tests.virtual.histories.steps import HOUR, feature
+from tests.virtual.models.calico import Mesh
 
 
 @feature(0.15, setup=True)

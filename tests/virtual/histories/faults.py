@@ -8,15 +8,15 @@ from datetime import timedelta
 
 from agent.model import names
 from tests.virtual.claims import accounts
-from tests.virtual.cloud import TYPES, ZONES
 from tests.virtual.histories import pools  # noqa: F401 - it has features that those here need
-from tests.virtual.histories.controllers import is_deleted, name_of
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import DAY, HOUR, feature
-from tests.virtual.kubernetes import CLAIMS, NODES, PODS, SECRETS, Json, Refused, path_of, stamp
-from tests.virtual.land import condition
-from tests.virtual.line import Call, Mishap
-from tests.virtual.workloads import tolerates
+from tests.virtual.models.api_server import CLAIMS, NODES, PODS, SECRETS, Json, Refused, path_of, stamp
+from tests.virtual.models.cloud import TYPES, ZONES
+from tests.virtual.models.components import condition
+from tests.virtual.models.controllers import is_deleted, name_of
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.workloads import tolerates
 
 NODE, BRIEF = (0, 1, 2), (120, 30, 400)
 FAULTS = {
@@ -34,8 +34,8 @@ def spoil_calls(run: Run, seconds: float, mishap: Callable[[Call], Mishap | None
 
 
 def spoil_joins(run: Run, seconds: float, boot_seconds: float | None, which: Callable = lambda _: True) -> None:
-    usual, ends = run.land.joining, [run.now + seconds]
-    run.land.joining = lambda i: replace(usual(i), boot_seconds=boot_seconds) if ends and which(i) else usual(i)
+    usual, ends = run.components.joining, [run.now + seconds]
+    run.components.joining = lambda i: replace(usual(i), boot_seconds=boot_seconds) if ends and which(i) else usual(i)
     run.later(seconds, ends.clear)
 
 
@@ -53,24 +53,24 @@ def silence(run: Run, node: str, seconds: float) -> None:
     def catch_up() -> None:
         for pod in list(run.controllers.pods_on(node)):
             if is_deleted(pod):
-                run.land._finish(pod)
+                run.components._finish(pod)
             elif pod["status"]["phase"] != "Running":
-                run.land._bind(pod, node)
+                run.components._bind(pod, node)
 
     def evict() -> None:
-        for pod in list(run.controllers.pods_on(node)) if node in run.land.silent else ():
+        for pod in list(run.controllers.pods_on(node)) if node in run.components.silent else ():
             if not tolerates(pod, UNREACHABLE) and not is_deleted(pod):
                 run.cluster.answer("DELETE", path_of(PODS, pod), b"{}")
 
     def recover() -> None:
-        run.land.silent.discard(node)
+        run.components.silent.discard(node)
         if node in run.cloud.instances and run.cloud.instances[node].state == "running":
-            run.land.make_ready(node)
+            run.components.make_ready(node)
             catch_up()
 
-    if node not in run.land.silent:
-        run.land.silent.add(node)
-        run.land.make_unready(node)
+    if node not in run.components.silent:
+        run.components.silent.add(node)
+        run.components.make_unready(node)
         report(run, node, "Ready", "Unknown", "NodeStatusUnknown")
         run.world.fibers.after(300, evict)
         run.later(seconds, recover)
@@ -268,7 +268,7 @@ def new_nodes_report_a_fault(run, fault, nodes, seconds):
 @feature(0.04, node=NODE, seconds=(HOUR, 300))
 def pods_do_not_end(run, node, seconds):
     def release() -> None:
-        run.land.stuck -= keys
+        run.components.stuck -= keys
         for pod in (run.cluster.objects[PODS].get(key) for key in sorted(keys)):
             if pod is not None and is_deleted(pod):
                 run.cluster.remove(path_of(PODS, pod))
@@ -276,7 +276,7 @@ def pods_do_not_end(run, node, seconds):
     if (instance := run.pick(node)) is None:
         return False
     keys = {f"default/{name_of(pod)}" for pod in run.controllers.pods_on(instance.id)}
-    run.land.stuck |= keys
+    run.components.stuck |= keys
     run.excuse(seconds)
     return run.later(seconds, release)
 
@@ -373,7 +373,7 @@ def quick_cycles(run):
 
 @feature(0.2)
 def daemon_is_killed(run):
-    if run.world.processes[-1].line.alive:
+    if run.world.processes[-1].network.alive:
         run.world.processes[-1].kill()
     run.excuse()
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tests.virtual.histories.controllers import annotation
 from tests.virtual.histories.pods import deploy
 from tests.virtual.histories.steps import DAY, HOUR, feature
-from tests.virtual.land import requests_of
+from tests.virtual.models.components import requests_of
+from tests.virtual.models.controllers import annotation
 
 USES, SUDDEN = "test/uses-mib", "test/grows-suddenly"
 """Annotations of a pod: the memory that it uses, and that the kernel kills before its kubelet looks."""
@@ -18,7 +18,7 @@ def used_mib(pod):
 @feature(0.15, setup=True, metrics_status=(200, 200, 404))
 def used_memory(run, metrics_status):
     """Let pods use half of what they request, unless they are hungry. 404: the cluster has no metrics-server."""
-    from tests.virtual.ordinary.kubelets import Kubelets  # noqa: PLC0415 - that module imports this package
+    from tests.virtual.models.kubelets import Kubelets  # noqa: PLC0415 - that module imports this package
 
     kubelets = Kubelets(run, used_mib, metrics_status=metrics_status)
     kubelets.is_sudden = lambda pod: annotation(pod, SUDDEN) == "True"

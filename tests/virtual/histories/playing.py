@@ -9,20 +9,20 @@ from typing import NamedTuple
 
 from agent.model import names
 from agent.report.fleet import needs_attention
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
+from tests.virtual.checks.invariants import Violation
 from tests.virtual.claims import reason_of
-from tests.virtual.histories.controllers import annotation, is_deleted, name_of
 from tests.virtual.histories.faults import adopt
 from tests.virtual.histories.pods import deploy, stateful
 from tests.virtual.histories.promises import PROMISES, Promise, Wrong
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import FEATURES, HOUR, MINUTE, History, settings_of
 from tests.virtual.histories.truth import Truth
-from tests.virtual.invariants import Violation
-from tests.virtual.kubernetes import CLAIMS, GONE, NODES, PDBS, PODS, POOLS, Json, path_of
-from tests.virtual.line import Call, Mishap
-from tests.virtual.process import Process
-from tests.virtual.world import Still, World
+from tests.virtual.models.api_server import CLAIMS, GONE, NODES, PDBS, PODS, POOLS, Json, path_of
+from tests.virtual.models.controllers import annotation, is_deleted, name_of
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.world import Still, World
 
 OF_DEPARTURES = {"FailedDraining", "MoveHalted", "NodeKept", "NodeRepairBlocked", "TargetGroupUnreadable"}
 """The codes of troubles that must be over once all has healed. A pool that can buy nothing stays as it is."""
@@ -153,7 +153,7 @@ class Player:
             self._world.fibers.after(2 * MINUTE, self._look)
 
     def _started(self, process: Process) -> None:
-        process.line.mishap = self._mishap
+        process.network.mishap = self._mishap
         process.spawn(process.poll_ec2, "polling")
         self._prepare(process)
 
@@ -173,13 +173,13 @@ class Player:
         self._world.record.listeners.clear()
         run.undo_all()
         run.work.cancel()
-        for workload in list(run.land.deployments.values()):
+        for workload in list(run.components.deployments.values()):
             if workload.owner == "ReplicaSet":
                 deploy(run, workload.name, 0)
         for workload, storage in list(run.controllers.stateful.values()):
             if workload.owner == "StatefulSet":
                 stateful(run, workload.name, 0, storage)
-        for controllers in (run.land.deployments, run.land.controllers, cluster.webhooks):
+        for controllers in (run.components.deployments, run.components.controllers, cluster.webhooks):
             controllers.clear()
         for kind in (PDBS, PODS):
             for one in cluster.items(kind):
@@ -190,7 +190,7 @@ class Player:
                 cluster.change(path_of(CLAIMS, claim), {"metadata": {"annotations": {names.SEEN_DATA: None}}})
         for node in cluster.items(NODES):
             if node["status"]["conditions"][1:] and run.cloud.instances[name_of(node)].state == "running":
-                run.land.make_ready(name_of(node))
+                run.components.make_ready(name_of(node))
         for pool in cluster.items(POOLS):
             spec = {"template": {"spec": {"expireAfter": "Never"}}, "disruption": {"budgets": [{"nodes": "100%"}]}}
             spec |= {"replicas": 1} if "replicas" in pool["spec"] else {}
@@ -202,7 +202,7 @@ class Player:
     def _deploy_last(self) -> None:
         """Show that pods are still served, if the pools and caps allow a node at all."""
         deploy(self.run, "last", 0)
-        if Truth(self.run).purchase_for(self.run.land.deployments["last"].pod()):
+        if Truth(self.run).purchase_for(self.run.components.deployments["last"].pod()):
             deploy(self.run, "last", 1)
 
     def _violations(self, *, closely: bool = True) -> list[Violation]:

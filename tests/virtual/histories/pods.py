@@ -7,7 +7,11 @@ from typing import Any
 
 from agent.model import names
 from tests.device_objects import request, resource, selectors, template
-from tests.virtual.histories.controllers import (
+from tests.virtual.histories.run import Run
+from tests.virtual.histories.steps import DAY, HOUR, feature
+from tests.virtual.models.api_server import GONE, NODES, OVERLAYS, PDBS, PODS, Json, path_of
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.controllers import (
     DRA,
     DRIVER,
     IN_DEFAULT,
@@ -17,14 +21,10 @@ from tests.virtual.histories.controllers import (
     label,
     name_of,
 )
-from tests.virtual.histories.postgres import OPENS, Postgres
-from tests.virtual.histories.run import Run
-from tests.virtual.histories.steps import DAY, HOUR, feature
-from tests.virtual.kubernetes import GONE, NODES, OVERLAYS, PDBS, PODS, Json, path_of
-from tests.virtual.land import is_ready
+from tests.virtual.models.postgres import OPENS, Postgres
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import NEVER_STARTS, NODE_POD, STOP_SECONDS, Deployment
 from tests.virtual.scenarios import budget
-from tests.virtual.websites import Website
-from tests.virtual.workloads import NEVER_STARTS, NODE_POD, STOP_SECONDS, Deployment
 
 WORKER = {"role": "worker"}
 EVERY_TAINT = {"tolerations": [{"operator": "Exists"}]}
@@ -47,15 +47,15 @@ def deploy(run: Run, name: str, replicas: int, **about: Any) -> None:
     """Create or scale a Deployment. Pods that it creates from now on are as ``about`` says."""
     if "owner" not in about:
         _put_controller(run, "replicasets", name, replicas)
-    run.land.deployments[name] = app(name, replicas, **about)
-    run.land.soon()
+    run.components.deployments[name] = app(name, replicas, **about)
+    run.components.soon()
 
 
 def stateful(run: Run, name: str, replicas: int, storage: str, **about: Any) -> None:
     if "owner" not in about:
         _put_controller(run, "statefulsets", name, replicas)
     run.controllers.stateful[name] = (app(name, replicas, **{"owner": "StatefulSet"} | about), storage)
-    run.land.soon()
+    run.components.soon()
 
 
 def _put_controller(run: Run, plural: str, name: str, replicas: int) -> None:
@@ -185,7 +185,7 @@ def bare_pod(run):
 @feature(0.06, node=(0, 1))
 def pinned(run, node):
     """Tie a Deployment to the host name of a node."""
-    if (instance := run.pick(node)) is None or "pinned" in run.land.deployments:
+    if (instance := run.pick(node)) is None or "pinned" in run.components.deployments:
         return False
     return deploy(run, "pinned", 1, cpu="100m", selector={names.HOSTNAME: instance.id})
 
@@ -303,7 +303,7 @@ def longhorn(run, guards):
 
     about = {"owner": "InstanceManager", "extra": {"restartPolicy": "Never"}}
     run.controllers.per_node["instance-manager"] = lambda node: node_pod("instance-manager", node, **about)
-    run.land.controllers.append(operate)
+    run.components.controllers.append(operate)
 
 
 @feature(0.07, setup=True, name=("rook-ceph-exporter", "named"), settings={"nodePods": [{"labels": {"app": "named"}}]})

@@ -10,15 +10,15 @@ import msgspec
 from agent.model import names
 from agent.model.ec2 import Image
 from tests.virtual import baking
-from tests.virtual.cloud import RESERVATION, TYPES, ZONES
-from tests.virtual.gangs import SPARE
-from tests.virtual.histories.controllers import IN_DEFAULT
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import DAY, HOUR, feature, setting
-from tests.virtual.kubernetes import NODES, POOLS
-from tests.virtual.land import Joining, condition
-from tests.virtual.websites import name_target_group
-from tests.virtual.world import POOL
+from tests.virtual.models.api_server import NODES, POOLS
+from tests.virtual.models.cloud import RESERVATION, TYPES, ZONES
+from tests.virtual.models.components import Joining, condition
+from tests.virtual.models.controllers import IN_DEFAULT
+from tests.virtual.models.gangs import SPARE
+from tests.virtual.models.websites import name_target_group
+from tests.virtual.models.world import POOL
 
 setting("maxNodes", 0.15, 3, 2, 5, 8)
 setting("maxPricePerHour", 0.2, 0.25, 0.11, 0.16, 0.42, 0.7)
@@ -172,12 +172,12 @@ def fixed_worker(run):
 @feature(0, setup=True, value=(True, False))
 def scheduler_spreads(run, value):
     """With False, take the first node that fits, whatever its soft taints. Only stored histories do that."""
-    run.land.spreads = value
+    run.components.spreads = value
 
 
 @feature(0.3, setup=True, seconds=(60, 200))
 def not_ready_at_first(run, seconds):
-    run.land.joining = lambda _: Joining(ready_seconds=seconds)
+    run.components.joining = lambda _: Joining(ready_seconds=seconds)
 
 
 @feature(0.12, seconds=(3 * DAY, HOUR))
@@ -194,7 +194,7 @@ def drift(run):
 @feature(0.1)
 def upgrade(run):
     """Upgrade the control plane by a minor version, and run `joinery upgrade-nodes`."""
-    version = run.land.version = f"v1.{int(run.land.version.split('.')[1]) + 1}.0"
+    version = run.components.version = f"v1.{int(run.components.version.split('.')[1]) + 1}.0"
     run.world.facts = msgspec.structs.replace(run.world.facts, kubernetes_version=version)
     run.world.processes[-1].classes.facts = run.world.facts
     run.edit_pool({"metadata": {"annotations": {names.KUBERNETES_VERSION: version}}})

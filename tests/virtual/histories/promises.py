@@ -18,20 +18,20 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.plan import Snapshot
-from tests.virtual import gangs
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
+from tests.virtual.checks.invariants import UNDER_WAY
+from tests.virtual.checks.record import deadline_of
 from tests.virtual.claims import SAVINGS, UNBUDGETED, accounts, instance_of, reason_of
-from tests.virtual.cloud import nano_usd
-from tests.virtual.histories.controllers import annotation, has_taint, is_deleted, label, name_of
 from tests.virtual.histories.pods import RESIZED
 from tests.virtual.histories.steps import DAY, HOUR, MINUTE
 from tests.virtual.histories.truth import Truth, is_in_gang, owner_of
-from tests.virtual.invariants import UNDER_WAY
-from tests.virtual.kubernetes import CLAIMS, PODS, Json, time_of
-from tests.virtual.land import is_ready, requests_of
-from tests.virtual.record import deadline_of
-from tests.virtual.work import FINAL
-from tests.virtual.workloads import STOP_SECONDS, Deployment
+from tests.virtual.models import gangs
+from tests.virtual.models.api_server import CLAIMS, PODS, Json, time_of
+from tests.virtual.models.cloud import nano_usd
+from tests.virtual.models.components import is_ready, requests_of
+from tests.virtual.models.controllers import annotation, has_taint, is_deleted, label, name_of
+from tests.virtual.models.jobs import FINAL
+from tests.virtual.models.workloads import STOP_SECONDS, Deployment
 
 Wrong = Iterator[tuple[str, str]]
 
@@ -312,7 +312,7 @@ def must_go(truth: Truth, node: str) -> bool:
 
 def successor_of(truth: Truth, pod: Json) -> Json:
     """Return the pod with the requests that its workload's template has now."""
-    workload = truth.run.land.deployments.get(label(pod, "app"))
+    workload = truth.run.components.deployments.get(label(pod, "app"))
     if workload is None:
         return pod
     return pod | {"spec": pod["spec"] | {"containers": workload.pod()["spec"]["containers"]}}
@@ -497,7 +497,7 @@ def bill_is_near_a_fresh_packing(truth: Truth) -> Wrong:
 @promise(within=30 * MINUTE)
 def daemon_does_what_plan_says(truth: Truth) -> Wrong:
     """`joinery plan` searches for savings itself. In a cluster at rest, the daemon has left it none."""
-    leader = next((one for one in truth.run.world.processes if one.line.alive and one.leadership.leading()), None)
+    leader = next((one for one in truth.run.world.processes if one.network.alive and one.leadership.leading()), None)
     last = leader.journal.last() if leader is not None else None
     if last is None or truth.now < truth.run.rests_at or not last[1].consolidatable:
         return

@@ -11,19 +11,19 @@ from typing import TypeVar
 
 from agent.model import names
 from tests.kube.apihttp import merged
-from tests.virtual.calico import Mesh
-from tests.virtual.cloud import Instance
-from tests.virtual.gangs import Gangs, HalfSets
-from tests.virtual.histories.controllers import Controllers
-from tests.virtual.histories.postgres import Postgres
+from tests.virtual.checks.requests import Bookings
 from tests.virtual.histories.steps import HOUR
-from tests.virtual.job_queue import Queue
-from tests.virtual.kubernetes import NODES, POOLS, Json
-from tests.virtual.line import Call, Mishap
-from tests.virtual.requests import Bookings
-from tests.virtual.websites import Website
-from tests.virtual.work import Work
-from tests.virtual.world import APPROVALS, POOL, World
+from tests.virtual.models.api_server import NODES, POOLS, Json
+from tests.virtual.models.calico import Mesh
+from tests.virtual.models.cloud import Instance
+from tests.virtual.models.controllers import Controllers
+from tests.virtual.models.gangs import Gangs, HalfSets
+from tests.virtual.models.job_queue import Queue
+from tests.virtual.models.jobs import Work
+from tests.virtual.models.network import Call, Mishap
+from tests.virtual.models.postgres import Postgres
+from tests.virtual.models.websites import Website
+from tests.virtual.models.world import APPROVALS, POOL, World
 
 R = TypeVar("R")
 REST_SECONDS = 2 * HOUR
@@ -34,7 +34,7 @@ RECOVERY_SECONDS = 300
 
 class Run:
     def __init__(self, world: World) -> None:
-        self.world, self.cluster, self.cloud, self.land = world, world.cluster, world.cloud, world.land
+        self.world, self.cluster, self.cloud, self.components = world, world.cluster, world.cloud, world.components
         self.random = random.Random(world.seed)
         self.controllers = Controllers(world)
         self.work = Work(world.fibers, world.cluster)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from tests.virtual.checks.invariants import Violation
 from tests.virtual.histories.steps import FEATURES, MINUTE, History, Step
-from tests.virtual.invariants import Violation
 
 Find = Callable[[History], Violation | None]
 

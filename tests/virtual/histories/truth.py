@@ -14,19 +14,19 @@ from agent.model import names
 from agent.model.quantity import format_resources
 from agent.model.resources import ZERO
 from agent.report.fleet import Fleet, verdict
-from tests.virtual import gangs
+from tests.virtual.checks.deadlines import TOLERATED_SECONDS
 from tests.virtual.claims import SAVINGS, reason_of
-from tests.virtual.cloud import TYPES, ZONES, nano_usd
-from tests.virtual.deadlines import TOLERATED_SECONDS
-from tests.virtual.histories.controllers import annotation, is_deleted, label, name_of
 from tests.virtual.histories.pods import OPENS
 from tests.virtual.histories.run import Run
 from tests.virtual.histories.steps import HOUR, MINUTE
-from tests.virtual.kubernetes import CLAIMS, EPOCH, NODES, PDBS, PODS, POOLS, Json, guards, seconds_of, time_of
-from tests.virtual.land import amounts, is_ready, requests_of
-from tests.virtual.websites import Website
-from tests.virtual.work import FINAL
-from tests.virtual.workloads import CORDON, NEVER_STARTS, NODE_POD, Deployment, admits, has_ended, tolerates
+from tests.virtual.models import gangs
+from tests.virtual.models.api_server import CLAIMS, EPOCH, NODES, PDBS, PODS, POOLS, Json, guards, seconds_of, time_of
+from tests.virtual.models.cloud import TYPES, ZONES, nano_usd
+from tests.virtual.models.components import amounts, is_ready, requests_of
+from tests.virtual.models.controllers import annotation, is_deleted, label, name_of
+from tests.virtual.models.jobs import FINAL
+from tests.virtual.models.websites import Website
+from tests.virtual.models.workloads import CORDON, NEVER_STARTS, NODE_POD, Deployment, admits, has_ended, tolerates
 
 DRAINED_AT_ONCE = {"Maintenance", "Rebalance", "Closed", "Static"}
 """For these reasons, all of terminationGracePeriod belongs to the drain, which begins whatever protects the pods."""
@@ -61,7 +61,7 @@ class Truth:
     def status(self) -> Fleet | None:
         """What `joinery status` shows; None while no daemon has decided."""
         process = self.run.world.processes[-1]
-        return process.status() if process.line.alive and process.leadership.leading() else None
+        return process.status() if process.network.alive and process.leadership.leading() else None
 
     @property
     def is_all_well(self) -> bool:
@@ -118,7 +118,7 @@ class Truth:
             return run.website
         if app in run.controllers.stateful:
             return run.controllers.stateful[app][0]
-        return run.land.deployments.get(app)
+        return run.components.deployments.get(app)
 
     def serving_beside(self, pod: Json) -> list[Json]:
         """Return the other pods of its workload that are ready and stay."""

@@ -11,13 +11,13 @@ from dataclasses import replace
 
 from agent.groups.memory_floor import memory_floor
 from agent.model import names
-from tests.virtual import cloud
-from tests.virtual.histories.controllers import label
-from tests.virtual.kubernetes import NODES, POOLS, Json, time_of
-from tests.virtual.ordinary.kubelets import Kubelets
+from tests.virtual.models import cloud
+from tests.virtual.models.api_server import NODES, POOLS, Json, time_of
+from tests.virtual.models.controllers import label
+from tests.virtual.models.kubelets import Kubelets
+from tests.virtual.models.world import POOL
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, Site, site
 from tests.virtual.ordinary.weeks import DAY, PLATFORM, Calendar, shop, with_imported_pool
-from tests.virtual.world import POOL
 
 WORKER, WORKER_MIB, WORKERS = "t3.large", 8192, 8
 """They hold the requests of the shop's peak."""

@@ -7,10 +7,10 @@ from functools import partial
 
 from agent.report import workload_edits
 from agent.report.only_replicas import kept_by_only_replicas
-from tests.virtual.histories.controllers import IN_DEFAULT
-from tests.virtual.kubernetes import Json
+from tests.virtual.models.api_server import Json
+from tests.virtual.models.controllers import IN_DEFAULT
+from tests.virtual.models.workloads import Deployment
 from tests.virtual.ordinary.site import MINUTE, App, Site
-from tests.virtual.workloads import Deployment
 
 PORT = 8080
 ROLLOUT_SECONDS = MINUTE

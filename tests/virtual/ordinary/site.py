@@ -14,17 +14,17 @@ from agent.model import names
 from agent.report.fleet import needs_attention
 from agent.report.webhook import Webhook
 from tests.chat import Chat
-from tests.virtual import cloud
-from tests.virtual import history as h
-from tests.virtual import world as worlds
-from tests.virtual.histories.controllers import IN_DEFAULT, Controllers, is_deleted, label, name_of
+from tests.virtual.checks import history as h
 from tests.virtual.histories.pods import CRITICAL, IN_BUDGETS, apart
-from tests.virtual.kubernetes import NODES, PODS, POOLS, Json, path_of
-from tests.virtual.land import Joining, is_ready
-from tests.virtual.websites import APPS, Website, name_target_group
-from tests.virtual.work import Work
-from tests.virtual.workloads import NEVER_STARTS, START_SECONDS, STOP_SECONDS, Deployment
-from tests.virtual.world import CLASS, POOL, World
+from tests.virtual.models import cloud
+from tests.virtual.models import world as worlds
+from tests.virtual.models.api_server import NODES, PODS, POOLS, Json, path_of
+from tests.virtual.models.components import Joining, is_ready
+from tests.virtual.models.controllers import IN_DEFAULT, Controllers, is_deleted, label, name_of
+from tests.virtual.models.jobs import Work
+from tests.virtual.models.websites import APPS, Website, name_target_group
+from tests.virtual.models.workloads import NEVER_STARTS, START_SECONDS, STOP_SECONDS, Deployment
+from tests.virtual.models.world import CLASS, POOL, World
 
 MINUTE, HOUR = 60.0, 3600.0
 NO_IMAGE = {"reason": "ImagePullBackOff", "message": 'Back-off pulling image "example:gone"'}
@@ -105,8 +105,8 @@ class Site:
         """By application: each change in the number of nodes on which it serves."""
         self._webhook = Webhook(chat.url)
         self._generation = 0
-        world.land.joining = lambda _: Joining(boot_seconds=70.0, ready_seconds=15.0)
-        world.land.prefers = self._spreading
+        world.components.joining = lambda _: Joining(boot_seconds=70.0, ready_seconds=15.0)
+        world.components.prefers = self._spreading
         world.listing_seconds, world.cycle_seconds, world.watch_seconds = 120.0, 3.0, 4 * HOUR
         world.stretch_seconds = 20.0
         world.cluster.watchers.append(self._changed)
@@ -122,9 +122,9 @@ class Site:
     def add_fixed_worker(self, instance_type: str) -> str:
         machine, kind = self.world.cloud.start(instance_type, cloud.ZONES[0], {}), self.world.types()[instance_type]
         provider_id = f"aws:///{machine.zone}/{machine.id}"
-        self.world.land.add_node(machine.id, provider_id, [], (kind.capacity, kind.allocatable), machine)
+        self.world.components.add_node(machine.id, provider_id, [], (kind.capacity, kind.allocatable), machine)
         self.cluster.change(f"/{NODES}/{machine.id}", {"metadata": {"labels": {"role": "worker"}}})
-        self.world.land.make_ready(machine.id)
+        self.world.components.make_ready(machine.id)
         return machine.id
 
     def use_target_group(self) -> None:
@@ -149,7 +149,7 @@ class Site:
                 self._run_job(app)
             else:
                 self.cluster.put(f"{IN_DEFAULT}/pods/{app.name}", app.template().pod())
-        self.world.land.soon()
+        self.world.components.soon()
 
     def _install_stateful_set(self, app: App, selector: Json) -> None:
         about = {"metadata": {}, "spec": {"replicas": app.replicas, "selector": selector}}
@@ -187,7 +187,7 @@ class Site:
                 self.cluster.change(f"{APPS}/statefulsets/{app.name}", {"spec": {"replicas": 0}})
             else:
                 self.scale(app.name, 0)
-        self.world.land.soon()
+        self.world.components.soon()
 
     @property
     def work(self) -> Work:

@@ -11,11 +11,11 @@ from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 
-from tests.virtual.kubernetes import CLASSES
+from tests.virtual.models.api_server import CLASSES
+from tests.virtual.models.world import CLASS
 from tests.virtual.ordinary.clusters import NODE_PORT
 from tests.virtual.ordinary.edits import apply_printed_edits, without_probe
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, Site, site
-from tests.virtual.world import CLASS
 
 DAY = 24 * HOUR
 FIRST_HOUR = 6

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 
 from agent.model import names
 from tests.device_objects import request, resource
-from tests.virtual.ebs import EBS, Ebs
-from tests.virtual.kubernetes import GONE, NODES, PODS, Json, path_of
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import World
+from tests.virtual.models.api_server import GONE, NODES, PODS, Json, path_of
+from tests.virtual.models.ebs import EBS, Ebs
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import World
 
 VOLUMES, VOLUME_CLAIMS = "api/v1/persistentvolumes", "api/v1/persistentvolumeclaims"
 IN_DEFAULT = "/api/v1/namespaces/default"
@@ -52,7 +52,7 @@ def host_ports(pod: Json) -> set[int]:
 
 class Controllers:
     def __init__(self, world: World) -> None:
-        self._world, self._cluster, self._land = world, world.cluster, world.land
+        self._world, self._cluster, self._land = world, world.cluster, world.components
         self.stateful: dict[str, tuple[Deployment, str]] = {}
         """StatefulSets by name, each with the StorageClass of its volumes, or "" if it has none."""
         self.may_create: dict[str, Callable[[str], bool]] = {}
@@ -64,8 +64,8 @@ class Controllers:
         self.cordoned: set[str] = set()
         """The nodes that Joinery has ever cordoned for an operator."""
         self._ebs: Ebs | None = None
-        world.land.controllers.append(self._reconcile)
-        world.land.suits = lambda node, pod: self.suits(node, pod, self.pods_on(name_of(node)))
+        world.components.controllers.append(self._reconcile)
+        world.components.suits = lambda node, pod: self.suits(node, pod, self.pods_on(name_of(node)))
         world.cluster.watchers.append(self._changed)
 
     @property

@@ -7,11 +7,11 @@ from collections import Counter
 from dataclasses import dataclass, replace
 
 from agent.model import names
-from tests.virtual.histories.controllers import IN_DEFAULT, Controllers, has_taint, is_deleted, label, name_of
-from tests.virtual.kubernetes import NODES, PODS, Json, path_of
-from tests.virtual.land import is_ready
-from tests.virtual.workloads import STOP_SECONDS, Deployment
-from tests.virtual.world import World
+from tests.virtual.models.api_server import NODES, PODS, Json, path_of
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.controllers import IN_DEFAULT, Controllers, has_taint, is_deleted, label, name_of
+from tests.virtual.models.workloads import STOP_SECONDS, Deployment
+from tests.virtual.models.world import World
 
 OPENS = "test/opens"
 """A label for the promises: an operator opens this budget when its node is cordoned and the eviction asked for."""
@@ -51,7 +51,7 @@ class Postgres:
         self.template.owner = "Cluster"
         self.controllers.stateful[self._app] = (self.template, "ebs")
         self.controllers.may_create[self._app] = self._may_create
-        self.world.land.controllers.append(self._reconcile)
+        self.world.components.controllers.append(self._reconcile)
         self.scale(self.template.replicas)
 
     def scale(self, instances: int) -> None:
@@ -65,7 +65,7 @@ class Postgres:
                 self._cluster.put(path, {"metadata": meta, "spec": spec, "status": {"disruptionsAllowed": 0}})
             else:
                 self._cluster.remove(path)
-        self.world.land.soon()
+        self.world.components.soon()
 
     def pods(self) -> dict[str, Json]:
         return {name_of(pod): pod for pod in self.controllers.pods_of(self._app)}
@@ -101,7 +101,7 @@ class Postgres:
         now = self.world.fibers.now
         if name not in self._due:
             self._due[name] = now + self.delay_seconds
-            self.world.fibers.after(self.delay_seconds, self.world.land.soon)
+            self.world.fibers.after(self.delay_seconds, self.world.components.soon)
         is_busy = any(pod["status"]["phase"] == "Pending" or is_deleted(pod) for pod in self.pods().values())
         if now < self._due[name] or is_busy or self._is_promoting or not self._has_volume(name):
             return False
@@ -176,4 +176,4 @@ class Postgres:
         self._is_promoting = self.is_switching_over = False
         self.promotions += 1
         self._reconcile()
-        self.world.land.soon()
+        self.world.components.soon()

@@ -9,9 +9,9 @@ from typing import Any, NoReturn, TypeVar, cast
 from botocore.exceptions import ClientError, ConnectTimeoutError, ReadTimeoutError
 
 from agent.aws.session import AwsSession
-from tests.virtual.cloud import REGION, Cloud, Instance, Refusal
-from tests.virtual.kubernetes import EPOCH
-from tests.virtual.line import Line, Mishap
+from tests.virtual.models.api_server import EPOCH
+from tests.virtual.models.cloud import REGION, Cloud, Instance, Refusal
+from tests.virtual.models.network import Mishap, Network
 
 T = TypeVar("T")
 Json = dict[str, Any]
@@ -36,9 +36,9 @@ def refused(code: str, message: str, action: str) -> ClientError:
 class Client:
     """The clients of EC2, SSM and SQS in one."""
 
-    def __init__(self, cloud: Cloud, line: Line, record: Any) -> None:
+    def __init__(self, cloud: Cloud, network: Network, record: Any) -> None:
         self._cloud = cloud
-        self._line = line
+        self._network = network
         self._record = record
 
     def get_paginator(self, name: str) -> Paginator:
@@ -238,10 +238,10 @@ class Client:
             except Refusal as refusal:
                 raise refused(refusal.code, str(refusal), action) from refusal
             if not action.startswith(("Describe", "Get", "Receive")):
-                self._record.wrote(self._line.process, service, (action, subject, effect))
+                self._record.wrote(self._network.process, service, (action, subject, effect))
             return answer
 
-        return self._line.call(service, action, subject, recorded, lambda m: _fail(m, action))
+        return self._network.call(service, action, subject, recorded, lambda m: _fail(m, action))
 
 
 class Paginator:
@@ -284,6 +284,6 @@ class _Session:
         return self._client
 
 
-def aws_session(cloud: Cloud, line: Line, record: Any) -> AwsSession:
+def aws_session(cloud: Cloud, network: Network, record: Any) -> AwsSession:
     """AWS as one process reaches it."""
-    return cast("AwsSession", _Session(Client(cloud, line, record)))
+    return cast("AwsSession", _Session(Client(cloud, network, record)))

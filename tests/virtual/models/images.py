@@ -10,8 +10,8 @@ from typing import Any
 
 from agent.join.formats import script_in
 from agent.model import names
-from tests.virtual.cloud import Cloud, Instance, Refusal
-from tests.virtual.kubernetes import EPOCH
+from tests.virtual.models.api_server import EPOCH
+from tests.virtual.models.cloud import Cloud, Instance, Refusal
 
 Json = dict[str, Any]
 

@@ -20,10 +20,22 @@ from agent.model import names
 from agent.model.ec2 import InstanceType
 from agent.model.quantity import format_resources, parse_resources
 from agent.model.resources import ZERO, Resources
-from tests.virtual import workloads
-from tests.virtual.cloud import Cloud, Instance
-from tests.virtual.fibers import Fibers
-from tests.virtual.kubernetes import ATTACHMENTS, CSRS, GONE, NODES, PDBS, PODS, Cluster, Json, guards, path_of, stamp
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import (
+    ATTACHMENTS,
+    CSRS,
+    GONE,
+    NODES,
+    PDBS,
+    PODS,
+    Cluster,
+    Json,
+    guards,
+    path_of,
+    stamp,
+)
+from tests.virtual.models.cloud import Cloud, Instance
+from tests.virtual.models.virtual_time import Fibers
 
 _KEY = ec.derive_private_key(7, ec.SECP256R1())
 RETRY_SECONDS, PATIENCE_SECONDS = 10.0, 900.0
@@ -48,7 +60,7 @@ class Joining:
 
 
 @dataclass
-class Land:
+class Components:
     """Machines, scheduler and controllers of one cluster."""
 
     fibers: Fibers

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tests.virtual.kubernetes import GONE, NODES, PODS, Json, stamp
-from tests.virtual.land import condition
-from tests.virtual.websites import APPS
-from tests.virtual.workloads import Deployment
-from tests.virtual.world import World
+from tests.virtual.models.api_server import GONE, NODES, PODS, Json, stamp
+from tests.virtual.models.components import condition
+from tests.virtual.models.websites import APPS
+from tests.virtual.models.workloads import Deployment
+from tests.virtual.models.world import World
 
 NAME = "calico-node"
 
@@ -32,7 +32,7 @@ class Mesh:
         return self._world.fibers.now - self._started[node] >= (240 if is_waiting else 4)
 
     def _down(self) -> set[str]:
-        return self._world.land.silent & self._started.keys() & self._cluster.objects[NODES].keys()
+        return self._world.components.silent & self._started.keys() & self._cluster.objects[NODES].keys()
 
     def _changed(self, collection: str, kind: str, body: Json) -> None:
         if collection == NODES and kind != GONE:
@@ -43,7 +43,7 @@ class Mesh:
     def _start(self, node: str) -> None:
         """Create the node's pod, if it has none and its kubelet runs."""
         path = f"/api/v1/namespaces/default/pods/{NAME}-{node}"
-        if node not in self._cluster.objects[NODES] or node in self._world.land.silent or self._cluster.get(path):
+        if node not in self._cluster.objects[NODES] or node in self._world.components.silent or self._cluster.get(path):
             return
         self._awaited.setdefault(node, self._down())
         self._started.setdefault(node, self._world.fibers.now)

@@ -13,9 +13,20 @@ from typing import NamedTuple
 from agent.model import names
 from agent.settings import Settings
 from tests.virtual.claims import SAVINGS, instance_of, reason_of
-from tests.virtual.cloud import Cloud
-from tests.virtual.kubernetes import CLAIMS, CLASSES, GONE, NODES, PODS, POOLS, Cluster, Json, seconds_of, time_of
-from tests.virtual.work import FINAL
+from tests.virtual.models.api_server import (
+    CLAIMS,
+    CLASSES,
+    GONE,
+    NODES,
+    PODS,
+    POOLS,
+    Cluster,
+    Json,
+    seconds_of,
+    time_of,
+)
+from tests.virtual.models.cloud import Cloud
+from tests.virtual.models.jobs import FINAL
 
 TOLERATED_SECONDS = {
     ("Ready", "Unknown"): 1800.0,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
-from tests.virtual.kubernetes import Json
+from tests.virtual.models.api_server import Json
 
 TOLERATED = {"key": "workload", "operator": "Equal", "value": "ai", "effect": "NoSchedule"}
 CORDON = {"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from agent.model import names
-from tests.virtual import workloads
-from tests.virtual.kubernetes import CLASSES, PODS, Json, path_of, stamp
-from tests.virtual.land import is_ready
-from tests.virtual.target_groups import ARN
-from tests.virtual.world import CLASS, World
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import CLASSES, PODS, Json, path_of, stamp
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.target_groups import ARN
+from tests.virtual.models.world import CLASS, World
 
 APPS, HASH = "/apis/apps/v1/namespaces/default", "5d8f7c"
 

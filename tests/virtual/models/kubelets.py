@@ -12,9 +12,9 @@ import msgspec
 
 from agent.model import names
 from agent.model.ec2 import InstanceType
-from tests.virtual.histories.controllers import is_deleted, label, name_of
-from tests.virtual.kubernetes import GONE, NODES, PODS, Json, path_of, stamp
-from tests.virtual.land import amounts, condition, requests_of
+from tests.virtual.models.api_server import GONE, NODES, PODS, Json, path_of, stamp
+from tests.virtual.models.components import amounts, condition, requests_of
+from tests.virtual.models.controllers import is_deleted, label, name_of
 from tests.virtual.ordinary.site import MINUTE, Site
 
 MIB = 1 << 20
@@ -61,8 +61,8 @@ class Kubelets:
         self._running = set[str]()
         self._pressed_until = dict[str, float]()
         self._api, self._cluster.answer = self._cluster.answer, self._answer
-        self._plugins, site.world.land.prefers = site.world.land.prefers, self._score
-        site.world.land.types = self._types
+        self._plugins, site.world.components.prefers = site.world.components.prefers, self._score
+        site.world.components.types = self._types
         self._cluster.watchers.append(self._changed)
         self._look_at_all()
 

@@ -13,14 +13,11 @@ import msgspec
 from agent.model import names
 from agent.settings import Settings
 from tests.kube.apiserver import Where
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
+from tests.virtual.checks.deadlines import Deadlines
+from tests.virtual.checks.invariants import AT_REST, UNDER_WAY
 from tests.virtual.claims import UNBUDGETED, accounts, instance_of, is_true, reason_of
-from tests.virtual.cloud import TYPES, Cloud, Instance, is_ours, nano_usd
-from tests.virtual.deadlines import Deadlines
-from tests.virtual.fibers import Fibers
-from tests.virtual.images import Images
-from tests.virtual.invariants import AT_REST, UNDER_WAY
-from tests.virtual.kubernetes import (
+from tests.virtual.models.api_server import (
     CLAIMS,
     CLASSES,
     LEASES,
@@ -35,10 +32,13 @@ from tests.virtual.kubernetes import (
     guards,
     time_of,
 )
-from tests.virtual.land import is_ready
-from tests.virtual.target_groups import TargetGroups
-from tests.virtual.work import FINAL
-from tests.virtual.workloads import NEVER_STARTS, is_waited_for, tolerates
+from tests.virtual.models.cloud import TYPES, Cloud, Instance, is_ours, nano_usd
+from tests.virtual.models.components import is_ready
+from tests.virtual.models.images import Images
+from tests.virtual.models.jobs import FINAL
+from tests.virtual.models.target_groups import TargetGroups
+from tests.virtual.models.virtual_time import Fibers
+from tests.virtual.models.workloads import NEVER_STARTS, is_waited_for, tolerates
 
 OK = 300
 REPLICA_SETS = "/apis/apps/v1/namespaces/default/replicasets"

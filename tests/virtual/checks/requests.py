@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from agent.model import names
 from agent.model.requests import BOOKING
+from tests.virtual.checks.invariants import Violation
 from tests.virtual.claims import is_true
-from tests.virtual.invariants import Violation
-from tests.virtual.job_queue import Queue
-from tests.virtual.kubernetes import NODES, Json
-from tests.virtual.world import World
+from tests.virtual.models.api_server import NODES, Json
+from tests.virtual.models.job_queue import Queue
+from tests.virtual.models.world import World
 
 LOOK_SECONDS = 20.0
 SLACK_SECONDS = 120.0

@@ -12,7 +12,7 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from tests.virtual.fibers import Fiber, Fibers, Killed
+from tests.virtual.models.virtual_time import Fiber, Fibers, Killed
 
 T = TypeVar("T")
 Kind = Literal["refuse", "unreachable", "lost", "cut", "slow"]
@@ -46,7 +46,7 @@ class Mishap(msgspec.Struct, frozen=True):
 
 
 @dataclass
-class Line:
+class Network:
     """The connections of one process, and what its present effects are."""
 
     fibers: Fibers

@@ -16,7 +16,7 @@ import msgspec
 
 from tests.kube.apihttp import merged
 from tests.kube.apiserver import Where, locate, status
-from tests.virtual.fibers import Fibers
+from tests.virtual.models.virtual_time import Fibers
 
 Json = dict[str, Any]
 Answer = tuple[int, bytes]

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
-from tests.virtual import history as h
+from tests.virtual.checks import history as h
 
 R = TypeVar("R", bound=h.Record)
 MINUTE, HOUR = 60.0, 3600.0

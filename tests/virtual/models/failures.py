@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent.model import names
-from tests.virtual import workloads
-from tests.virtual.cloud import ZONES
-from tests.virtual.kubernetes import PODS, Json, path_of, stamp
-from tests.virtual.land import condition
-from tests.virtual.world import World
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import PODS, Json, path_of, stamp
+from tests.virtual.models.cloud import ZONES
+from tests.virtual.models.components import condition
+from tests.virtual.models.world import World
 
 
 def waits(reason: str, message: str = "") -> Json:
@@ -53,8 +53,8 @@ def add_fixed_worker(world: World) -> str:
     instance = world.cloud.start("t3.medium", ZONES[0], {names.TAG_ROLE: "base"})
     kind = world.types()[instance.kind]
     provider_id = f"aws:///{instance.zone}/{instance.id}"
-    world.land.add_node(instance.id, provider_id, [], (kind.capacity, kind.allocatable), instance)
-    world.land.make_ready(instance.id)
+    world.components.add_node(instance.id, provider_id, [], (kind.capacity, kind.allocatable), instance)
+    world.components.make_ready(instance.id)
     return instance.id
 
 
@@ -62,19 +62,19 @@ def hang(world: World, node: str) -> None:
     """Let the node's kubelet fall silent. Kubernetes deletes its pods after five minutes, but none of them ends."""
 
     def delete_pods() -> None:
-        for pod in world.cluster.items(PODS) if node in world.land.silent else ():
+        for pod in world.cluster.items(PODS) if node in world.components.silent else ():
             if pod["spec"].get("nodeName") == node:
                 world.cluster.answer("DELETE", path_of(PODS, pod), b"{}")
 
-    world.land.silent.add(node)
-    world.land.make_unready(node)
+    world.components.silent.add(node)
+    world.components.make_unready(node)
     world.fibers.after(300, delete_pods)
 
 
 def recover(world: World, node: str) -> None:
     """Let the node's kubelet report again, and end the pods that were deleted meanwhile."""
-    world.land.silent.discard(node)
-    world.land.make_ready(node)
+    world.components.silent.discard(node)
+    world.components.make_ready(node)
     for pod in world.cluster.items(PODS):
         if pod["spec"].get("nodeName") == node and "deletionTimestamp" in pod["metadata"]:
             world.cluster.remove(path_of(PODS, pod))
@@ -98,8 +98,8 @@ def stateful_set(world: World, name: str) -> None:
         if world.cluster.get(path) is None:
             world.cluster.put(path, template.pod())
 
-    world.land.controllers.append(reconcile)
-    world.land.soon()
+    world.components.controllers.append(reconcile)
+    world.components.soon()
 
 
 def run_cron_job(world: World, name: str) -> None:

@@ -10,12 +10,12 @@ import msgspec
 
 from agent.model import names
 from agent.model.quantity import parse_resources
-from tests.virtual import workloads
+from tests.virtual.checks.invariants import Violation
 from tests.virtual.claims import is_true
-from tests.virtual.invariants import Violation
-from tests.virtual.kubernetes import NODES, PODS, POOLS, Cluster, Json, path_of
-from tests.virtual.land import requests_of
-from tests.virtual.world import World
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import NODES, PODS, POOLS, Cluster, Json, path_of
+from tests.virtual.models.components import requests_of
+from tests.virtual.models.world import World
 
 LABEL = "scheduling.x-k8s.io/pod-group"
 BUFFERS = "apis/autoscaling.x-k8s.io/v1beta1/capacitybuffers"
@@ -49,7 +49,7 @@ class Gangs:
         """The pods that have run in a gang on more than one node."""
         self.preempts = True
         """Whether pods of a negative priority are deleted for a gang, as by kube-scheduler. Volcano leaves them."""
-        world.land.objects_to = lambda pod: "waiting for the gang" if LABEL in pod["metadata"]["labels"] else ""
+        world.components.objects_to = lambda pod: "waiting for the gang" if LABEL in pod["metadata"]["labels"] else ""
         world.cluster.watchers.append(self._changed)
 
     def submit(self, name: str, size: int, cpu: str = "1500m", minimum: int | None = None) -> Job:
@@ -81,7 +81,7 @@ class Gangs:
 
     def _tick(self) -> None:
         self._due = False
-        self._world.land.kept_for_gangs.clear()
+        self._world.components.kept_for_gangs.clear()
         for job in self.jobs.values():
             pods = self.pods(job.name)
             if len(pods) == job.size:
@@ -105,7 +105,7 @@ class Gangs:
         if len({on for _, on in places}) > 1:
             self.spread |= {f"default/{pod['metadata']['name']}" for pod, _ in places}
         for pod, on in places:
-            self._world.land._bind(pod, on)
+            self._world.components._bind(pod, on)
 
     def _preempt(self, waiting: list[Json], needed: int) -> None:
         """Delete the pods of a negative priority that are in the way, if ``needed`` of the waiting pods then fit."""
@@ -117,7 +117,7 @@ class Gangs:
         if len(places) < needed:
             return
         nodes = {on for _, on in places}
-        self._world.land.kept_for_gangs |= nodes
+        self._world.components.kept_for_gangs |= nodes
         for victim in low:
             if victim["spec"]["nodeName"] in nodes and "deletionTimestamp" not in victim["metadata"]:
                 self._world.cluster.answer("DELETE", path_of(PODS, victim), b"{}")

@@ -2,7 +2,7 @@
 
 with World(seed=7) as world:
     world.start("one")
-    world.land.deploy("scan", 3)
+    world.components.deploy("scan", 3)
     world.settle()
     assert not world.violations()
 """
@@ -36,18 +36,18 @@ from agent.model.kubernetes import Condition
 from agent.model.names import ClassName, InstanceTypeName, Zone
 from agent.model.plan import Cluster as Identity
 from agent.settings import Settings, parse
+from tests.virtual.checks.history import Failed, Quiet, TokenDead
+from tests.virtual.checks.invariants import Bounds, Violation, violations
+from tests.virtual.checks.record import Recorder
 from tests.virtual.claims import accounts
-from tests.virtual.cloud import REGION, RESERVATION, SUBNETS, TYPES, ZONES, Cloud, nano_usd
-from tests.virtual.fibers import Fibers
-from tests.virtual.history import Failed, Quiet, TokenDead
-from tests.virtual.invariants import Bounds, Violation, violations
-from tests.virtual.kubelink import Weather
-from tests.virtual.kubernetes import CLAIMS, CLASSES, EPOCH, NODES, PODS, POOLS, Cluster, Json
-from tests.virtual.land import Land
-from tests.virtual.process import Process
-from tests.virtual.record import Recorder
+from tests.virtual.models.api_server import CLAIMS, CLASSES, EPOCH, NODES, PODS, POOLS, Cluster, Json
+from tests.virtual.models.cloud import REGION, RESERVATION, SUBNETS, TYPES, ZONES, Cloud, nano_usd
+from tests.virtual.models.components import Components
+from tests.virtual.models.daemon import Process
+from tests.virtual.models.kube_client import Weather
+from tests.virtual.models.virtual_time import Fibers
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples/worker-scalable.yaml"
+EXAMPLE = Path(__file__).resolve().parents[3] / "examples/worker-scalable.yaml"
 POOL, CLASS = "worker-scalable", "default"
 CALM_SECONDS = 700.0
 """Without a write for this long, the world is at rest: longer than a node is left alone whose replacement failed."""
@@ -176,7 +176,7 @@ class World:
         self.market = Market()
         self.processes: list[Process] = []
         self._prepare()
-        self.land = Land(self.fibers, self.cluster, self.cloud, self.settings.token_parameter, self.types)
+        self.components = Components(self.fibers, self.cluster, self.cloud, self.settings.token_parameter, self.types)
         identity = (self.identity.name, self.identity.uid)
         self.record = Recorder(self.fibers, self.cluster, self.cloud, identity, self.settings)
         self.images = self.record.images
@@ -193,7 +193,7 @@ class World:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for process in self.processes:
-            process.line.alive = False
+            process.network.alive = False
         self.fibers.close()
         structlog.configure(**self._logging)
 
@@ -211,7 +211,7 @@ class World:
         def again() -> None:
             number = sum(1 for p in self.processes if p.name.partition("#")[0] == name)
             process = self.start(f"{name}#{number + 1}", prepare)
-            process.line.died = lambda: self.fibers.after(RESTART_SECONDS, again)
+            process.network.died = lambda: self.fibers.after(RESTART_SECONDS, again)
 
         again()
 

@@ -13,9 +13,9 @@ from urllib3 import exceptions as http
 from agent.kube.api import KubeApi
 from agent.kube.kubeconfig import Access, Identity
 from tests.kube.apiserver import status
-from tests.virtual.fibers import Fiber
-from tests.virtual.kubernetes import CLAIMS, PODS, Answer, Change, Cluster, parsed, selected
-from tests.virtual.line import Line, Mishap
+from tests.virtual.models.api_server import CLAIMS, PODS, Answer, Change, Cluster, parsed, selected
+from tests.virtual.models.network import Mishap, Network
+from tests.virtual.models.virtual_time import Fiber
 
 SERVER = "https://api.virtual:6443"
 BOOKMARK_SECONDS = 55.0
@@ -47,9 +47,9 @@ class Weather:
 class Pool:
     """What urllib3's pool is to the transport, for one process and one identity."""
 
-    def __init__(self, cluster: Cluster, line: Line, weather: Weather, record: Any) -> None:
+    def __init__(self, cluster: Cluster, network: Network, weather: Weather, record: Any) -> None:
         self._cluster = cluster
-        self._line = line
+        self._network = network
         self._weather = weather
         self._record = record
 
@@ -70,10 +70,10 @@ class Pool:
             prepared = self._record.before_kube(method, where) if method != "GET" else None
             answer = self._cluster.answer(method, path, body, bearer)
             if method != "GET" and resource != "selfsubjectaccessreviews":
-                self._record.after_kube(self._line.process, (action, name, effect), prepared, answer)
+                self._record.after_kube(self._network.process, (action, name, effect), prepared, answer)
             return Plain(answer)
 
-        return self._line.call("kube", action, name, execute, lambda m: _failed(m, url))
+        return self._network.call("kube", action, name, execute, lambda m: _failed(m, url))
 
     def _watch(self, path: str, timeout: urllib3.Timeout) -> Any:
         path, _, query = path.partition("?")
@@ -84,9 +84,9 @@ class Pool:
         def execute(_: str) -> VirtualWatch | Plain:
             if int(params["resourceVersion"]) < self._cluster.compacted[where.collection]:
                 return Plain((410, msgspec.json.encode(status(410, "Expired", "too old resource version"))))
-            return VirtualWatch(self._cluster, self._line, self._weather, (where.collection, params), timeout)
+            return VirtualWatch(self._cluster, self._network, self._weather, (where.collection, params), timeout)
 
-        return self._line.call("kube", f"GET {resource}/watch", "", execute, lambda m: _failed(m, path))
+        return self._network.call("kube", f"GET {resource}/watch", "", execute, lambda m: _failed(m, path))
 
 
 def is_unused(cluster: Cluster, collection: str) -> bool:
@@ -108,31 +108,31 @@ class VirtualWatch(urllib3.HTTPResponse):
     def __init__(
         self,
         cluster: Cluster,
-        line: Line,
+        network: Network,
         weather: Weather,
         asked: tuple[str, dict[str, str]],
         timeout: urllib3.Timeout,
     ) -> None:
         super().__init__(body=b"", status=200)
         self._cluster = cluster
-        self._line = line
+        self._network = network
         self._weather = weather
         self._collection, self._params = asked
         self._params = {k: v.replace("%2F", "/").replace("%3D", "=") for k, v in self._params.items()}
         self._resource = self._collection.rpartition("/")[2]
         self._at = int(self._params["resourceVersion"])
         self._silence = float(timeout.read_timeout or 60.0)
-        self._ends = line.fibers.now + float(self._params["timeoutSeconds"])
+        self._ends = network.fibers.now + float(self._params["timeoutSeconds"])
         self._fiber: Fiber | None = None
         self._over = False
         cluster.watchers.append(self._changed)
 
     def stream(self, amt: int | None = 0, decode_content: bool | None = None) -> Generator[bytes, None, None]:  # noqa: ARG002
-        fibers = self._line.fibers
+        fibers = self._network.fibers
         self._fiber = fibers.current
         heard = fibers.now
         while not self._over:
-            self._line.check()
+            self._network.check()
             stalled = self._resource in self._weather.stalled
             if stalled and fibers.now - heard >= self._silence:
                 self._timed_out()
@@ -154,7 +154,7 @@ class VirtualWatch(urllib3.HTTPResponse):
     def shutdown(self) -> None:
         self._over = True
         if self._fiber is not None:
-            self._line.fibers.wake(self._fiber)
+            self._network.fibers.wake(self._fiber)
 
     def close(self) -> None:
         if self._changed in self._cluster.watchers:
@@ -167,7 +167,7 @@ class VirtualWatch(urllib3.HTTPResponse):
         """Lines that have arrived by now; None when history is gone."""
         if self._at < self._cluster.compacted[self._collection]:
             return None
-        shown = self._line.fibers.now - self._weather.lag_of(self._resource)
+        shown = self._network.fibers.now - self._weather.lag_of(self._resource)
         found = []
         for change in self._since():
             if change.at > shown:
@@ -196,7 +196,7 @@ class VirtualWatch(urllib3.HTTPResponse):
         return msgspec.json.encode(body) + b"\n"
 
     def _rest(self, heard: float, *, stalled: bool) -> None:
-        fibers = self._line.fibers
+        fibers = self._network.fibers
         until = heard + self._silence if stalled else min(self._ends, self._bookmark_at(heard))
         waiting = next(self._since(), None)
         if waiting is not None and not stalled:
@@ -205,11 +205,11 @@ class VirtualWatch(urllib3.HTTPResponse):
 
     def _changed(self, collection: str, _kind: str, _body: Any) -> None:
         if collection == self._collection and self._fiber is not None and self._resource not in self._weather.stalled:
-            fibers = self._line.fibers
+            fibers = self._network.fibers
             fibers.wake(self._fiber, fibers.now + self._weather.lag_of(self._resource))
 
 
-def kube_api(cluster: Cluster, line: Line, weather: Weather, record: Any) -> KubeApi:
+def kube_api(cluster: Cluster, network: Network, weather: Weather, record: Any) -> KubeApi:
     """The API as one process reaches it."""
-    pool: Any = Pool(cluster, line, weather, record)
+    pool: Any = Pool(cluster, network, weather, record)
     return KubeApi(Access(SERVER, lambda _: pool, None, Identity(lambda: "Bearer agent")))

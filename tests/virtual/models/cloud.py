@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from agent.model import names
-from tests.virtual.fibers import Fiber, Fibers
-from tests.virtual.kubernetes import EPOCH
+from tests.virtual.models.api_server import EPOCH
+from tests.virtual.models.virtual_time import Fiber, Fibers
 
 Json = dict[str, Any]
 REGION = "ap-northeast-2"
@@ -105,7 +105,7 @@ class Notice:
 
 @dataclass
 class Cloud:
-    """The truth in AWS. What others do is done by its methods; the agent comes by ``tests.virtual.awslink``."""
+    """The truth in AWS. What others do is done by its methods; the agent comes by ``aws_clients``."""
 
     fibers: Fibers
     on_launch: Callable[[Instance], None] = lambda _: None

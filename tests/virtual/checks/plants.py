@@ -20,7 +20,7 @@ from agent.model.names import ClaimName, InstanceId, NodeName
 from agent.model.plan import Memory, Plan, Snapshot
 from agent.model.reasons import Reason
 from tests.virtual.histories.steps import Step, step
-from tests.virtual.process import Process
+from tests.virtual.models.daemon import Process
 
 WHY = Reason("Orphaned", "a planted bug")
 Edit = Callable[[Snapshot], Snapshot]

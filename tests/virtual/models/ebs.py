@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.virtual import workloads
-from tests.virtual.kubernetes import ATTACHMENTS, GONE, NODES, PODS, Json, path_of
-from tests.virtual.land import condition, is_ready
-from tests.virtual.websites import Website
-from tests.virtual.world import World
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import ATTACHMENTS, GONE, NODES, PODS, Json, path_of
+from tests.virtual.models.components import condition, is_ready
+from tests.virtual.models.websites import Website
+from tests.virtual.models.world import World
 
 EBS, CONTROLLER = "ebs.csi.aws.com", "ebs-csi-controller"
 CSI_NODES = "/apis/storage.k8s.io/v1/csinodes"
@@ -40,7 +40,7 @@ MEASURED = Seconds(register=15, attach=3, detach=8, election=18, unmount_given_u
 
 class Ebs:
     def __init__(self, world: World) -> None:
-        self._world, self._cluster, self._land = world, world.cluster, world.land
+        self._world, self._cluster, self._land = world, world.cluster, world.components
         self.seconds = Seconds()
         self.starts_on: Callable[[str], bool] = lambda _: True
         """Whether the driver's pod can start on the named node."""

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from agent.model.requests import ATOMIC
-from tests.virtual import workloads
 from tests.virtual.claims import is_true
-from tests.virtual.kubernetes import Json
-from tests.virtual.world import World
+from tests.virtual.models import workloads
+from tests.virtual.models.api_server import Json
+from tests.virtual.models.world import World
 
 REQUESTS = "apis/autoscaling.x-k8s.io/v1/provisioningrequests"
 CONSUMES = "autoscaling.x-k8s.io/consume-provisioning-request"
@@ -65,7 +65,7 @@ class Queue:
         for path in self.jobs.pop(name).paths:
             self._world.cluster.remove(path)
         for part in (name, f"{name}-more"):
-            self._world.land.deploy(part, 0)
+            self._world.components.deploy(part, 0)
 
     def conditions(self, name: str) -> dict[str, Json]:
         request = self._world.cluster.get(self.jobs[name].paths[1]) or {}
@@ -76,6 +76,6 @@ class Queue:
         if job is not None and not job.is_admitted and is_true(request, "Provisioned"):
             job.admitted_at = self._world.fibers.now
             if job.comes:
-                deploy = partial(self._world.land.deploy, cpu=job.cpu, extra=job.extra)
+                deploy = partial(self._world.components.deploy, cpu=job.cpu, extra=job.extra)
                 deploy(job.name, job.size - job.unnamed, annotations={CONSUMES: job.name})
                 deploy(f"{job.name}-more", job.unnamed)

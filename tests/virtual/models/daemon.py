@@ -51,15 +51,15 @@ from agent.model.reasons import Reason, ReasonCode
 from agent.report.fleet import Fleet, Running, Trouble
 from agent.report.journal import Journal
 from agent.report.summary import summary
-from tests.virtual import history as h
-from tests.virtual.awslink import aws_session
-from tests.virtual.fibers import Fiber, VirtualExecutor
-from tests.virtual.kubelink import BOOKMARK_SECONDS, is_unused, kube_api
-from tests.virtual.kubernetes import parsed
-from tests.virtual.line import Line
+from tests.virtual.checks import history as h
+from tests.virtual.models.api_server import parsed
+from tests.virtual.models.aws_clients import aws_session
+from tests.virtual.models.kube_client import BOOKMARK_SECONDS, is_unused, kube_api
+from tests.virtual.models.network import Network
+from tests.virtual.models.virtual_time import Fiber, VirtualExecutor
 
 if TYPE_CHECKING:
-    from tests.virtual.world import World
+    from tests.virtual.models.world import World
 
 SEARCH_SECONDS = 0.5
 POLL_SECONDS = 30.0
@@ -139,10 +139,10 @@ class Process:
         self.name = name
         self.fibers = world.fibers
         self.random = random.Random(f"{world.seed}/{name}")
-        self.line = Line(world.fibers, name)
+        self.network = Network(world.fibers, name)
         self.clock_offset = timedelta(0)
-        self.api: KubeApi = kube_api(world.cluster, self.line, world.weather, world.record)
-        session = aws_session(world.cloud, self.line, world.record)
+        self.api: KubeApi = kube_api(world.cluster, self.network, world.weather, world.record)
+        session = aws_session(world.cloud, self.network, world.record)
         self.wakeup = VirtualWakeup(self)
         self.time = Clock(self._monotonic, self.clock, self.random.random, self._wait)
         rest = int(world.watch_seconds)
@@ -231,7 +231,7 @@ class Process:
 
     def kill(self) -> None:
         """kill -9, from outside."""
-        self.line.kill()
+        self.network.kill()
 
     def spawn(self, function: Callable[[], object], name: str) -> Fiber:
         return self.fibers.spawn(function, f"{self.name}/{name}", self.name)
@@ -322,7 +322,7 @@ class Process:
             self.fibers.wake(self._classer)
 
     def _sleep(self, seconds: float) -> None:
-        self.line.check()
+        self.network.check()
         self.fibers.sleep(seconds)
 
     def _wait(self, event: threading.Event, seconds: float) -> bool:
@@ -334,7 +334,7 @@ class Process:
 
     def _step(self, text: str) -> None:
         moment, _, step = text.partition(" ")
-        self.line.at(step, moment)
+        self.network.at(step, moment)
 
     # What it is made of.
 
@@ -365,7 +365,7 @@ class Process:
             sleep=self._sleep,
             targets=self.targets,
             capacity_error_seconds=world.settings.capacity_error_seconds,
-            checkpoint=self.line.at,
+            checkpoint=self.network.at,
             random=self.random,
         )
 

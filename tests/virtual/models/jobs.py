@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tests.kube.apihttp import merged
-from tests.virtual.fibers import Fibers
-from tests.virtual.kubernetes import GONE, PODS, Cluster, Json, path_of
-from tests.virtual.workloads import TOLERATED
+from tests.virtual.models.api_server import GONE, PODS, Cluster, Json, path_of
+from tests.virtual.models.virtual_time import Fibers
+from tests.virtual.models.workloads import TOLERATED
 
 FINAL = "final"
 """A label for the checker: nothing creates this pod again."""

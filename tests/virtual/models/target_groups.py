@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.virtual.cloud import REGION, Cloud, Refusal
-from tests.virtual.kubernetes import Json
+from tests.virtual.models.api_server import Json
+from tests.virtual.models.cloud import REGION, Cloud, Refusal
 
 ARN = f"arn:aws:elasticloadbalancing:{REGION}:123456789012:targetgroup/web/0a1b2c3d"
 """The only group that exists."""

@@ -1,0 +1,1 @@
+"""Models of all that surrounds the daemon. `world.py` puts them together."""
