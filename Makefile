@@ -12,9 +12,6 @@ unexport PYTHONDONTWRITEBYTECODE
 APART  := migration real virtual
 # These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes. test_oldest.py has its own target.
 NEWEST_ONLY := trying kueue story hollow devices allocation_agrees
-SLOW   := aws/iam/test_filled_in.py aws/iam/test_policies.py core/forecast/test_edits.py daemon/crashes daemon/faults daemon/interruptions \
-          daemon/test_two_days.py groups install join/test_certificate.py join/test_fixed.py join/test_open_files.py join/test_script.py \
-          join/test_updates.py preflight/needs sim/test_nights.py sim/test_observing.py sim/test_reserved.py sim/test_sandbox.py sim/test_trying.py
 QUICK  := core manifests released report test_settings.py
 
 .DEFAULT_GOAL := help
@@ -80,10 +77,10 @@ test-quick: $(STAMP)  ## Test the decision and what is stored, without servers a
 	$(PYTEST) -q -n auto -m "not hypothesis and not linux" $(QUICK:%=tests/%)
 
 test: $(STAMP)  ## Run the test suite, with the demo's story from end to end (needs Linux; five to seven minutes)
-	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(addprefix --ignore=tests/,$(APART) $(SLOW)) tests
+	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m "not slow" $(APART:%=--ignore=tests/%) tests
 
 test-slow: $(STAMP)  ## Run the tests that start many processes or play long stories (about twelve minutes)
-	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 $(SLOW:%=tests/%)
+	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m slow $(APART:%=--ignore=tests/%) tests
 
 test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (needs Go and micromamba)
 	$(BIN)/python tests/real/cluster/build.py

@@ -5,6 +5,8 @@ import pytest
 from tests.virtual.histories.promises import removed_by_plan
 from tests.virtual.ordinary.weeks import DAY, daily_bills, weeks
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("story", "hand_over", "most_dollars"), [("shop", True, 14.5), ("ci", False, 10)])
 def test_the_bill_does_not_ratchet(story, hand_over, most_dollars):

@@ -25,6 +25,8 @@ from tests.preflight.needs.making import Cluster, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, ZONE_A, World
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 SIZE = {"cpu": "2", "memory": "7600Mi", "pods": "110"}
 GIVEN_UP = {"metadata": {"annotations": {names.DISPOSABLE: "true"}}}

@@ -18,6 +18,8 @@ from tests.preflight.needs.making import Cluster, Running, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import ZONE_A, ZONE_C, World
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 ANNOTATION = "joinery.sh/target-groups"
 DEDICATED = {"key": "domain", "value": "db", "effect": "NoSchedule"}

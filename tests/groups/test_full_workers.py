@@ -35,6 +35,8 @@ from agent.sim.apiserver.messages import Response
 from tests import build
 from tests.core.forecast.fixed_nodes_helpers import fixed
 
+pytestmark = pytest.mark.slow
+
 METRICS = "/apis/metrics.k8s.io/v1beta1"
 LABELS = {names.INSTANCE_TYPE: "t3.large", names.REGION: "us-east-1", names.ZONE: "us-east-1a"}
 SIZE = {"cpu": "2", "memory": "7600Mi", "pods": "110"}

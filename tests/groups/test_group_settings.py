@@ -11,6 +11,8 @@ from agent.cli import root
 from agent.groups import Imported, to_yaml
 from tests.groups.groups import NAME, group, known, mixed, of, requirements, specs, tag, template
 
+pytestmark = pytest.mark.slow
+
 NODE_TEMPLATE = "k8s.io/cluster-autoscaler/node-template"
 
 

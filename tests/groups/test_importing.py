@@ -9,6 +9,8 @@ from agent.cli import root
 from agent.groups import Missing
 from tests.groups.groups import group, known, mixed, of, requirements, specs, tag, template
 
+pytestmark = pytest.mark.slow
+
 SPOT = {"OnDemandPercentageAboveBaseCapacity": 0}
 POD = """
 apiVersion: v1

@@ -18,6 +18,8 @@ from tests.preflight.needs.making import made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, ZONE_A
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 SIZES = {"m5.xlarge": ("4", "15400Mi"), "c5.2xlarge": ("8", "15400Mi")}
 RISES = r"raises the invoice by \$(\d+)"

@@ -2,11 +2,15 @@
 
 from typing import Any
 
+import pytest
+
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Node
 from tests.build import amounts, claim, conditions, machine, meta, node, pod, pool, snapshot
+
+pytestmark = pytest.mark.slow
 
 
 def old(name: str, **labels: str) -> Node:

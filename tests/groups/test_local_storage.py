@@ -12,6 +12,8 @@ from click.testing import CliRunner
 from agent.cli import root
 from tests.manifests.cases import CLASS, changed
 
+pytestmark = pytest.mark.slow
+
 GUIDE = (Path(__file__).parents[2] / "docs" / "from-cluster-autoscaler.md").read_text()
 SECTION = GUIDE.partition("## Data in emptyDir")[2].partition("\n## ")[0]
 KEEPING_POOL = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0])

@@ -5,6 +5,8 @@ import pytest
 from agent.groups.memory_floor import memory_floor
 from tests.build import pod
 
+pytestmark = pytest.mark.slow
+
 MIXED = {"small": 2048, "medium": 4096, "large": 8192, "xlarge": 16384}
 
 

@@ -1,5 +1,6 @@
 """Where the pods of nodes would go that are to be replaced, and what keeps them."""
 
+import pytest
 from msgspec.structs import replace
 
 from agent.core.cluster import ClusterState
@@ -13,6 +14,8 @@ from agent.model.names import InstanceId, ProviderId
 from agent.model.plan import Approvals, FixedInstance
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import amounts, meta, pod, snapshot
+
+pytestmark = pytest.mark.slow
 
 
 def old(name: str, cpu: str = "4", **fields: object) -> Node:

@@ -15,6 +15,8 @@ from agent.sim.embedded import REGION
 from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed
 from tests.real.cluster.processes import wait_until
 
+pytestmark = pytest.mark.slow
+
 OLD = "worker-ai"
 EXAMPLE = Path(__file__).parents[2] / "examples" / "general.yaml"
 FIXED = tuple(FixedMachine(name, "t3.medium", f"{REGION}a") for name in (OLD, "worker-storage"))

@@ -14,6 +14,8 @@ from agent.model import names
 from agent.sim.apiserver import ApiServer
 from agent.sim.apiserver.messages import Request, Response
 
+pytestmark = pytest.mark.slow
+
 SIZE = {"cpu": "2", "memory": "3800Mi", "pods": "110"}
 PODS = {"a": "prometheus", "b": "loki"}
 

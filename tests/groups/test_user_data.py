@@ -14,6 +14,8 @@ from agent.manifests.cloud_init import UserDataFault
 from agent.manifests.userdata import read_user_data, user_data_notes
 from tests.groups.groups import of, template
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "abcdef.0123456789abcdef"
 JOIN = f"kubeadm join 10.0.0.1:6443 --token {TOKEN} --discovery-token-unsafe-skip-ca-verification"
 NEW_JOIN = "kubeadm join api.example:8443 --token fresh --discovery-token-ca-cert-hash sha256:00ff"

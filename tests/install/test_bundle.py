@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 PIP = """#!/bin/bash
 [ "$1" != -c ] || exec "$REAL_PYTHON" "$@"

@@ -17,6 +17,8 @@ from agent.join.fixed import control_plane
 from agent.kube.versions import OLDEST_MINOR
 from tests.join.machine import Boot, Machine
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = (ROOT / "install.sh").read_text()
 SETTINGS = "clusterName: team\nregion: {}\nadmission: attested\nmaxPricePerHour: 12\nhandOver: false\n"

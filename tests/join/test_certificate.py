@@ -29,6 +29,8 @@ from tests.join.machine import Boot, Machine
 from tests.loopback import Loopback
 from tests.real.cluster.imds import MetadataServer, role_credentials
 
+pytestmark = pytest.mark.slow
+
 ID = "i-0aaaabbbbccccdddd"
 TOKEN = "abcdef.0123456789abcdef"
 QUICK = RenderOptions(attested=True, token_wait_seconds=20, join_wait_seconds=60, retry_seconds=0)

@@ -10,6 +10,8 @@ from tests.join.classes import FACTS, node_class
 from tests.join.machine import Machine
 from tests.join.script_helpers import QUICK, USER, make, metadata, store
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make", "metadata", "store"]
 
 UNIT = "etc/systemd/system/containerd.service"

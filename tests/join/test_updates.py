@@ -12,6 +12,8 @@ from agent.join.userdata import MACHINE, Host, render, render_host
 from tests.join.classes import FACTS, node_class
 from tests.join.script_helpers import QUICK, make, metadata, store
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make", "metadata", "store"]
 
 APT = {"apt-daily.timer", "apt-daily-upgrade.timer"}

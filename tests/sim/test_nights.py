@@ -19,6 +19,8 @@ from tests.real.cluster.processes import wait_until
 from tests.sim.rig import brisk_sandbox
 from tests.sim.server import Server
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs/operations.md"
 WORKERS = "/apis/apps/v1/namespaces/default/deployments/scan-worker"
 BUDGETS = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"

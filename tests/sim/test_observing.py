@@ -4,6 +4,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.kinds import items
@@ -14,6 +16,8 @@ from agent.sim.sandbox import apply
 from tests.real.cluster.processes import wait_until
 from tests.sim.rig import FEW, brisk_sandbox
 from tests.sim.server import Server
+
+pytestmark = pytest.mark.slow
 
 WRITTEN = {
     "claims": paths.node_claims(),

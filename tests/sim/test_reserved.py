@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from agent.kube import paths
@@ -16,6 +17,8 @@ from agent.sim.sandbox import apply
 from tests.real.cluster.processes import wait_until
 from tests.sim.rig import brisk_sandbox
 from tests.sim.server import Server
+
+pytestmark = pytest.mark.slow
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 ZONE = "ap-northeast-2a"

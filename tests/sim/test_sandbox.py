@@ -22,6 +22,8 @@ from agent.sim.embedded import AdminClient
 from tests.docs.pages import ROOT
 from tests.real.cluster.processes import wait_until
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 300
 """After which something hangs; a machine that is busy with other work is no fault."""
 USERS_SHELL = {"AWS_PROFILE": "work", "AWS_USE_FIPS_ENDPOINT": "true", "JOINERY_SETTINGS": "/missing"}

@@ -20,6 +20,8 @@ from tests.sim.server import Server
 from tests.sim.trying_helpers import POOL, trying
 from tests.trial.command import WHOLE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def running(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:

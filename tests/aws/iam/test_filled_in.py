@@ -18,6 +18,8 @@ from tests.groups.fixed_helpers import grant, import_node, manifests
 from tests.preflight.needs.making import CLASS, Cluster, Running, made
 from tests.sim.server import CLUSTER, REGION, ZONE_A, ZONE_C, World
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["recorded"]
 FLEET = "ec2:CreateFleet"
 

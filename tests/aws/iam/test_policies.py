@@ -37,6 +37,8 @@ from tests.aws.iam.policies_helpers import (
 from tests.aws.iam.policy import ROOT, Call, needs, refused
 from tests.sim.server import REGION
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["recorded"]
 
 

@@ -18,7 +18,7 @@ from agent.sim.sandbox import Sandbox
 from tests.real.cluster.processes import wait_until
 from tests.report.plans import run, written
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 """A machine that is busy with other work is no fault."""
 Manifest = dict[str, Any]
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"

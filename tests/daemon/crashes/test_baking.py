@@ -14,6 +14,8 @@ from tests.daemon.crashes.crash_helpers import EXAMPLES, QUICK
 from tests.real.cluster.processes import wait_until
 from tests.sim.server import Server, SharedEc2
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_image_is_baked_nodes_start_from_it_and_uninstall_names_it(tmp_path: Path, embedded_ec2: Server) -> None:
     sandbox = Sandbox(tmp_path, fixed=(), pace=QUICK)

@@ -21,6 +21,8 @@ from tests.daemon.crashes.crash_helpers import EXAMPLES, QUICK
 from tests.real.cluster.processes import wait_until
 from tests.sim.server import Server, SharedEc2
 
+pytestmark = pytest.mark.slow
+
 SCAN = "/apis/apps/v1/namespaces/default/deployments/scan-worker"
 
 

@@ -11,6 +11,8 @@ from tests.build import TYPES, node_class, pod, pool, snapshot
 from tests.virtual.models.api_server import CLAIMS, path_of
 from tests.virtual.models.world import World
 
+pytestmark = pytest.mark.slow
+
 CLAIMING = {"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}
 
 

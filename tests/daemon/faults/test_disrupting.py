@@ -15,6 +15,8 @@ from tests.virtual.models.components import Joining
 from tests.virtual.models.world import World
 from tests.virtual.scenarios import budget
 
+pytestmark = pytest.mark.slow
+
 
 def consolidates(world: World, **more: Any) -> None:
     about = {"consolidationPolicy": "WhenEmptyOrUnderutilized", "consolidateAfter": "30s"}

@@ -12,6 +12,8 @@ from tests.virtual.models.network import Call, Mishap
 from tests.virtual.models.world import World
 from tests.virtual.scenarios import budget, crashed
 
+pytestmark = pytest.mark.slow
+
 
 def delete_claims(world: World) -> None:
     for claim in world.claims():

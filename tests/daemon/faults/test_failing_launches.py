@@ -13,6 +13,8 @@ from tests.virtual.models.cloud import REGION, ZONES, Json, Refusal
 from tests.virtual.models.network import Call, Mishap
 from tests.virtual.models.world import CLASS, POOL
 
+pytestmark = pytest.mark.slow
+
 CODES = ["InternalError", "UnauthorizedOperation", "InvalidParameterValue", "NeverSeenBefore", "Subnet.NotFound"]
 
 

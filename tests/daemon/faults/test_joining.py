@@ -14,6 +14,8 @@ from tests.virtual.models.api_server import CSRS, NODES, POOLS, SECRETS
 from tests.virtual.models.components import Joining
 from tests.virtual.models.world import POOL
 
+pytestmark = pytest.mark.slow
+
 
 def test_machines_that_boot_for_longer_than_a_token_lives_join_with_its_successor() -> None:
     token = {"ttlSeconds": 1800, "rotateSeconds": 900, "overlapSeconds": 600}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agent.core.decide import decide
 from agent.model import names
 from benchmarks import mixes
@@ -10,6 +12,8 @@ from tests.virtual.models.api_server import POOLS
 from tests.virtual.models.components import Joining
 from tests.virtual.models.network import Call, Mishap
 from tests.virtual.models.world import POOL
+
+pytestmark = pytest.mark.slow
 
 NEEDS_XLARGE = {"cpu": "3"}
 ROOMY = {"cpu": 200, "memory": "800Gi"}

@@ -11,6 +11,8 @@ from tests.daemon.faults.playing import BOTH, Wire, cluster, ours, running, sett
 from tests.virtual.models import cloud, world
 from tests.virtual.models.network import Call, Mishap
 
+pytestmark = pytest.mark.slow
+
 LARGE_MEMORY = {"cpu": "1", "memory": "60Gi"}
 
 

@@ -9,6 +9,8 @@ from tests.daemon.faults.playing import HOUR, Wire, cluster, launched, nodes, ou
 from tests.virtual.models.api_server import CLAIMS
 from tests.virtual.models.network import Call, Mishap
 
+pytestmark = pytest.mark.slow
+
 
 def test_every_node_not_ready_at_once_ends_none_of_them() -> None:
     """The API server or its load balancer was away: kubelets could not tell that they live."""

@@ -14,6 +14,8 @@ from agent.settings import parse
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import Manifest
 
+pytestmark = pytest.mark.slow
+
 POOL: Manifest = {
     "apiVersion": "karpenter.sh/v1",
     "kind": "NodePool",

@@ -14,6 +14,8 @@ from agent.model.times import parse_time
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import KIND, Member
 
+pytestmark = pytest.mark.slow
+
 TAINT = f"{names.DISRUPTED_TAINT}:NoSchedule"
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from agent.aws.interruptions import Interruption, Unreadable, read
 
+pytestmark = pytest.mark.slow
+
 AT = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
 ONE = "i-0123456789abcdef0"
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from agent.model import names
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import KIND
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_replacement_after_a_recommendation_is_not_the_same_type_in_the_same_zone(site: Site) -> None:

@@ -9,6 +9,8 @@ from agent.model import names
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import Member
 
+pytestmark = pytest.mark.slow
+
 
 def failing(site: Site, member: Member, seconds: int, check: str = "instance") -> Member:
     site.until("a running instance", lambda: site.sandbox.ec2.state(member.instance) == "running")

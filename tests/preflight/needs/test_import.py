@@ -14,6 +14,8 @@ from tests.preflight.needs.making import TWELVE, Described, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 LEFT = {
     "eco2": ["hop-limit", "shared-role"],

@@ -27,6 +27,8 @@ from tests.preflight.needs.making import Cluster, Running, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, World
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 
 

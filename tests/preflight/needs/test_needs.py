@@ -16,6 +16,8 @@ from tests.preflight.needs.making import CLASS, Json, Running, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import UBUNTU, ZONE_A, World
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 ECR_IMAGE = "123456789012.dkr.ecr.ap-northeast-2.amazonaws.com/orders:1"
 EBS = {"pod": "ebs", "image": "public.ecr.aws/ebs-csi-driver/aws-ebs-csi-driver:v1"}

@@ -22,6 +22,8 @@ from tests.sim.server import Server
 from tests.sim.trying_helpers import POOL, trying
 from tests.trial.command import WHOLE, Trying
 
+pytestmark = pytest.mark.slow
+
 ECR = "123456789012.dkr.ecr.ap-northeast-2.amazonaws.com"
 DAEMONSETS = "/apis/apps/v1/namespaces/kube-system/daemonsets"
 WORKERS = [FixedMachine(name, "t3.medium", zone) for name, zone in zip(("auth", "chat"), ZONES, strict=True)]

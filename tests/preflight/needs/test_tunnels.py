@@ -8,6 +8,8 @@ from agent.preflight.tunnels import check_tunnel
 from tests.preflight.needs.making import made
 from tests.sim.conftest import server, session, world
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 FIX = re.compile(r"add an (in|out)bound rule to (\S+) for (.+) (?:from|to) (\S+)")
 

@@ -1,10 +1,14 @@
 """What a class names and has vanished is reported by the daemon and by `joinery check`, before a launch needs it."""
 
+import pytest
+
 from agent.aws.classes import Resolver
 from agent.preflight import CHECKS
 from tests.preflight.needs.making import made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import ZONE_A, class_spec
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["server", "session", "world"]
 GROUP, SUBNET = "sg-0123456789abcdef0", "subnet-0123456789abcdef0"

@@ -12,6 +12,8 @@ from tests.preflight.needs.making import Running, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import REGION, UBUNTU, ZONE_A
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server", "session", "world"]
 IMAGE = "public.ecr.aws/ebs-csi-driver/aws-ebs-csi-driver:v1.63.1"
 PLUGIN = {"daemonset": "ebs-csi-node", "image": IMAGE, "more": {"hostNetwork": False}}
