@@ -17,14 +17,16 @@ QUICK  := core manifests released report test_settings.py
 .DEFAULT_GOAL := help
 .PHONY: help setup demo picture bundle check test-quick test test-slow test-cluster test-system test-virtual test-systemd test-roots test-migration test-machine test-terraform story bench hours lock generate clean
 
-FIRST := setup demo check test-quick test generate
-DESCRIBE = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# /{printf "  make %-19s %s\n", $$1, $$2}'
+# describe TITLE,TARGETS: a heading, and the line after `##` of each target.
+describe = printf '%s\n' '$1'; for target in $2; do grep "^$$target:.*\#\# " Makefile; done | \
+  awk -F ':.*\#\# ' '{printf "  make %-19s %s\n", $$1, $$2}'; echo
 
-help:  ## Show this list
-	@echo "To begin with:"
-	@for target in $(FIRST); do grep "^$$target:" Makefile; done | $(DESCRIBE)
-	@printf '\nThe others:\n'
-	@grep -v $(FIRST:%=-e ^%:) Makefile | $(DESCRIBE)
+help:
+	@$(call describe,To begin with; these need only Python:,setup demo check test-quick test generate)
+	@$(call describe,More that need only Python:,test-slow test-virtual test-migration test-from-fixed hours picture bundle wheel clean)
+	@$(call describe,With other programs; no root:,test-system test-cluster test-oldest test-newest test-release test-terraform test-providers story bench lock)
+	@$(call describe,As root:,nodes test-nodes test-nodes-long test-first-day test-first-day-long test-systemd test-roots test-machine test-control-plane test-karpenter)
+	@$(call describe,With an AWS account:,aws-trial aws-trial-remove aws-terminate)
 
 setup: $(STAMP)  ## Create the virtual environment, with uv if you have it
 

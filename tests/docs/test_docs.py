@@ -126,6 +126,12 @@ def test_every_page_is_within_two_links_of_the_readme() -> None:
     assert {page.path for page in PAGES} <= near
 
 
+def test_make_help_lists_every_target_that_has_a_description() -> None:
+    described = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE)
+    groups = re.findall(r"\$\(call describe,[^,]*,([a-z -]+)\)", (ROOT / "Makefile").read_text("utf-8"))
+    assert sorted(" ".join(groups).split()) == sorted(described)
+
+
 def test_the_index_links_every_page_of_the_manual() -> None:
     linked = {(INDEX.path.parent / link.partition("#")[0]).resolve() for link in INDEX.links()}
     assert set(INDEX.path.parent.rglob("*.md")) - linked == {INDEX.path}
