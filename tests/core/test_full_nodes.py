@@ -158,6 +158,12 @@ def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
     assert not decide(replace(between, now=NOW + 8 * MINUTE)).placements
 
 
+def test_the_room_of_a_pod_that_has_yet_to_leave_is_planned_for_no_other():
+    cluster = killed_twice()
+    plan = decide(replace(cluster, pods=(*cluster.pods, pod("new", cpu="100m", memory="1Gi"))))
+    assert [one.node for one in plan.placements] == [None, None]
+
+
 def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restart():
     restarted = world(
         own(2, replica("db-v1-1"), kind="t3.xlarge"), approvals=Approvals(holds=decide(killed_twice()).holds)

@@ -46,11 +46,11 @@ def crowded_out(cluster: ClusterState) -> dict[str, tuple[datetime, Pod]]:
         return {}
     workloads, found = pods_by_workload(snapshot), dict[str, tuple[datetime, Pod]]()
     for key, last in due.items():
-        heirs = [pod for pod in workloads.get(key, ()) if pod.node_name and _follows(pod, last)]
-        if crowded := [pod for pod in heirs if _lacks_room(cluster, pod, last)]:
+        successors = [pod for pod in workloads.get(key, ()) if pod.node_name and _follows(pod, last)]
+        if crowded := [pod for pod in successors if _lacks_room(cluster, pod, last)]:
             if movable := [pod for pod in crowded if not why_it_stays(cluster, pod)]:
                 found[key] = now, max(movable, key=lambda pod: (pod.key == last.pod, pod.key))
-        elif not heirs and key in known and now - known[key][0] < BETWEEN_CRASHES:
+        elif not successors and key in known and now - known[key][0] < BETWEEN_CRASHES:
             found[key] = known[key]  # its successor is about to be created and scheduled
     # Once the largest pod has left a node, the others may have room there.
     by_size = sorted(found, key=lambda key: (found[key][1].requests.memory_bytes, key))
@@ -58,7 +58,7 @@ def crowded_out(cluster: ClusterState) -> dict[str, tuple[datetime, Pod]]:
 
 
 def pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
-    """Return the crowded-out pods, each barred from its present node. A pending successor asks for room by itself."""
+    """Return the crowded-out pods, as they are to be planned. A pending successor asks for room by itself."""
     return cluster.once(_pods_to_make_room_for)
 
 
@@ -68,27 +68,28 @@ def _pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
     unbound = {pod.key for pod in cluster.unbound}
     pending = {pod.owner_uid for pod in cluster.unbound if is_pending(pod)}
     return [
-        # As a node affinity, these requirements would change the pod's topology spread.
-        replace(pod, volume_terms=_other_nodes(cluster, pod, cluster.once(_victims)[key]))
+        _preferring_larger_node(pod, cluster.once(_victims)[key])
         for key, (_, pod) in found.items()
         if pod.owner_uid not in pending and pod.key not in unbound
     ]
 
 
-def _other_nodes(
-    cluster: ClusterState, pod: Pod, victims: Sequence[KubeletEviction]
-) -> tuple[tuple[Requirement, ...], ...]:
-    """Return alternative requirements for the pod's next node, the preferred one first.
+def _preferring_larger_node(pod: Pod, victims: Sequence[KubeletEviction]) -> Pod:
+    """Return the pod with a preference for a larger node, if one that came after the first victim was too small.
 
-    kube-scheduler may fill a node that was bought for the pod with other pods, every day anew. A larger node is
-    preferred then, because more pods leave more of their requests unused.
+    kube-scheduler may fill a node that was bought for the pod with other pods, every day anew. On a larger node, more
+    pods leave more of their requests unused.
     """
-    home = cluster.once(nodes_by_name).get(pod.node_name)
-    away = (Requirement(names.HOSTNAME, "NotIn", (home.meta.labels.get(names.HOSTNAME, home.name),)),) if home else ()
     sizes = [one.node_mib for one in victims if one.node_joined_at and one.node_joined_at > victims[0].at]
-    if largest := max((size for size in sizes if size.isdecimal()), key=int, default=""):
-        return (*away, Requirement(names.INSTANCE_MEMORY, "Gt", (largest,))), away
-    return (away,)
+    if not (largest := max((size for size in sizes if size.isdecimal()), key=int, default="")):
+        return pod
+    # These terms are tried in order. As a node affinity, they would change the pod's topology spread.
+    return replace(pod, volume_terms=((Requirement(names.INSTANCE_MEMORY, "Gt", (largest,)),), ()))
+
+
+def crowded_nodes(cluster: ClusterState) -> frozenset[str]:
+    """Return the nodes of the crowded-out pods. Plans put no pod there, since these pods may stay for a day."""
+    return frozenset(pod.node_name or "" for _, pod in cluster.once(crowded_out).values())
 
 
 def _victims(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:

@@ -53,11 +53,11 @@ def wanted_taints(cluster: ClusterState, placements: tuple[Placement, ...]) -> s
 
 def _workers_without_room(cluster: ClusterState, pods: Sequence[Pod]) -> set[NodeName]:
     """Return the fixed nodes on which one of the pods could land, and would not have room."""
-    largest = sorted({pod.owner_uid: pod for pod in pods}.values(), key=lambda pod: -pod.requests.memory_bytes)
+    one_of_each = {(pod.owner_uid, pod.requests.memory_bytes): pod for pod in pods}.values()
     found = set[NodeName]()
     for node in open_fixed_nodes(cluster) if pods else ():
         free = free_bytes(cluster, node)
-        if any(suits(cluster, pod, node) for pod in largest if pod.requests.memory_bytes > free):
+        if any(suits(cluster, pod, node) for pod in one_of_each if pod.requests.memory_bytes > free):
             found.add(node.name)
     return found
 

@@ -12,7 +12,7 @@ from agent.core.cluster import ClusterState, StateNode
 from agent.core.departures import policy_of
 from agent.core.lifecycle import failed_joins, launch_backoff, unforeseen
 from agent.core.lifecycle.bakes import builders
-from agent.core.lifecycle.crowded_out import pods_to_make_room_for
+from agent.core.lifecycle.crowded_out import crowded_nodes, pods_to_make_room_for
 from agent.core.lifecycle.node_pools import protection
 from agent.core.lifecycle.observed import corrected_types
 from agent.core.lifecycle.orphans import homeless, untagged_nodes
@@ -82,7 +82,7 @@ def _provision(cluster: ClusterState) -> Provisioned:
         return Provisioned((), SchedulingResult(next_at=next_change(cluster)), pool_notices)
     inputs = scheduling_input(cluster, pods, launch=may_launch(cluster.snapshot))
     # Pods that need a node anyway wait for one whose agents are starting. Only running pods are not moved there.
-    closed = _unreachable_nodes(cluster.snapshot)
+    closed = _unreachable_nodes(cluster.snapshot) | crowded_nodes(cluster)
     if moving:  # otherwise each restart of a network's pod would buy the node's headroom again
         closed |= _nodes_that_lost_their_network(cluster)
     inputs = replace(inputs, closed=closed)
@@ -193,6 +193,7 @@ def scheduling_input(
     limits = VolumeLimits.of(snapshot, storage, wanted)
     starting = frozenset(node.name for node in snapshot.nodes if awaits_agent(node, snapshot.now))
     nodes = (_without_startup_taints(pair, starting) for pair in cluster.state_nodes())
+    unusable = _unreachable_nodes(snapshot) | cluster.once(nodes_with_broken_network) | crowded_nodes(cluster)
     inputs = SchedulingInput(
         now=snapshot.now,
         pods=wanted,
@@ -209,7 +210,7 @@ def scheduling_input(
         launches=_launch_times(snapshot),
         reservations_at=snapshot.reservations_at,
         without=frozenset(without),
-        closed=frozenset(closed) | starting | _unreachable_nodes(snapshot) | cluster.once(nodes_with_broken_network),
+        closed=frozenset(closed) | starting | unusable,
         undeleted=cluster.undeleted,
         protected=held,
         namespaces=snapshot.namespaces,
