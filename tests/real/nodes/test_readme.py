@@ -73,7 +73,8 @@ def ask_for_the_cost(cluster: Cluster, laptop):
     said = run("env", *access, *files, sys.executable, "-m", "agent", "cost", "-v")
     print(said)
     assert "worker-2: its pods would cost no less" in said, "an imported pool buys nothing smaller than a t3.medium"
-    assert "sibling families (t3a)" in said
+    assert "Graviton (t4g)" in said
+    assert "sibling families (t3a)" not in said, "the larger disk of an imported class costs about what t3a saves"
 
 
 def install(cluster: Cluster):
