@@ -172,6 +172,13 @@ def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restar
     assert decide(replace(restarted, now=NOW + 90 * MINUTE)).launches
 
 
+def test_room_that_is_kept_stays_trouble_and_ends_after_a_day():
+    before = killed_twice(own(2))
+    later = replace(before, memory=decide(before).memory, now=NOW + timedelta(hours=5))
+    assert f"Joinery keeps room for pod default/db-v1-0 on node {before.nodes[1].name}" in message(later)
+    assert not decide(replace(later, now=NOW + timedelta(hours=26))).placements
+
+
 def test_the_neighbour_that_grew_is_named_before_the_victim():
     pods = replica("side-v1-0", oom_kill=(NOW, 0)), replica("db-v1-0", "1920Mi")
     said = message(world(own(1, *pods, kind="t3.medium"), used_memory=using(db_v1_0=3220, side_v1_0=504)))

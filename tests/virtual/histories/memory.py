@@ -21,6 +21,7 @@ def used_memory(run, metrics_status):
     from tests.virtual.models.kubelets import Kubelets  # noqa: PLC0415 - that module imports this package
 
     kubelets = Kubelets(run, used_mib, metrics_status=metrics_status)
+    run.out_of_memory = kubelets.evictions, kubelets.kills
     kubelets.is_sudden = lambda pod: annotation(pod, SUDDEN) == "True"
 
 

@@ -41,6 +41,8 @@ class Run:
         self.website: Website | None = None
         self.postgres: Postgres | None = None
         self.mesh: Mesh | None = None
+        self.out_of_memory: tuple[list, ...] = ()
+        """The lists in which the model of the kubelets notes its evictions and kills."""
         self.changed_at = 0.0
         """When somebody other than Joinery last changed something."""
         self.calm_at = 0.0

@@ -273,6 +273,8 @@ class Truth:
         if "forgotten" in (annotation(self.claims.get(name, node), names.SEEN_DATA) or ""):
             yield "an adoption, after which nobody knows its volumes"
         yield from self._pool_keepers(name, reason)
+        if reason == "Empty" and self._awaits_crowded_pod(name):
+            yield "room for a pod that has run out of memory again"
         if any(pod["spec"].get("nodeSelector", {}).get(names.HOSTNAME) == name for pod in self.pending):
             yield "a pending pod that is tied to it"
         if name not in self.run.cloud.instances or not self.run.world.record.ours(self.run.cloud.instances[name]):
@@ -303,6 +305,12 @@ class Truth:
             yield "a pod that is still ending"
         if reason in SAVINGS or overdue < seconds_of(self.claims[name]["spec"].get("terminationGracePeriod")):
             yield from (why for pod in self.on(name) for why in self._pod_keepers(pod, name, reason))
+
+    def _awaits_crowded_pod(self, name: str) -> bool:
+        """Return whether a workload ran out of memory twice within a day, and status says that the node is for it."""
+        victims = [one.app for ones in self.run.out_of_memory for one in ones if self.now - one.at < 25 * 60 * MINUTE]
+        said = [one.message for one in self.status.trouble] if victims and self.status is not None else []
+        return len(victims) > len(set(victims)) and any("keeps room" in one and name in one for one in said)
 
     def _may_move_out_of_reach(self, pod: Json) -> bool:
         site = self.run.website
