@@ -372,6 +372,11 @@ def _departures(cluster: ClusterState) -> list[tuple[Departure, Node]]:
     return found
 
 
+def nodes_by_name(cluster: ClusterState) -> dict[str | None, Node]:
+    """Return all nodes by name. For ``ClusterState.once``."""
+    return {node.name: node for node in cluster.snapshot.nodes}
+
+
 def _claims_by_node(cluster: ClusterState) -> dict[str, NodeClaim]:
     return {node.name: claim for claim in cluster.snapshot.claims if (node := cluster.node_of(claim)) is not None}
 

@@ -43,7 +43,7 @@ def has_just_become_ready(node: Node, now: datetime) -> bool:
 
 def no_figures_for(nodes: Sequence[str]) -> str:
     """Return a short clause that names these unmeasured nodes."""
-    return f"metrics-server has no figures for {_listed(nodes)}"
+    return f"metrics-server has no figures for {listed_nodes(nodes)}"
 
 
 def likely_cause(nodes: Sequence[str], requests: Iterable[CertificateRequest]) -> str:
@@ -57,14 +57,14 @@ def likely_cause(nodes: Sequence[str], requests: Iterable[CertificateRequest]) -
     if waiting:
         asked = [pending[node] for node in waiting[:_NAMED]]
         clauses.append(
-            f"nobody has approved the request for a serving certificate of {_listed(waiting)}; check that it has only "
-            f"its machine's names and addresses: `kubectl describe csr {shell(*asked)}`; "
+            f"nobody has approved the request for a serving certificate of {listed_nodes(waiting)}; check that it "
+            f"has only its machine's names and addresses: `kubectl describe csr {shell(*asked)}`; "
             f"then approve it: `kubectl certificate approve {shell(*asked)}`"
         )
     if others:
         clauses.append(
-            f"on {_listed(others)}, port 10250 is probably closed to the pod of metrics-server, or the kubelet's "
-            "certificate is self-signed (see docs/memory.md); to see which: "
+            f"on {listed_nodes(others)}, port 10250 is probably closed to the pod of metrics-server, or the "
+            "kubelet's certificate is self-signed (see docs/memory.md); to see which: "
             "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
         )
     return "; ".join(clauses)
@@ -82,6 +82,7 @@ def _pending_requests(requests: Iterable[CertificateRequest]) -> dict[str, str]:
     return {node: request.meta.name for node, request in newest.items() if not request.decided}
 
 
-def _listed(nodes: Sequence[str]) -> str:
+def listed_nodes(nodes: Sequence[str]) -> str:
+    """Return a phrase that names the first nodes and counts the others."""
     more = f" and {len(nodes) - _NAMED} more" if len(nodes) > _NAMED else ""
     return f"{'node' if len(nodes) == 1 else 'nodes'} {', '.join(nodes[:_NAMED])}{more}"

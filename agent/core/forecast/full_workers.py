@@ -3,17 +3,16 @@
 The daemon's plan avoids such a worker, but kube-scheduler takes it for empty unless the daemon taints it.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 from agent.core.cluster import ClusterState
 from agent.core.forecast.safe_places import Measured, counting_use
 from agent.core.full_nodes import full_nodes
+from agent.core.unmeasured_nodes import listed_nodes
 from agent.core.used_memory import with_used_memory
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
-
-_MOST_NAMES = 3
 
 
 def full_workers(counted: Snapshot) -> list[Node]:
@@ -45,8 +44,8 @@ def why_untainted(
         node for node in full_workers(counting_use(snapshot, measured)) if not node.is_full and node.name not in going
     ]
     if unknown := [node.name for node in full if node.name not in known]:
-        return f"the daemon cannot measure {_listed(unknown)}"
-    return f"the daemon has not tainted {_listed([node.name for node in full])}" if full and not is_preview else ""
+        return f"the daemon cannot measure {listed_nodes(unknown)}"
+    return f"the daemon has not tainted {listed_nodes([node.name for node in full])}" if full and not is_preview else ""
 
 
 def staying_full(snapshot: Snapshot, measured: Measured, going: Collection[str]) -> str:
@@ -55,14 +54,11 @@ def staying_full(snapshot: Snapshot, measured: Measured, going: Collection[str])
     if not staying:
         return ""
     is_one = len(staying) == 1
-    full = f"{_listed([node.name for node in staying])} {'is' if is_one else 'are'} full by the memory that pods use"
+    full = (
+        f"{listed_nodes([node.name for node in staying])} {'is' if is_one else 'are'} full by the memory that pods use"
+    )
     if all(node.is_full for node in staying):
         return f"{full}, and tainted {names.MEMORY_TAINT} to keep further pods away"
     if measured.why_untainted:
         return f"{full}, and no taint keeps further pods away: {measured.why_untainted}"
     return f"{full}, and will be tainted {names.MEMORY_TAINT} to keep further pods away"
-
-
-def _listed(nodes: Sequence[str]) -> str:
-    more = f" and {len(nodes) - _MOST_NAMES} more" if len(nodes) > _MOST_NAMES else ""
-    return f"{'node' if len(nodes) == 1 else 'nodes'} {', '.join(nodes[:_MOST_NAMES])}{more}"

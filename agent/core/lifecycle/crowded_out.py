@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.core.backoffs import BackoffKind, Backoffs, keyed
-from agent.core.cluster import ClusterState
+from agent.core.cluster import ClusterState, nodes_by_name
 from agent.core.failing_pods import BETWEEN_CRASHES, OOM_KILLED, usable_bytes, victims_by_workload
 from agent.core.full_nodes import free_bytes
 from agent.core.lifecycle.pod_data import Data, data_of
@@ -22,7 +22,7 @@ from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.pods import is_expendable, is_pending, local_volumes_of, may_be_evicted
 from agent.model import names
 from agent.model.constraints import Requirement
-from agent.model.kubernetes import Node, Pod
+from agent.model.kubernetes import Pod
 from agent.model.plan import Backoff, KubeletEviction
 from agent.model.reasons import Reason
 
@@ -156,8 +156,3 @@ def why_it_stays(cluster: ClusterState, pod: Pod) -> str:
     if node is not None and kept_by(node.meta, {names.DO_NOT_DISRUPT: "true"}):
         return f"its node is annotated {names.DO_NOT_DISRUPT}"
     return "" if may_be_evicted(cluster, pod) else "an annotation or a PodDisruptionBudget protects it"
-
-
-def nodes_by_name(cluster: ClusterState) -> dict[str | None, Node]:
-    """Return all nodes by name. For ``ClusterState.once``."""
-    return {node.name: node for node in cluster.snapshot.nodes}

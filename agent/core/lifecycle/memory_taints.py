@@ -7,9 +7,9 @@ node still takes a pod for which no other has room.
 from collections.abc import Sequence
 from typing import Final
 
-from agent.core.cluster import ClusterState, target
+from agent.core.cluster import ClusterState, nodes_by_name, target
 from agent.core.full_nodes import free_bytes, full_nodes
-from agent.core.lifecycle.crowded_out import crowded_out, is_due_for_eviction, nodes_by_name, pods_to_make_room_for
+from agent.core.lifecycle.crowded_out import crowded_out, is_due_for_eviction, pods_to_make_room_for
 from agent.core.lifecycle.places import Places
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.node_fit import suits

@@ -1,7 +1,8 @@
 """Lets a drain move pods that use more than they request a few at a time.
 
 kube-scheduler may send all of them to one node, and does so if the others are tainted. So no more memory is on its way
-than any untainted node has free. The taints are brought up to date before the next pods follow.
+than any untainted node has free. The taints are brought up to date before the next pods follow. That ends when the
+drain has lasted handOverSeconds, and does not hold on a dead or a reclaimed machine.
 """
 
 from collections.abc import Sequence
