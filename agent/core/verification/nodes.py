@@ -242,14 +242,16 @@ def _check_existing_nodes(inputs: SchedulingInput, placements: Iterable[Placemen
     for placement in placements:
         if placement.launch is None:
             sent[placement.node is not None, placement.node or placement.claim or ""].append(pods[placement.pod])
-    nodes: dict[str, StateNode] = {pair.node.name: pair for pair in inputs.nodes if pair.node is not None}
+    # A node that returns to its pool is listed twice for a moment: with its deleted claim, and with its new one.
+    staying = [pair for pair in inputs.nodes if not _is_going(pair)]
+    nodes: dict[str, StateNode] = {pair.node.name: pair for pair in staying if pair.node is not None}
     claims: dict[str, StateNode] = {
-        pair.claim.name: pair for pair in inputs.nodes if pair.claim is not None and pair.node is None
+        pair.claim.name: pair for pair in staying if pair.claim is not None and pair.node is None
     }
     there = _requests_by_node(inputs.bound)
     for (is_node, name), placed in sent.items():
         pair = (nodes if is_node else claims).get(name)
-        if pair is None or name in inputs.without or _is_going(pair):
+        if pair is None or name in inputs.without:
             raise PlanInvalid(f"pod {placed[0].key} is sent to {name}, which takes none")
         needed = Resources.total((there.get(name, ZERO) if is_node else ZERO, *map(_requests, placed)))
         if not needed.fits_in(_room(pair)):
