@@ -519,10 +519,15 @@ def may_be_repacked(truth: Truth, node: str) -> bool:
 
 
 def first_fit(truth: Truth, pool: Json, pods: list[Json]) -> list[tuple[str, str]]:
-    """Return the types and capacity types of nodes that hold the pods, or nothing if one of them has no place."""
+    """Return the types and capacity types of nodes that hold the pods, or nothing if one of them has no place.
+
+    With minValues, a launch may get any of several types, so a saving must hold for the most expensive of them.
+    """
     offered = sorted(
         (one for one in truth.offerings(pool) if one[2] == "on-demand"), key=lambda o: nano_usd(o[0], o[2])
     )
+    too_cheap = list(dict.fromkeys(kind for kind, _, _ in offered))[: truth.least_types(pool) - 1]
+    offered = [one for one in offered if one[0] not in too_cheap]
     nodes: list[tuple[Json, list[Json]]] = []
     for pod in sorted(pods, key=lambda p: -requests_of(p).cpu_milli):
         candidates = (*nodes, *(truth.new_node(pool, kind, zone) for kind, zone, _ in offered))
