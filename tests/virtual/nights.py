@@ -31,7 +31,7 @@ BUDGETS = (None, None, {"maxUnavailable": 1}, {"maxUnavailable": 1}, {"maxUnavai
 class App(NamedTuple):
     replicas: int
     cpu: str
-    budget: dict[str, int] | None = None
+    budget: dict[str, int | str] | None = None
 
 
 class Night(NamedTuple):

@@ -15,6 +15,8 @@ NIGHTS = {
     "a new pod takes the room": (Night((App(3, "600m", ONE_AT_A_TIME),), fixed_workers=1, newcomer="1200m"), 1),
     "the only EBS controller": (Night(databases=3, controllers=1, grace="15m"), 1),
     "the EBS controller has room": (Night(databases=2, controllers=1, fixed_workers=1), 0),
+    "a percentage that spares one pod": (Night((App(2, "800m", {"minAvailable": "50%"}),)), 1),
+    "a percentage that is rounded up to all pods": (Night((App(2, "800m", {"maxUnavailable": "60%"}),)), 0),
     "no turns": (Night((GUARDED,), hand_over_seconds=0), 1),
 }
 """Each with the number of nodes that have to stay."""

@@ -6,6 +6,7 @@ Everything here is told by the truth (the cluster and the cloud), never by the a
 from __future__ import annotations
 
 import base64
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
@@ -413,7 +414,8 @@ class Components:
         serving = {p["metadata"]["name"] for p in mine if is_ready(p) and "deletionTimestamp" not in p["metadata"]}
         granted = budget.get("status", {}).get("disruptedPods", {})
         healthy = len(serving - granted.keys())
-        wanted = max(budget["spec"].get("minAvailable", 0), len(mine) - budget["spec"].get("maxUnavailable", len(mine)))
+        least = _pod_count(budget["spec"].get("minAvailable", 0), len(mine))
+        wanted = max(least, len(mine) - _pod_count(budget["spec"].get("maxUnavailable", "100%"), len(mine)))
         status = {"disruptionsAllowed": max(0, healthy - wanted), "expectedPods": len(mine)}
         status |= {"currentHealthy": healthy, "desiredHealthy": wanted}
         status["observedGeneration"] = budget["metadata"]["generation"]
@@ -421,6 +423,11 @@ class Components:
             status["disruptedPods"] = dict.fromkeys(done)
         if any(budget.get("status", {}).get(key) != value for key, value in status.items()):
             self.cluster.change(path_of(PDBS, budget), {"status": status})
+
+
+def _pod_count(written: int | str, pods: int) -> int:
+    """Return a budget's number, or its percentage of the pods. The disruption controller rounds that up."""
+    return written if isinstance(written, int) else math.ceil(pods * int(written.removesuffix("%")) / 100)
 
 
 def _nomination(pod: Json) -> str:
