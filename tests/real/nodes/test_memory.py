@@ -57,7 +57,7 @@ def test_pods_avoid_a_full_worker_and_one_that_outgrows_its_node_gets_another():
         metrics_api.install(cluster)
         cluster.import_workers()
         wait_for_peaks(cluster, [name for held in UNEVEN.values() for name in held])
-        for step in (follow_cost_beside_full_worker, drift):
+        for step in (follow_cost_beside_full_worker, drift_to_node_without_evictions):
             step(cluster)
             assert_none_ran_out(cluster)
             assert cluster.nodes_of("api") == cluster.nodes_of("tsdb") == cluster.bought()
@@ -145,17 +145,22 @@ def lose_requests(cluster: Cluster):
     wait_for_peaks(cluster, APPS)
 
 
-def drift(cluster: Cluster):
+def drift(cluster: Cluster, edited: str, spec: Json):
     old = cluster.bought()
-    cluster.patch("nodepool workers", {"spec": {"template": {"metadata": {"labels": {"image": "new"}}}}})
+    cluster.patch(edited, {"spec": spec})
     for node in old:
         cluster.wait_until_gone(node)
+
+
+def drift_to_node_without_evictions(cluster: Cluster):
+    """Leave the next step to the kernel. If a kubelet looks just before a kill, it evicts a pod by old figures."""
+    drift(cluster, "ec2nodeclass workers", {"kubelet": {"evictionHard": {"memory.available": "0%"}}})
 
 
 def drift_by_use(cluster: Cluster):
     """Savings may begin at once from now on, but must find none."""
     cluster.patch("nodepool workers", {"spec": {"disruption": {"consolidateAfter": "0s"}}})
-    drift(cluster)
+    drift(cluster, "nodepool workers", {"template": {"metadata": {"labels": {"image": "new"}}}})
     assert bought_gib(cluster) == 8
 
 
