@@ -64,7 +64,7 @@ def likely_cause(nodes: Sequence[str], requests: Iterable[CertificateRequest]) -
     if others:
         clauses.append(
             f"on {listed_nodes(others)}, port 10250 is probably closed to the pod of metrics-server, or the "
-            "kubelet's certificate is self-signed (see docs/memory.md); to see which: "
+            "kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: "
             "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
         )
     return "; ".join(clauses)

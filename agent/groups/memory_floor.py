@@ -40,11 +40,12 @@ class MemoryFloor(msgspec.Struct, frozen=True):
                 f"{request_no_memory(self.unmeasured)} and Joinery cannot measure what is used. Once "
                 f"`kubectl top nodes` has figures for all nodes, or all pods have requests, "
                 f"lower this value to {self.measured_mib - 1}. "
-                "See docs/memory.md."
+                "See docs/workloads/memory.md."
             )
         return (
             f"Nodes have at least {self.mib / 1024:g} GiB, because pods that use more than they request soon fill a "
-            "smaller one. Lower this value, in MiB, only if all pods request what they use. See docs/memory.md."
+            "smaller one. Lower this value, in MiB, only if all pods request what they use. "
+            "See docs/workloads/memory.md."
         )
 
 

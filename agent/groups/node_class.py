@@ -260,10 +260,12 @@ def _instance_profile(template: Description, notes: list[str]) -> str:
     if not name:
         notes.append(
             "the launch template has no instance profile; replace " + PROFILE + " by one that may read the "
-            "join token (docs/security.md, The node)"
+            "join token (docs/operate/security.md, The node)"
         )
         return PROFILE
-    notes.append(f"the role of instance profile {name} also has to read the join token (docs/security.md, The node)")
+    notes.append(
+        f"the role of instance profile {name} also has to read the join token (docs/operate/security.md, The node)"
+    )
     return name
 
 

@@ -1,4 +1,4 @@
-"""Checks what docs/security.md relies on: NodeRestriction, node roles' trust policies, and the metadata hop limit."""
+"""Checks what the security page relies on: NodeRestriction, node roles' trust policies, and the metadata hop limit."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

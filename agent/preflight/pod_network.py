@@ -149,7 +149,10 @@ def check_vpc_addresses(site: Site) -> Iterator[Finding]:
             f"the plain images of {classes(plain)} are not prepared for {network}: their pods can lose the network "
             "on nodes that look ready"
         )
-        fix = "select an image of your own that is prepared for it; see docs/your-cluster.md, Pods with VPC addresses"
+        fix = (
+            "select an image of your own that is prepared for it; "
+            "see docs/nodes/your-cluster.md, Pods with VPC addresses"
+        )
         yield Finding("vpc-addresses", "warn", message, fix)
 
 

@@ -233,7 +233,7 @@ def _kms_key_findings(name: str, spec: EC2NodeClassSpec) -> Iterator[Finding]:
     for key in sorted(keys):
         message = f"{name}: this cannot check whether disks may be encrypted with {key}"
         fix = (
-            "see docs/security.md, Encrypted disks; without those rights, instances terminate at once "
+            "see docs/operate/security.md, Encrypted disks; without those rights, instances terminate at once "
             "(Client.InternalError)"
         )
         yield Finding(CHECK, "unknown", message, fix)

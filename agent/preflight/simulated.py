@@ -33,7 +33,9 @@ def check_node_roles(site: Site) -> Iterator[Finding]:
         yield _check_parameter_access(site, "node-role", f"machines of {name} ({role})", (role, _READ))
     if site.settings.kms_key_id and site.node_roles:
         message = f"this cannot check whether they may decrypt with {site.settings.kms_key_id}"
-        yield Finding("node-role", "unknown", message, "compare its key policy with docs/security.md: kms:Decrypt")
+        yield Finding(
+            "node-role", "unknown", message, "compare its key policy with docs/operate/security.md: kms:Decrypt"
+        )
 
 
 def check_token_rights(site: Site) -> Iterator[Finding]:

@@ -1,7 +1,7 @@
 """Builds the IAM statements that a check suggests when the control-plane nodes' role lacks a permission.
 
 The statements come from the policy that the Terraform module ``iam`` gives that role, so they never allow more than
-that policy. ``policy.json`` is the module's ``policies/agent.json.tftpl``; docs/security.md explains each statement.
+that policy. ``policy.json`` is the module's ``policies/agent.json.tftpl``; the manual explains each statement.
 """
 
 import re

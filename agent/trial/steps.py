@@ -46,7 +46,8 @@ _ADVICE_BY_PHASE: Final = {
     "ecr": _INTERNET,
     "disks": "check instanceStorePolicy of the EC2NodeClass",
     "token": (
-        "check that the nodes' role may read the token (docs/security.md, The node) and the subnet reaches SSM; "
+        "check that the nodes' role may read the token (docs/operate/security.md, The node) "
+        "and the subnet reaches SSM; "
         "to see whether one is published: `joinery token verify`"
     ),
     "certificate": f"{_JOIN}; nodes must also reach SSM",
@@ -330,7 +331,7 @@ def _not_joined(seen: Seen) -> Failure:
 def _not_booted(seen: Seen) -> Failure | None:
     """Return the failure for an instance that EC2 has not started, or None if it has."""
     if "Client.InternalError" in seen.instance_end or "KMS" in seen.instance_end:
-        advice = "if its disks are encrypted with a key of yours, see docs/security.md, Encrypted disks"
+        advice = "if its disks are encrypted with a key of yours, see docs/operate/security.md, Encrypted disks"
         return Failure(f"instance {seen.instance} {seen.instance_end}", advice)
     if seen.instance_pending:
         advice = "try again, or give it longer with --timeout boot=10m"

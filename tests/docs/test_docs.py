@@ -23,7 +23,7 @@ PAGES = pages()
 README = Page(ROOT / "README.md")
 PLAN = Page(ROOT / "docs/reference/plan.md")
 INDEX = Page(ROOT / "docs/README.md")
-SECURITY = Page(ROOT / "docs/security.md")
+SECURITY = Page(ROOT / "docs/operate/security.md")
 CHECKED_FOR_US = {"ec2:RunInstances", "ec2:CreateTags", "iam:PassRole", "servicequotas:GetServiceQuota"}
 """Rights that EC2 asks for when it carries out CreateFleet and CreateLaunchTemplate, and one of `joinery check`."""
 NOT_CALLED = {"ssm:DeleteParameter"}
@@ -149,7 +149,10 @@ def test_every_page_that_a_message_or_an_example_names_exists() -> None:
 
 def test_the_readmes_way_to_a_lower_bill_has_the_commands_of_the_page_that_is_played_in_their_order() -> None:
     shown = list(README.shell_commands())
-    way, played = shown[shown.index(["make", "bundle"]) :], Page(ROOT / "docs/from-fixed-machines.md").shell_commands()
+    way, played = (
+        shown[shown.index(["make", "bundle"]) :],
+        Page(ROOT / "docs/start/from-fixed-machines.md").shell_commands(),
+    )
     # `played` is an iterator, so each search goes on where the last one ended.
     assert [command for command in way if command not in played] == []
     assert ["aws", "ec2", "terminate-instances"] in [command[:3] for command in way]
@@ -159,7 +162,9 @@ def test_each_page_of_the_first_hour_leads_to_the_next() -> None:
     names = re.findall(r"^\d\. \[[^]]+\]\((\S+)\):", INDEX.text, re.MULTILINE)
     assert len(names) == 4
     for name, following in pairwise(names):
-        assert re.findall(r"\*\*Next: \[[^]]+\]\(([^)]+)\)", Page(ROOT / "docs" / name).text) == [following]
+        page = Page(ROOT / "docs" / name)
+        [link] = re.findall(r"\*\*Next: \[[^]]+\]\(([^)]+)\)", page.text)
+        assert (page.path.parent / link).resolve() == ROOT / "docs" / following
 
 
 @each_page()
@@ -175,7 +180,7 @@ def test_the_changelog_begins_with_the_present_version() -> None:
 
 
 def test_the_readme_and_the_guide_show_the_same_screen_of_cost() -> None:
-    assert Page(ROOT / "docs/cost.md").blocks("text")[0] in README.blocks("text")
+    assert Page(ROOT / "docs/start/cost.md").blocks("text")[0] in README.blocks("text")
 
 
 def test_the_plan_shown_is_what_the_command_prints(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -100,7 +100,9 @@ def test_every_class_that_is_shown_whole_reserves_memory() -> None:
     ],
 )
 def test_the_windows_open_when_the_page_says(heading: str, reason: str, berlin: str, nodes: int) -> None:
-    [pool] = objects(load_documents(json.dumps(example_under("maintenance-windows.md", heading)), "").documents).pools
+    [pool] = objects(
+        load_documents(json.dumps(example_under("workloads/maintenance-windows.md", heading)), "").documents
+    ).pools
     assert allowed_disruptions(pool, reason, datetime.fromisoformat(f"{berlin}+01:00"), total=20, going=0)[0] == nodes
 
 
@@ -114,23 +116,23 @@ def test_the_rules_for_databases_keep_them_off_joinerys_nodes_and_off_spot() -> 
     capacity = {"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot", "on-demand"]}
     pool = changed(POOL, ("spec.template.spec.requirements", [capacity]))
     assert [one["capacityType"] for one in launches(pool, CLASS, WHOLE["the StatefulSet"])] == ["spot"]
-    assert launches(pool, CLASS, example_under("databases.md", "Keep a database on fixed nodes")) == []
-    on_ebs = example_under("databases.md", "One replica on EBS")
+    assert launches(pool, CLASS, example_under("workloads/databases.md", "Keep a database on fixed nodes")) == []
+    on_ebs = example_under("workloads/databases.md", "One replica on EBS")
     assert [one["capacityType"] for one in launches(pool, CLASS, on_ebs)] == ["on-demand"]
 
 
 def test_the_spread_constraints_give_two_replicas_two_nodes() -> None:
     two = {"spec": {"replicas": 2}}
-    spread = example_under("scheduling.md", "Spread replicas over nodes and zones")
+    spread = example_under("nodes/scheduling.md", "Spread replicas over nodes and zones")
     assert len(launches(POOL, CLASS, merged(WHOLE["the Deployment"], two))) == 1
     assert len(launches(POOL, CLASS, merged(spread, two))) == 2
 
 
 def test_the_pod_of_the_gpu_page_gets_a_node_of_its_pool() -> None:
-    pool, job = (example_under("gpu.md", "The pool", number) for number in (0, 1))
-    assert [one["nodePool"] for one in launches(pool, example_under("gpu.md", "The class"), job)] == ["gpu"]
+    pool, job = (example_under("nodes/gpu.md", "The pool", number) for number in (0, 1))
+    assert [one["nodePool"] for one in launches(pool, example_under("nodes/gpu.md", "The class"), job)] == ["gpu"]
 
 
 def test_protecting_a_pool_from_pruning_replaces_no_node() -> None:
-    protected = example_under("gitops.md", "Protect pools from pruning")
+    protected = example_under("operate/gitops.md", "Protect pools from pruning")
     assert parse_node_pool(protected).hash == parse_node_pool(POOL).hash

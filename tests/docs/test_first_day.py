@@ -9,7 +9,7 @@ from agent.model import names
 from agent.settings import parse
 from tests.docs.pages import ROOT, Page
 
-FIRST_DAY, INSTALL = Page(ROOT / "docs/first-day.md"), Page(ROOT / "docs/install.md")
+FIRST_DAY, INSTALL = Page(ROOT / "docs/start/first-day.md"), Page(ROOT / "docs/start/install.md")
 
 
 def test_the_install_page_names_all_that_an_installation_leaves() -> None:

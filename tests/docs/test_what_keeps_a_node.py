@@ -1,4 +1,4 @@
-"""Each cell of the table "What keeps a node" in docs/disruption.md is what Joinery decides."""
+"""Each cell of the table "What keeps a node" in docs/workloads/disruption.md is what Joinery decides."""
 
 import re
 from datetime import timedelta
@@ -36,7 +36,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 def rows() -> list[list[str]]:
-    section = Page(ROOT / "docs/disruption.md").text.partition("## What keeps a node")[2].partition("\n#")[0]
+    section = Page(ROOT / "docs/workloads/disruption.md").text.partition("## What keeps a node")[2].partition("\n#")[0]
     without_links = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", section)
     return [line.strip("| ").split(" | ") for line in without_links.splitlines() if line.startswith("| ")][1:]
 

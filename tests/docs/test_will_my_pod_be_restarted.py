@@ -1,4 +1,4 @@
-"""The tables of docs/workloads.md say what the code answers. tests/virtual holds the daemon to those answers."""
+"""The tables of docs/workloads/workloads.md say what the code answers. tests/virtual holds the daemon to that."""
 
 import re
 from datetime import timedelta
@@ -49,7 +49,7 @@ CASES: dict[str, list[dict[str, Any]]] = {
 
 
 def rows(heading: str) -> list[list[str]]:
-    section = Page(ROOT / "docs/workloads.md").text.partition(f"# {heading}\n")[2].partition("\n#")[0]
+    section = Page(ROOT / "docs/workloads/workloads.md").text.partition(f"# {heading}\n")[2].partition("\n#")[0]
     lines = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", section).splitlines()
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if line.startswith("| ")][1:]
 

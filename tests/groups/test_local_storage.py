@@ -1,4 +1,4 @@
-"""What docs/from-cluster-autoscaler.md says about data in emptyDir, and its two ways to keep such nodes."""
+"""What docs/start/from-cluster-autoscaler.md says about data in emptyDir, and its two ways to keep such nodes."""
 
 import json
 import re
@@ -14,7 +14,7 @@ from tests.manifests.cases import CLASS, changed
 
 pytestmark = pytest.mark.slow
 
-GUIDE = (Path(__file__).parents[2] / "docs" / "from-cluster-autoscaler.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs" / "start/from-cluster-autoscaler.md").read_text()
 SECTION = GUIDE.partition("## Data in emptyDir")[2].partition("\n## ")[0]
 KEEPING_POOL = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", SECTION, re.DOTALL)[0])
 PLAIN_POOL = changed(KEEPING_POOL, ("spec.disruption", {"consolidateAfter": "10m"}))

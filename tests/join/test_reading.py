@@ -182,7 +182,7 @@ def test_settings_are_read_back_as_they_were() -> None:
     assert tomllib.loads(toml(settings)) == settings
 
 
-@pytest.mark.parametrize("name", ["gpu.md", "images.md"])
+@pytest.mark.parametrize("name", ["nodes/gpu.md", "nodes/images.md"])
 def test_the_classes_of_the_documentation_join_by_themselves(name: str) -> None:
     for text in Page(ROOT / "docs" / name).blocks("yaml"):
         if "EC2NodeClass\nmetadata" in text:

@@ -1,4 +1,4 @@
-"""docs/from-cluster-autoscaler.md as a team would follow it: forwards to the end, and backwards from the middle."""
+"""docs/start/from-cluster-autoscaler.md as a team would follow it: to the end, and back from the middle."""
 
 import re
 from pathlib import Path

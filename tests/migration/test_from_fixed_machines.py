@@ -1,4 +1,4 @@
-"""docs/from-fixed-machines.md, with the page's own commands, on a sandbox without any right, tag or label of ours."""
+"""docs/start/from-fixed-machines.md, with its own commands, on a sandbox without any right, tag or label of ours."""
 
 import json
 import re
@@ -29,7 +29,7 @@ from tests.groups.commands_helpers import run_aws_calls
 from tests.groups.migration import Migration
 from tests.migration.reader_helpers import READER, reader
 
-PAGE = Page(ROOT / "docs/from-fixed-machines.md")
+PAGE = Page(ROOT / "docs/start/from-fixed-machines.md")
 README = Page(ROOT / "README.md")
 WHICH, BUNDLE, INSTALL, FIRST_NODE, MEASURE, REPLACE, TERMINATE, BACK = (one.splitlines() for one in PAGE.blocks("sh"))
 OLD = ("worker-ai", "worker-storage")

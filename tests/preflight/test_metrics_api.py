@@ -39,4 +39,4 @@ def test_it_is_asked_for_only_if_it_is_needed_and_does_not_answer(tmp_path, requ
         server.close()
 
     assert [(one.level, one.message.rpartition(": ")[2]) for one in findings] == expected
-    assert all("docs/memory.md" in one.fix for one in findings if one.level == "warn")
+    assert all("docs/workloads/memory.md" in one.fix for one in findings if one.level == "warn")

@@ -1,4 +1,4 @@
-"""`python -m tests.sim.failures [NAME…]`: plays the failures of docs/reliability.md in sandboxes, in real time.
+"""`python -m tests.sim.failures [NAME…]`: plays the failures of docs/operate/reliability.md in sandboxes, in real time.
 
 Each has a sandbox and a webhook of its own, and must heal in silence or give one message and one all-clear. All of
 them take about half an hour, nearly all of it waiting.

@@ -1,4 +1,4 @@
-"""What docs/operations.md says of five bad nights, played: break it as the row says, follow the row, be well again."""
+"""The five bad nights of docs/operate/operations.md, played: break it as the row says, follow the row, be well."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -21,7 +21,7 @@ from tests.sim.server import Server
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs/operations.md"
+PAGE = Path(__file__).parents[2] / "docs/operate/operations.md"
 WORKERS = "/apis/apps/v1/namespaces/default/deployments/scan-worker"
 BUDGETS = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
 

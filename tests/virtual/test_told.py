@@ -1,4 +1,4 @@
-"""The failures of docs/reliability.md heal in silence, or give one message and one all-clear.
+"""The failures of docs/operate/reliability.md heal in silence, or give one message and one all-clear.
 
 The daemon's own loop, actor and reporting run in virtual time, and post to a webhook on loopback.
 """

@@ -14,7 +14,7 @@ _ALL: Final = (
     "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
     f"gets at most {MOST_DEVICES}; use count"
 )
-_OVERLAY: Final = "a NodeOverlay can describe more devices (docs/gpu.md)"
+_OVERLAY: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
 
 
 def why_no_type(

@@ -22,7 +22,7 @@ module "cluster" {
   joinery = {
     wheel  = var.wheel
     sha256 = var.wheel_sha256
-    # Read at the first boot only. docs/terraform.md says how to change them later.
+    # Read at the first boot only. docs/start/terraform.md says how to change them later.
     settings = {
       maxNodes        = 20
       maxPricePerHour = 5

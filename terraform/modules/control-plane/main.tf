@@ -121,7 +121,7 @@ resource "aws_instance" "this" {
 check "etcd_survives_a_zone" {
   assert {
     condition     = length(distinct(aws_instance.this[*].availability_zone)) == var.machines
-    error_message = "One zone holds the majority of etcd's members, so its loss stops the control plane. List three zones. Existing machines stay where they are until you replace them; see docs/terraform.md."
+    error_message = "One zone holds the majority of etcd's members, so its loss stops the control plane. List three zones. Existing machines stay where they are until you replace them; see docs/start/terraform.md."
   }
 }
 

@@ -1,6 +1,6 @@
 # Three roles: the control plane's, which the agent uses, the base workers', and that of the machines Joinery launches.
 #
-# The policies stand in policies/ as the documents that AWS gets; docs/security.md says for each action which call needs
+# The policies stand in policies/ as the documents that AWS gets; docs/operate/security.md says for each action which call needs
 # it and what happens without it.
 
 data "aws_caller_identity" "current" {}

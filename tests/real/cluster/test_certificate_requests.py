@@ -156,7 +156,7 @@ def test_while_the_signer_is_slow_a_machine_without_proof_keeps_its_one_certific
 
 
 def test_the_token_reads_the_proofs_of_others_and_a_copy_admits_nobody(stack: Stack, token: str) -> None:
-    """As docs/security.md says: Kubernetes lets whoever may request a certificate list all requests."""
+    """As docs/operate/security.md says: Kubernetes lets whoever may request a certificate list all requests."""
     name = stack.run_instance(ours(stack, **ATTESTED)).instance_id
     send(
         stack, token, "seen", name, "example.com/nobody", proof(name, "a1" * 32, ours(stack)["joinery.sh/cluster-uid"])

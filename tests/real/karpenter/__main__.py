@@ -2,7 +2,7 @@
 
 FOLDER is a clone of kubernetes-sigs/karpenter that holds `regression.test`, the test binary of its package
 test/suites/regression. Each spec runs in a process of its own, and after a failure the cluster is replaced. The run
-passes if every spec does but those that docs/differences.md quotes.
+passes if every spec does but those that docs/about/differences.md quotes.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("karpenter", type=Path, help="the folder that holds regression.test")
     parser.add_argument("--focus", default="", help="run only the specs whose names match this regular expression")
-    parser.add_argument("--all", action="store_true", help="also run the specs that docs/differences.md quotes")
+    parser.add_argument("--all", action="store_true", help="also run the specs that docs/about/differences.md quotes")
     parser.add_argument("--clusters", type=int, default=4, help="how many run side by side; each needs about 1 GB")
     parser.add_argument("--limit", default="25m", help="how long one spec may take")
     parser.add_argument("--out", type=Path, help="a new folder for results and logs")
@@ -131,7 +131,7 @@ def arguments() -> argparse.Namespace:
 
 def main() -> int:
     given = arguments()
-    documented = " ".join((ROOT / "docs/differences.md").read_text().split())
+    documented = " ".join((ROOT / "docs/about/differences.md").read_text().split())
     quoted = re.findall(r'"(should [^"]+)"', documented)
     named = [(n, spec) for n, spec in enumerate(specs(given.binary, given.out), 1) if re.search(given.focus, spec)]
     differing = {spec for _, spec in named if any(words in spec for words in quoted)}

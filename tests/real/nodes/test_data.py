@@ -1,4 +1,4 @@
-"""Databases on the disks of Joinery's nodes, through what docs/data.md promises."""
+"""Databases on the disks of Joinery's nodes, through what docs/workloads/data.md promises."""
 
 import json
 import time

@@ -1,4 +1,4 @@
-# What docs/first-day.md applies, against a provider that answers nothing of its own.
+# What docs/start/first-day.md applies, against a provider that answers nothing of its own.
 mock_provider "aws" {
   source = "../../testing"
 }
