@@ -251,9 +251,9 @@ def troubles(cluster):
     return [one.message for one in out_of_memory(ClusterState.of(cluster), decide(cluster))]
 
 
-def killed(limit=None):
+def killed(limit=None, exit_code=137):
     """Return a pod as the API server has it, whose container the kernel has just killed."""
-    end = {"terminated": {"reason": "OOMKilled", "exitCode": 137, "finishedAt": NOW.isoformat()}}
+    end = {"terminated": {"reason": "OOMKilled", "exitCode": exit_code, "finishedAt": NOW.isoformat()}}
     resources = {"requests": {"memory": "128Mi"}, "limits": {"memory": limit} if limit else {}}
     owner = {"kind": "StatefulSet", "name": "db", "uid": "db", "controller": True}
     body = {
@@ -290,6 +290,10 @@ def test_the_trouble_ends_when_the_request_covers_what_was_used(request_now, is_
 def test_a_kill_is_trouble_unless_the_container_has_only_hit_its_limit(limit, taints, is_trouble):
     said = troubles(world(own(1, killed(limit), taints=taints), used_memory=using(db_0=900)))
     assert ["StatefulSet default/db used 900Mi and requests 128Mi" in one for one in said] == [True] * is_trouble
+
+
+def test_a_clean_exit_is_no_kill_whatever_reason_the_runtime_gives():
+    assert not troubles(world(own(1, killed(exit_code=0)), used_memory=using(db_0=900)))
 
 
 def test_the_advised_request_stays_within_the_limit():
