@@ -58,9 +58,10 @@ def _legend(answers: Sequence[WorkloadAnswer], width: int) -> Iterator[str]:
     for one in answers:
         if one.cause.word and remedies.setdefault(one.cause, one.effect.remedy) != one.effect.remedy:
             remedies[one.cause] = "what helps depends on the workload, and is shown by -v without -o wide"
+    whys = {Data.EMPTY_DIR: f"{Data.EMPTY_DIR.why}: {_empty_dirs(answers)}"}
     columns = {
         "SAVING, UPGRADE": [(str(one), text, "") for one, text in _OUTCOMES.items() if one in outcomes],
-        "DATA": [(_data_word(one), one.why, one.remedy) for one in Data if one in data],
+        "DATA": [(_data_word(one), whys.get(one, one.why), one.remedy) for one in Data if one in data],
         "WHY": [(cause.word, cause.why, remedy) for cause, remedy in remedies.items()],
     }
     first_with = dict[str, str]()
@@ -74,6 +75,15 @@ def _legend(answers: Sequence[WorkloadAnswer], width: int) -> Iterator[str]:
                 text += f" {sentence(remedy)}" if first == word else f' See "{first}" for what helps.'
             lead = f"  {word:14}"
             yield from wrapped(text, width, lead, " " * len(lead))
+
+
+def _empty_dirs(answers: Iterable[WorkloadAnswer]) -> str:
+    """Return every emptyDir that may hold data, with its workloads unless they all have the same."""
+    holders = defaultdict[str, list[str]](list)
+    for answer in answers:
+        if answer.data is Data.EMPTY_DIR:
+            holders[printable(answer.sign_of_data)].append(printable(answer.workload.key))
+    return " and ".join(sign if len(holders) == 1 else f"{sign} ({', '.join(keys)})" for sign, keys in holders.items())
 
 
 def _data_word(data: Data) -> str:
@@ -115,7 +125,7 @@ def harms(answers: Iterable[WorkloadAnswer]) -> Iterator[Harm]:
             losing.append(answer)
         if answer.is_interrupted:
             down[answer.upgrade].append(answer)
-    for data, where in ((Data.EMPTY_DIR, "it seems to be in an emptyDir"), (Data.MEMORY, Cause.STORE.why)):
+    for data, where in ((Data.EMPTY_DIR, f"it seems to be in {_empty_dirs(losing)}"), (Data.MEMORY, Cause.STORE.why)):
         if these := [answer for answer in losing if answer.data is data]:
             yield Harm(f"a move may lose the data of {listed(these)}: {where}", data.remedy)
     for effect, these in down.items():

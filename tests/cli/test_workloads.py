@@ -143,6 +143,32 @@ def test_a_store_that_its_annotation_frees_is_asked_for_no_probe():
     assert remedy == f'if its data may be lost, annotate its pod template {names.HAND_OVER}: "true"'
 
 
+def with_folders(name, kind, volumes):
+    paths = {"logs": "/app/log", "scratch": "/tmp", "store": "/app/data"}
+    main = {"name": "main", "volumeMounts": [{"name": one["name"], "mountPath": paths[one["name"]]} for one in volumes]}
+    return workload(name, kind, pod={"containers": [main], "volumes": volumes})
+
+
+@pytest.mark.parametrize("kind", ["StatefulSet", "Deployment"])
+@pytest.mark.parametrize("options", [(), ("-v",), ("-o", "wide")])
+def test_every_empty_dir_that_may_hold_data_is_named_before_disposable_is_offered(kind, options):
+    volumes = [{"name": name, "emptyDir": {}} for name in ("logs", "scratch", "store")]
+    chart = [with_folders("broker", kind, volumes), workload("tsdb", "StatefulSet", pod=FILES), service("broker")]
+    before, offer, _ = " ".join(of_files(chart, *options).stdout.split()).partition(names.DISPOSABLE)
+    assert offer
+    assert "the emptyDirs logs, store" in before
+    assert "the emptyDir data" in before
+
+
+@pytest.mark.parametrize(
+    ("source", "sign"),
+    [({}, "the emptyDir store"), ({"emptyDir": None}, "the emptyDir store"), ({"configMap": {}}, "")],
+)
+def test_a_volume_without_a_source_is_an_empty_dir(source, sign):
+    result = of_files([with_folders("broker", "StatefulSet", [{"name": "store"} | source])], "-o", "json")
+    assert json.loads(result.stdout)["workloads"][0]["data"]["guessedFrom"] == sign
+
+
 def test_an_edit_that_frees_a_node_comes_with_the_data_that_is_then_lost():
     guarded = [workload("db", "StatefulSet", pod=FILES), workload("api"), *map(budget, ("db", "api"))]
     text = " ".join(of_files(guarded, "-v").stdout.split())

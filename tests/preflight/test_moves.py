@@ -169,7 +169,7 @@ def test_stateful_sets_are_named_that_are_single_or_keep_their_data_in_an_empty_
         about = {"name": f"{name}-0", "namespace": "shop", "ownerReferences": [owner]}
         site.api.create("/api/v1/namespaces/shop/pods", {"metadata": about, "spec": spec})
     assert [found.message for found in check_single_replicas(site)] == [
-        "a move may lose the data of StatefulSet shop/queue: it seems to be in an emptyDir",
+        "a move may lose the data of StatefulSet shop/queue: it seems to be in the emptyDir files",
         (
             "a move would interrupt StatefulSet shop/db: "
             "it has one replica, and only a Deployment can start its new pod first"

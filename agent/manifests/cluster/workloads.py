@@ -240,7 +240,8 @@ def workload_pods(document: Document, workload: Workload, *, has_namesake: bool 
     mark = document.kind.lower() if has_namesake and document.kind != "StatefulSet" else ""
     spec = mapping(as_job(document.obj), "spec")
     template = mapping(spec, "template")
-    metadata, made = mapping(template, "metadata"), template.get("spec")
+    metadata, made = mapping(template, "metadata"), _with_volume_sources(template.get("spec"))
+    template = {"spec": made}
     start = mapping(spec, "ordinals").get("start")
     first = start if isinstance(start, int) else 0
     kind = _OWNERS.get(document.kind, document.kind)
@@ -267,6 +268,20 @@ def workload_pods(document: Document, workload: Workload, *, has_namesake: bool 
             },
             "spec": template.get("spec"),
         }
+
+
+def _with_volume_sources(spec: object) -> object:
+    """Return a pod's spec in which each volume without a source is an emptyDir, as the API server's default makes it.
+
+    See SetDefaults_Volume in https://github.com/kubernetes/kubernetes/blob/master/pkg/apis/core/v1/defaults.go.
+    """
+    if not isinstance(spec, Mapping) or not (volumes := _list_field(spec, "volumes")):
+        return spec
+
+    def lacks_source(volume: object) -> bool:
+        return isinstance(volume, Mapping) and all(value is None for key, value in volume.items() if key != "name")
+
+    return {**spec, "volumes": [{**one, "emptyDir": {}} if lacks_source(one) else one for one in volumes]}
 
 
 _OWNERS: Final = {"Deployment": "ReplicaSet", "CronJob": "Job"}
