@@ -9,10 +9,11 @@ import ipaddress
 import socket
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -26,6 +27,8 @@ CONNECTION_SECONDS: Final = 10.0
 """Idle connections are closed after this long."""
 MOST_AT_ONCE: Final = 16
 """The most requests handled at once. Further ones get a 503."""
+MOST_CONNECTIONS: Final = 2 * MOST_AT_ONCE
+"""The most open connections. Each has a thread, and the unit's TasksMax= limits the threads of the whole daemon."""
 HTML, JSON, TEXT = "text/html; charset=utf-8", "application/json", "text/plain; charset=utf-8"
 _HEADERS: Final = {
     "Cache-Control": "no-store",
@@ -84,15 +87,59 @@ class Server:
             self._http.server_close()
 
 
+class _Connections:
+    """Limits the open connections. A new one displaces the quietest, so that quiet ones lock nobody out."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._open = set[socket.socket]()
+        self._quiet = dict[socket.socket, None]()
+        """The connections for which no page is being made, the longest quiet first."""
+
+    def admit(self, connection: socket.socket) -> bool:
+        """Add a connection once there is room for it, and return whether there was within a second."""
+        with self._changed:
+            if len(self._open) >= MOST_CONNECTIONS and self._quiet:
+                quietest = next(iter(self._quiet))
+                del self._quiet[quietest]
+                with suppress(OSError):
+                    quietest.shutdown(socket.SHUT_RDWR)  # wakes its thread, which then ends
+            if not self._changed.wait_for(lambda: len(self._open) < MOST_CONNECTIONS, timeout=1):
+                return False
+            self._open.add(connection)
+            self._quiet[connection] = None
+            return True
+
+    @contextmanager
+    def busy(self, connection: socket.socket) -> Iterator[None]:
+        """Keep the connection from being displaced during the block."""
+        with self._changed:
+            self._quiet.pop(connection, None)
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._quiet[connection] = None
+
+    def remove(self, connection: socket.socket) -> None:
+        """Give the connection's room to the next one."""
+        with self._changed:
+            self._open.discard(connection)
+            self._quiet.pop(connection, None)
+            self._changed.notify()
+
+
 class _Http(ThreadingHTTPServer):
     daemon_threads = True
     block_on_close = False
+    request_queue_size = 128
 
     def __init__(self, host: str, port: int, pages: Pages) -> None:
         """Bind the socket and listen. On a loopback address, also restrict the accepted Host headers."""
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self.pages = pages
         self.places = threading.BoundedSemaphore(MOST_AT_ONCE)
+        self.connections = _Connections()
         super().__init__((host, port), _Handler)
         bound = str(self.server_address[0])
         self.names = _accepted_names(host) if _is_loopback(bound) else None
@@ -104,6 +151,15 @@ class _Http(ThreadingHTTPServer):
         self.socket.bind(self.server_address)
         self.server_address = self.socket.getsockname()
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
+
+    def verify_request(self, request: Any, client_address: object) -> bool:  # noqa: ANN401, ARG002 - as the base class
+        """Return whether a new connection gets a thread."""
+        return self.connections.admit(request)
+
+    def shutdown_request(self, request: Any) -> None:  # noqa: ANN401 - as the base class has it
+        """Close a connection."""
+        self.connections.remove(request)
+        super().shutdown_request(request)
 
     def handle_error(self, request: object, client_address: object) -> None:  # noqa: ARG002 - as the base class has it
         """Log a request's exception, unless it is an ``OSError`` such as a client disconnecting."""
@@ -136,7 +192,8 @@ class _Handler(BaseHTTPRequestHandler):
             return
         answer = Answer(b"this page cannot be made; the log says why\n", status=HTTPStatus.INTERNAL_SERVER_ERROR)
         try:
-            answer = page()
+            with self.server.connections.busy(self.connection):
+                answer = page()
         finally:
             self.server.places.release()
             self._send_answer(answer)

@@ -2,14 +2,16 @@
 
 import http.client
 import socket
+import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from http import HTTPStatus
 
 import pytest
 from structlog.testing import capture_logs
 
-from agent.report.server import Answer, Server
+from agent.report.server import MOST_CONNECTIONS, Answer, Server
 
 
 def _broken() -> Answer:
@@ -93,6 +95,37 @@ def test_a_page_that_fails_is_logged_and_the_next_is_served(server: Server) -> N
         while not said:  # the answer is out before the log
             time.sleep(0.01)
     assert [(entry["log_level"], entry["event"]) for entry in said] == [("error", "status.failed")]
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET /", b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"])
+def test_quiet_connections_get_few_threads_and_lock_nobody_out(server: Server, sent: bytes) -> None:
+    host, port = server.address.split(":")
+    before = threading.active_count()
+    with ExitStack() as stack:
+        for _ in range(3 * MOST_CONNECTIONS):
+            stack.enter_context(socket.create_connection((host, int(port)), timeout=10)).sendall(sent)
+
+        assert ask(server, "GET", "/")[0].status == HTTPStatus.OK
+        assert threading.active_count() - before < 1.5 * MOST_CONNECTIONS  # a displaced thread takes a moment to end
+
+
+def test_quiet_connections_do_not_displace_one_whose_page_is_being_made() -> None:
+    begun, done = threading.Event(), threading.Event()
+    pages = {"/": lambda: Answer(b""), "/slow": lambda: Answer(b"%r" % (begun.set() or done.wait(60)))}
+    server = Server("127.0.0.1:0", pages)
+    assert server.start()
+    host, port = server.address.split(":")
+    with ExitStack() as stack:
+        stack.callback(server.stop)
+        slow = stack.enter_context(socket.create_connection((host, int(port)), timeout=60))
+        slow.sendall(b"GET /slow HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        assert begun.wait(60)
+        for _ in range(2 * MOST_CONNECTIONS):
+            stack.enter_context(socket.create_connection((host, int(port)), timeout=10))
+        ask(server, "GET", "/")
+        done.set()
+
+        assert stack.enter_context(slow.makefile("rb")).read().endswith(b"True")
 
 
 def test_an_address_that_is_taken_is_a_sentence_in_the_log(server: Server, capsys: pytest.CaptureFixture[str]) -> None:
