@@ -211,7 +211,7 @@ def credentials() -> None:
 @click.option("--admin-kubeconfig", default=ADMIN_CONF, show_default=True, type=click.Path(path_type=Path))
 @click.option("--out", default="/etc/joinery/kubeconfig", show_default=True, type=click.Path(path_type=Path))
 @click.option("--token-file", default="/var/lib/joinery/token", show_default=True, type=click.Path(path_type=Path))
-@click.option("--user", default="joinery", show_default=True, help="Owner of both files.")
+@click.option("--user", default="joinery", show_default=True, help="Owns the token, and may read the kubeconfig.")
 @_NAMESPACE
 def ensure_credentials(admin_kubeconfig: Path, out: Path, token_file: Path, user: str, namespace: str) -> None:
     """Write the daemon's token and kubeconfig if they are missing, expired or rejected.

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from agent.file_links import is_foreign
 from agent.model.messages import shell
 from agent.model.names import NAMESPACE
 from agent.model.plan import Bug, Notice, Plan, Snapshot
@@ -50,6 +51,8 @@ class Faults:
         If that fails, as on a full disk, logs a warning and returns an empty string.
         """
         try:
+            if is_foreign(self._folder.parent):  # its owner could make the folder a link
+                raise PermissionError(f"{self._folder.parent} belongs to another user")
             self._folder.mkdir(mode=0o700, exist_ok=True)
             file = self._folder / name
             # The fault may come from the consolidation search in the subprocess, so the replay has to run it too.

@@ -9,6 +9,7 @@ import base64
 import binascii
 import os
 import re
+import stat
 from datetime import datetime
 from pathlib import Path
 from typing import Final
@@ -17,7 +18,7 @@ import msgspec
 
 from agent.kube import paths
 from agent.kube.api import KubeApi
-from agent.kube.endpoint import Endpoint, EndpointError, read_endpoint, render_kubeconfig
+from agent.kube.endpoint import EndpointError, read_endpoint, render_kubeconfig
 from agent.kube.errors import Denied, KubeError, NotFound
 from agent.kube.private_file import FileError, Owner, read_private, write_private
 from agent.kube.rbac import SERVICE_ACCOUNT
@@ -28,6 +29,8 @@ LIFETIME_SECONDS: Final = 86_400
 
 _MIN_REMAINING_SECONDS: Final = 60
 # A token in its last minute would expire while the daemon starts.
+
+_KUBECONFIG_MODE: Final = 0o640
 
 _REVIEWS: Final = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 _REVIEW: Final = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
@@ -43,7 +46,7 @@ class CredentialFiles(msgspec.Struct, frozen=True):
     kubeconfig: Path = Path("/etc/joinery/kubeconfig")
     token: Path = Path("/var/lib/joinery/token")
     owner: Owner | None = None
-    """The owner of both files, or None for the current user."""
+    """The daemon's user, or None for the current one. It owns the token, and its group may read the kubeconfig."""
     namespace: str = names.NAMESPACE
     lifetime_seconds: int = LIFETIME_SECONDS
 
@@ -146,7 +149,7 @@ def renew(api: KubeApi, target: CredentialFiles, now: datetime) -> int:
     life = parse_token_claims(token) if token else None
     if life is None or life.half_over(now):
         token = request_token(api, target)
-        _write_file(target.token, token, target)
+        _write_file(target.token, token, _daemon_user(target))
         life = parse_token_claims(token)
     return life.remaining_seconds(now) if life else 0
 
@@ -169,7 +172,7 @@ def ensure(admin_kubeconfig: Path, target: CredentialFiles, now: datetime) -> st
         endpoint = read_endpoint(admin_kubeconfig)
         if endpoint is None:
             return _check_without_admin(admin_kubeconfig, target, now)
-        _update_kubeconfig(endpoint, target)
+        _store_kubeconfig(render_kubeconfig(endpoint, target.token), target)
         with KubeApi.from_kubeconfig(str(admin_kubeconfig)) as admin:
             return _ensure_token(admin, target, now)
     except (EndpointError, KubeError) as error:
@@ -181,8 +184,10 @@ def _check_without_admin(admin_kubeconfig: Path, target: CredentialFiles, now: d
 
     Raises IdentityError if the credential is missing or unusable.
     """
-    fault = "missing" if _read_file(target.kubeconfig) is None else None
-    fault = f"{target.kubeconfig}: {fault}" if fault else _token_fault(target, now)
+    copied = _read_file(target.kubeconfig)
+    if copied is not None:
+        _store_kubeconfig(copied, target)
+    fault = f"{target.kubeconfig}: missing" if copied is None else _token_fault(target, now)
     if fault:
         raise IdentityError(f"{fault}, and there is no {admin_kubeconfig} with which to create one")
     return _still_valid_message(target, now)
@@ -197,7 +202,7 @@ def _ensure_token(admin: KubeApi, target: CredentialFiles, now: datetime) -> str
         fresh = request_token(admin, target)
     except KubeError as error:
         raise IdentityError(f"{fault}, and a new one could not be created: {error}") from error
-    _write_file(target.token, fresh, target)
+    _write_file(target.token, fresh, _daemon_user(target))
     return f"{fault}; a new one was written"
 
 
@@ -237,11 +242,22 @@ def _token_rejection(admin: KubeApi, target: CredentialFiles) -> str | None:
     return None
 
 
-def _update_kubeconfig(endpoint: Endpoint, target: CredentialFiles) -> None:
-    """Rewrite the daemon's kubeconfig for this endpoint, unless it is up to date."""
-    wanted = render_kubeconfig(endpoint, target.token)
-    if _read_file(target.kubeconfig) != wanted:
-        _write_file(target.kubeconfig, wanted, target)
+def _store_kubeconfig(text: str, target: CredentialFiles) -> None:
+    """Write the daemon's kubeconfig, unless its text, owner and mode are right.
+
+    It belongs to the current user, and the daemon's group may only read it. Root's commands use it too, and a
+    kubeconfig can name a program to run.
+    """
+    owner = Owner(os.getuid(), _daemon_user(target).gid)
+    if _read_file(target.kubeconfig) == text:
+        about = target.kubeconfig.stat()
+        if (Owner(about.st_uid, about.st_gid), stat.S_IMODE(about.st_mode)) == (owner, _KUBECONFIG_MODE):
+            return
+    _write_file(target.kubeconfig, text, owner, _KUBECONFIG_MODE)
+
+
+def _daemon_user(target: CredentialFiles) -> Owner:
+    return target.owner or Owner(os.getuid(), os.getgid())
 
 
 def _read_file(path: Path) -> str | None:
@@ -251,8 +267,8 @@ def _read_file(path: Path) -> str | None:
         raise IdentityError(str(error)) from error
 
 
-def _write_file(path: Path, text: str, target: CredentialFiles) -> None:
+def _write_file(path: Path, text: str, owner: Owner, mode: int = 0o600) -> None:
     try:
-        write_private(path, text, target.owner or Owner(os.getuid(), os.getgid()))
+        write_private(path, text, owner, mode)
     except FileError as error:
         raise IdentityError(str(error)) from error

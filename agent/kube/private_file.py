@@ -1,4 +1,4 @@
-"""Reads and writes files that only their owner may read. Writes are atomic."""
+"""Reads and writes files that only their owner may read, or its group too. Writes are atomic."""
 
 import errno
 import os
@@ -35,10 +35,11 @@ class Owner(msgspec.Struct, frozen=True):
 def read_private(path: Path) -> str | None:
     """Return the file's content, or None if it does not exist. Raises ``FileError`` if it cannot be opened.
 
-    A symbolic link is refused, because root reads these files in the folder of a less trusted user.
+    A symbolic link is refused, because root reads these files in the folder of a less trusted user. A pipe
+    reads as empty.
     """
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -47,11 +48,11 @@ def read_private(path: Path) -> str | None:
         return file.read()
 
 
-def write_private(path: Path, text: str, owner: Owner) -> None:
-    """Replace the file atomically with one of mode 0600. On failure, raises ``FileError`` and keeps the old file."""
+def write_private(path: Path, text: str, owner: Owner, mode: int = 0o600) -> None:
+    """Replace the file atomically with one of this mode. On failure, raises ``FileError`` and keeps the old file."""
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        _create_file(temporary, text, owner)
+        _create_file(temporary, text, owner, mode)
         temporary.replace(path)
         _sync_folder(path.parent)
     except OSError as error:
@@ -60,8 +61,8 @@ def write_private(path: Path, text: str, owner: Owner) -> None:
         raise FileError(f"{path} could not be written: {_reason(error)}. Its previous content was kept") from error
 
 
-def _create_file(temporary: Path, text: str, owner: Owner) -> None:
-    """Create a new file with mode 0600 and this owner, and flush the text to disk."""
+def _create_file(temporary: Path, text: str, owner: Owner, mode: int) -> None:
+    """Create a new file with this owner and mode, and flush the text to disk."""
     # O_EXCL refuses a link that somebody put there first (open(2)).
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
@@ -69,6 +70,7 @@ def _create_file(temporary: Path, text: str, owner: Owner) -> None:
         status = os.fstat(file.fileno())
         if (status.st_uid, status.st_gid) != (owner.uid, owner.gid):
             os.fchown(file.fileno(), owner.uid, owner.gid)
+        os.fchmod(file.fileno(), mode)
         file.write(text)
         file.flush()
         os.fsync(file.fileno())

@@ -11,6 +11,7 @@ from typing import IO, Final, Generic, Protocol, TypeVar
 import msgspec
 import structlog
 
+from agent.file_links import open_no_foreign_link
 from agent.file_size import refuse_too_large
 from agent.model.reasons import system_reason
 
@@ -67,7 +68,7 @@ class Record(Generic[T]):
         try:
             if self._path.exists() and self._path.stat().st_size + len(text) > self._most_bytes:
                 self._path.replace(self._path.with_name(self._path.name + OLDER))
-            with self._path.open("ab+") as file:
+            with open(self._path, "ab+", opener=open_no_foreign_link) as file:
                 if file.seek(0, SEEK_END) and _ends_mid_line(file):
                     text = b"\n" + text
                 file.write(text)
@@ -106,7 +107,7 @@ def each_line(path: Path, kind: type[T]) -> Iterator[T | None]:
     """
     older, decoder = path.with_name(path.name + OLDER), msgspec.json.Decoder(kind)
     for file in (older, path) if older.exists() else (path,):
-        with file.open("rb") as lines:
+        with open(file, "rb", opener=open_no_foreign_link) as lines:
             refuse_too_large(lines)
             for line in lines:
                 try:

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import msgspec
 import structlog
 
+from agent.file_links import open_no_foreign_link
 from agent.model.messages import Message, printable
 from agent.model.reasons import duration, system_reason
 from agent.report.fleet import ABOUT_THE_DAEMON, Fleet, Trouble, by_code, laid_out, needs_attention
@@ -145,7 +146,7 @@ class Webhook:
             file, stored = None, b""
             with suppress(OSError, msgspec.MsgspecError):
                 if self._state is not None:
-                    file = stack.enter_context(self._state.open("a+b", buffering=0))
+                    file = stack.enter_context(open(self._state, "a+b", buffering=0, opener=open_no_foreign_link))
                     fcntl.flock(file, fcntl.LOCK_EX)
                     file.seek(0)
                     stored = file.read(1 << 24)

@@ -1,5 +1,6 @@
 """The units, judged by systemd's own tools."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -93,6 +94,13 @@ def test_only_what_reads_the_files_of_kubernetes_runs_as_root(name: str) -> None
     assert all(INSTALLED in line for line in lines)
 
 
+@pytest.mark.parametrize("name", SERVICES)
+def test_a_service_may_write_only_its_state(name: str) -> None:
+    writable = re.findall(r"(?m)^(?:\w+Directory|ReadWritePaths|BindPaths)=.*", (UNITS / name).read_text())
+
+    assert writable == ["StateDirectory=joinery"]
+
+
 def test_the_timer_asks_at_least_once_while_a_replaced_token_still_joins() -> None:
     lines = dict(
         line.split("=", 1) for line in (UNITS / "joinery-token-rotate.timer").read_text().splitlines() if "=" in line
@@ -108,7 +116,9 @@ def test_the_timer_asks_at_least_once_while_a_replaced_token_still_joins() -> No
 
 
 def test_the_daemons_user_and_folders_are_made(tmp_path: Path) -> None:
-    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/joinery").mkdir(parents=True)
+    (tmp_path / "etc/joinery/kubeconfig").touch(0o600)
+    os.chown(tmp_path / "etc/joinery/kubeconfig", 999, 999)
     users = tool("systemd-sysusers", f"--root={tmp_path}", str(UNITS / "sysusers.d/joinery.conf"))
     folders = tool("systemd-tmpfiles", f"--root={tmp_path}", "--create", str(UNITS / "tmpfiles.d/joinery.conf"))
 
@@ -119,3 +129,5 @@ def test_the_daemons_user_and_folders_are_made(tmp_path: Path) -> None:
     assert 0 < int(uid) < 1000
     state = (tmp_path / "var/lib/joinery").stat()
     assert (oct(state.st_mode)[-4:], state.st_uid) == ("0700", int(uid))
+    kubeconfig = (tmp_path / "etc/joinery/kubeconfig").stat()
+    assert (oct(kubeconfig.st_mode)[-4:], kubeconfig.st_uid, kubeconfig.st_gid) == ("0640", 0, state.st_gid)

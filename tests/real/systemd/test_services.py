@@ -99,6 +99,20 @@ def test_its_credential_is_its_own_and_no_administrators(started: Machine, sandb
     assert "admin.conf" not in hidden.stdout
 
 
+def test_it_can_write_nothing_that_root_obeys(started: Machine) -> None:
+    pid = started.show("joinery", "MainPID")["MainPID"]
+    assert started.ok("stat", "-c", "%U %G %a", "/etc/joinery/kubeconfig").split() == ["root", "joinery", "640"]
+    assert not started.run("find", "/etc/joinery", "/opt/joinery", "/run/joinery", "-user", "joinery").stdout
+    assert "Read-only" in started.run("nsenter", "-t", pid, "--mount", "touch", "/etc/joinery/kubeconfig").stderr
+
+
+def test_it_takes_the_kubeconfig_of_an_earlier_release_from_its_user(started: Machine) -> None:
+    started.ok("chown", "joinery:joinery", "/etc/joinery/kubeconfig")
+    started.ok("chmod", "600", "/etc/joinery/kubeconfig")
+    started.ok("systemctl", "restart", "joinery")
+    assert started.ok("stat", "-c", "%U %G %a", "/etc/joinery/kubeconfig").split() == ["root", "joinery", "640"]
+
+
 def test_it_stops_within_seconds_when_it_is_told_to(started: Machine) -> None:
     began = time.monotonic()
     started.ok("systemctl", "stop", "joinery")

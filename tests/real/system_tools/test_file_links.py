@@ -1,0 +1,62 @@
+"""Root's commands in the folder of the daemon's user. Only root can give a folder to another user."""
+
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from agent.kube.errors import KubeError
+from agent.kube.kubeconfig import TokenFile
+from agent.report.record import Record, read_lines
+from agent.report.webhook import Webhook
+from tests.chat import Chat
+
+
+class Line(msgspec.Struct):
+    text: str
+
+
+@pytest.fixture
+def state(tmp_path: Path) -> Path:
+    (folder := tmp_path / "state").mkdir()
+    os.chown(folder, 65534, 65534)
+    return folder
+
+
+@pytest.fixture
+def link(state: Path, tmp_path: Path) -> Path:
+    (tmp_path / "of-root").write_text("root's own")
+    (state / "link").symlink_to(tmp_path / "of-root")
+    return state / "link"
+
+
+def test_nothing_is_written_through_a_link(link: Path) -> None:
+    assert not Record(link, "lines", 1000).append(Line("new"))
+    with Chat() as chat:
+        Webhook(chat.url, link).update("team", [], datetime.now(UTC))
+
+    assert link.read_text() == "root's own"
+
+
+def test_nothing_is_read_through_a_link_or_from_a_pipe(link: Path, state: Path) -> None:
+    os.mkfifo(state / "pipe")
+
+    for path in (link, state / "pipe"):
+        with pytest.raises(KubeError, match="in the folder of another user"):
+            TokenFile(path)()
+        with pytest.raises(OSError, match="in the folder of another user"):
+            read_lines(path, Line)
+
+
+def test_a_regular_file_is_written_and_read(state: Path) -> None:
+    assert Record(state / "record", "lines", 1000).append(Line("new"))
+
+    assert read_lines(state / "record", Line) == ([Line("new")], 0)
+
+
+def test_a_link_in_ones_own_folder_is_followed(link: Path, state: Path) -> None:
+    os.chown(state, 0, 0)
+
+    assert TokenFile(link)() == "Bearer root's own"
