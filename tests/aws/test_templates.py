@@ -51,6 +51,12 @@ def test_the_template_says_whose_it_is_and_what_it_holds(world: World) -> None:
     assert data["SecurityGroupIds"] == [world.group]
 
 
+def test_the_template_has_the_tags_of_its_class(world: World) -> None:
+    template_id, _ = world.templates.ensure(content(world, tags={"Team": "search"}))
+    [listed] = world.session.client("ec2").describe_launch_templates(LaunchTemplateIds=[template_id])["LaunchTemplates"]
+    assert {"Key": "Team", "Value": "search"} in listed["Tags"]
+
+
 @pytest.mark.parametrize(("size", "gib"), [("40Gi", 40), ("40G", 38), ("1Ti", 1024), ("1T", 932), ("1G", 1)])
 def test_disks_are_rounded_up_to_whole_gib(world: World, size: str, gib: int) -> None:
     disk = {"deviceName": "/dev/sda1", "ebs": {"volumeSize": size}}
