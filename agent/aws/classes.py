@@ -332,14 +332,15 @@ def _missing_image_reason(spec: EC2NodeClassSpec) -> tuple[str, str]:
                 "UnsupportedAlias",
                 f"the image alias {term.alias} is not known; use one of {', '.join(KNOWN_ALIASES)}",
             )
+    # EC2 leaves such images out of its answers without a word, and the daemon has no right to read the setting:
+    # https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/ec2-allowed-amis.html
+    hidden = "If this account uses Allowed AMIs, add the image's owner there"
     if spec.ami_selector_terms:
-        return (
-            "AMINotFound",
-            "no image matches spec.amiSelectorTerms; correct the terms, or share the image with this account",
-        )
+        remedy = "correct the terms, or share the image with this account"
+        return "AMINotFound", f"no image matches spec.amiSelectorTerms; {remedy}. {hidden}"
     if not default_alias(spec.family):
         return "AMINotFound", f"amiFamily {spec.family} has no default image; set spec.amiSelectorTerms"
-    return "AMINotFound", f"the default image of amiFamily {spec.family} was not found in this region"
+    return "AMINotFound", f"the default image of amiFamily {spec.family} was not found in this region. {hidden}"
 
 
 def _missing_profile_reason(spec: EC2NodeClassSpec) -> tuple[str, str]:

@@ -258,3 +258,9 @@ def test_a_missing_image_of_bottlerocket_is_explained_by_the_clusters_version(
     ready = Resolver(world.session, kubernetes).resolve(spec, (), ()).conditions[-1]
 
     assert (ready.status, words in ready.message) == (status, True)
+
+
+def test_a_missing_image_names_allowed_amis_as_a_possible_cause(world: World) -> None:
+    found = resolve(world, amiSelectorTerms=[{"id": "ami-0123"}])
+    [message] = [one.message for one in found.conditions if one.type == "AMIsReady"]
+    assert "Allowed AMIs" in message
