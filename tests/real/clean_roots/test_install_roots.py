@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from agent import __version__
 from agent.kube import paths
 from agent.kube.api import KubeApi
 from agent.kube.kinds import items
@@ -88,7 +89,7 @@ def test_an_offline_bundle_needs_no_package_index(cluster: ApiServer, tmp_path: 
     subprocess.run([ROOT / ".ci/bundle", "--offline"], check=True)
     tree = clean_root(next(suite for suite in SUITES if suite.name == "trixie"), tmp_path / "root", "python3-venv")
     (tree.folder / "etc/pip.conf").unlink(missing_ok=True)
-    subprocess.run(["tar", "-xzf", next((ROOT / "dist").glob("*.tar.gz")), "-C", tree.folder / "root"], check=True)
+    subprocess.run(["tar", "-xzf", ROOT / f"dist/joinery-{__version__}.tar.gz", "-C", tree.folder / "root"], check=True)
     prepared(tree, cluster)
     unpacked = next((tree.folder / "root").glob("joinery-*")).name
     # Nothing listens there, and no setting of this machine leads around it.

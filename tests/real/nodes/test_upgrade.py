@@ -49,7 +49,7 @@ def test_a_change_of_release_replaces_no_node_and_finishes_a_drain_that_has_begu
 
 
 @pytest.mark.timeout(1800)
-def test_an_upgrade_taints_a_full_worker_and_the_way_back_leaves_no_taint():
+def test_a_full_worker_keeps_its_taint_and_its_pods_through_an_upgrade_and_back():
     def taints() -> list[str]:
         return [taint["key"] for taint in cluster.get("nodes")["worker-1"]["spec"].get("taints", ())]
 
@@ -61,15 +61,13 @@ def test_an_upgrade_taints_a_full_worker_and_the_way_back_leaves_no_taint():
         cluster.apply(node_class(), node_pool())
         wait_for_peaks(cluster, ["prometheus"])
         pods = cluster.get("pods").keys()
-        assert not taints()
-
-        cluster.install()
         assert cluster.wait("the taint", taints, seconds=120) == [names.MEMORY_TAINT]
-        go_back(cluster, previous)
-        cluster.wait_until_all_is_well()
-        assert taints() == [names.MEMORY_TAINT]  # 0.8.0 does not know it
-        cluster.show(f"kubectl taint nodes --all {names.MEMORY_TAINT}- 2>&1 || true")
-        assert not taints()
+
+        for change_release in (cluster.install, lambda: go_back(cluster, previous)):
+            change_release()
+            cluster.wait_until_all_is_well()
+            time.sleep(OBSERVED_SECONDS)
+            assert taints() == [names.MEMORY_TAINT]
         wait_for_peaks(cluster, ["prometheus"])
         assert cluster.get("pods").keys() == pods
         assert not cluster.bought()
