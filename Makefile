@@ -73,6 +73,7 @@ check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python -m agent.manifests --check
+	$(BIN)/python -m agent.report.reference --check
 	$(BIN)/python -m agent.join.fixed --check
 
 test-quick: $(STAMP)  ## Test the decision and what is stored, without servers and generated cases (about a minute)
@@ -181,8 +182,9 @@ hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, an
 	$(BIN)/python -m benchmarks.hours 10000 $(or $(SEED),1); histories=$$?; \
 	$(BIN)/python -m tests.virtual.departures --meet 3 && exit $$histories
 
-generate: $(STAMP)  ## Write the CRDs, their documentation and Terraform's scripts
+generate: $(STAMP)  ## Write the CRDs, the manual's generated pages and Terraform's scripts
 	$(BIN)/python -m agent.manifests --write
+	$(BIN)/python -m agent.report.reference --write
 	$(BIN)/python -m agent.join.fixed --write
 
 UV_COMPILE := uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header

@@ -11,8 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent import __version__
-from agent.cli import MODULES, root
-from agent.kube import rbac
+from agent.cli import root
 from agent.sim.embedded import REGION
 from agent.sim.market import on_demand
 from tests.aws.iam.policy import rendered
@@ -74,17 +73,6 @@ def test_a_command_or_an_option_that_is_not_there_would_be_noticed() -> None:
 def test_every_make_target_shown_exists(page: Page) -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.MULTILINE))
     assert page.make_targets() <= targets
-
-
-def test_the_index_lists_every_command() -> None:
-    table = re.findall(r"^\| \[(`[^]]+`)\]\(", INDEX.text, re.MULTILINE)
-    listed = [name for cell in table for name in re.findall(r"`([^`]+)`", cell)]
-    there = {name for name in MODULES if "Not there yet" not in str(resolve([name])[1].help)}
-    assert sorted(listed) == sorted(there)
-
-
-def test_the_rights_in_the_cluster_are_those_of_the_code() -> None:
-    assert rbac.table(rbac.grants(hand_over=True)) in SECURITY.text
 
 
 def test_the_aws_rights_are_the_calls_of_the_code() -> None:
