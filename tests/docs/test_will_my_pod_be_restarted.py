@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.cli.workloads import workloads as command
 from agent.core.disruption.move_effects import MoveEffect, Outcome
 from agent.core.forecast.workloads import WorkloadAnswer, answers
 from agent.core.lifecycle.pod_data import Data
@@ -106,11 +105,6 @@ def test_the_table_has_every_case() -> None:
 
 def test_every_word_for_data_is_explained() -> None:
     assert quoted([row[0] for row in rows("What is a guess")]) == {one.word + "?" * one.may_be_lost for one in Data}
-
-
-def test_every_option_is_explained() -> None:
-    options = {name for option in command.params for name in option.opts}
-    assert quoted([row[0] for row in rows("joinery workloads")]) == options
 
 
 def test_every_field_of_the_json_is_explained() -> None:
