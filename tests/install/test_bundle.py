@@ -27,7 +27,8 @@ def bundled(tmp_path: Path, *arguments: str) -> set[str]:
     (tmp_path / ".ci").mkdir(parents=True)
     for name in (".ci/bundle", ".ci/python", "install.sh", "requirements-runtime.lock", "LICENSE"):
         shutil.copy(ROOT / name, tmp_path / name)
-    shutil.copytree(ROOT / "systemd", tmp_path / "systemd")
+    for name in ("docs", "systemd"):
+        shutil.copytree(ROOT / name, tmp_path / name)
     (tmp_path / "python").write_text(PIP)
     (tmp_path / "python").chmod(0o755)
     environment = os.environ | {"PYTHON": str(tmp_path / "python"), "REAL_PYTHON": sys.executable}
@@ -45,7 +46,7 @@ def bundled(tmp_path: Path, *arguments: str) -> set[str]:
 def test_the_archive_has_all_that_the_installer_wants(tmp_path: Path) -> None:
     found = bundled(tmp_path)
     assert {"install.sh", "requirements-runtime.lock", "joinery_agent-1.2.3-py3-none-any.whl"} <= found
-    assert "systemd/joinery.service" in found
+    assert {"systemd/joinery.service", "docs/README.md"} <= found
     assert not any(name.startswith("wheels/") for name in found)
 
 

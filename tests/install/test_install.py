@@ -239,6 +239,27 @@ def test_an_upgrade_without_a_start_says_that_the_old_daemon_goes_on_and_the_nex
     assert host.install(*upgrade).calls[-1] == "systemctl restart joinery.service"
 
 
+def test_the_manual_is_that_of_the_release_in_use_also_from_0_9_to_0_10_and_back(host: Host) -> None:
+    (host.record / "docs").mkdir()
+    for version in ("0.9.0", "0.10.0", "0.9.0"):
+        (host.record / "docs/README.md").write_text(version)
+
+        done = host.install("--wheel", str(host.wheel_of(version)), "--cluster", "team", "--region", "ap-northeast-2")
+
+        assert (host.root / "opt/joinery/venv").readlink().name.startswith(f"{version}-")
+        assert done.calls[-1] == "systemctl restart joinery.service"
+        assert "/opt/joinery/docs has the pages" in done.console
+        assert (host.root / "opt/joinery/docs/README.md").read_text() == version
+
+
+def test_of_two_wheels_beside_the_installer_neither_is_taken_for_the_newer(host: Host) -> None:
+    host.wheel.unlink()
+    host.wheel_of("0.9.0")
+    host.wheel_of("0.10.0")
+
+    assert "name the wheel to install" in host.install("--cluster", "team", "--region", "ap-northeast-2").console
+
+
 def test_settings_are_not_written_without_their_cap(host: Host) -> None:
     host.machine.behave("joinery", "exit 1")
 
