@@ -70,6 +70,17 @@ def test_the_daemons_peak_counts_until_the_request_covers_it(shop):
     assert advice(shop) == [("quiet-now", "1280Mi")]
 
 
+def test_a_leak_gets_no_request_to_copy(shop):
+    run(shop, "leaky", "3000Mi")
+    run(shop, "unrequested", "500Mi")
+    times = {"ended_at": utc_now().isoformat(), "until": (utc_now() + timedelta(days=7)).isoformat()}
+    record = {"tries": 1, "reason": {"code": "MemoryLeak", "message": ""}, **times}
+    data = {"backoffs": json.dumps({"leak/Deployment shop/leaky": record})}
+    shop.store("/api/v1/namespaces/joinery-system/configmaps/joinery-approvals", {"data": data})
+    assert advice(shop) == [("unrequested", "640Mi")]
+    assert "shop/leaky outgrows node after node" in " ".join(shop.joinery("workloads").stderr.split())
+
+
 def test_use_that_is_not_measured_is_not_taken_for_none(shop):
     run(shop, "unrequested")
     assert advice(shop) is None

@@ -292,6 +292,17 @@ def test_a_kill_is_trouble_unless_the_container_has_only_hit_its_limit(limit, ta
     assert ["StatefulSet default/db used 900Mi and requests 128Mi" in one for one in said] == [True] * is_trouble
 
 
+@pytest.mark.parametrize(("nodes", "mib"), [((1, 1, 1), 100), ((1, 2, 3), 3136)], ids=["one node", "most nodes"])
+def test_a_daemon_set_counts_for_more_everywhere_only_if_it_outgrows_most_nodes(nodes, mib):
+    machines = [own(number, agent_pod(number)) for number in range(4)]
+    ended = {"eviction": EVICTED.format(2500 << 10, "100Mi"), "ready_since": NOW}
+    gone = (replace(agent_pod(10 + n), node_name=machines[at].node.name, **ended) for n, at in enumerate(nodes))
+    used = using(**{f"agent_{number}": 50 for number in range(4)})
+    cluster = world(*machines, evicted_pods=tuple(gone), used_memory=used, daemonsets=(AGENT,))
+    assert set(counted(cluster).values()) == {mib}
+    assert ("request to 3136Mi" if mib > 100 else "set a memory limit") in troubles(cluster)[0]
+
+
 def test_a_clean_exit_is_no_kill_whatever_reason_the_runtime_gives():
     assert not troubles(world(own(1, killed(exit_code=0)), used_memory=using(db_0=900)))
 

@@ -46,7 +46,7 @@ def crowded_out(cluster: ClusterState) -> dict[str, tuple[datetime, Pod]]:
         return {}
     workloads, found = pods_by_workload(snapshot), dict[str, tuple[datetime, Pod]]()
     for key, last in due.items():
-        successors = [pod for pod in workloads.get(key, ()) if pod.node_name and _follows(pod, last)]
+        successors = [pod for pod in workloads.get(key, ()) if pod.node_name and follows(pod, last)]
         if crowded := [pod for pod in successors if _lacks_room(cluster, pod, last)]:
             if movable := [pod for pod in crowded if not why_it_stays(cluster, pod)]:
                 found[key] = now, max(movable, key=lambda pod: (pod.key == last.pod, pod.key))
@@ -109,7 +109,7 @@ def rests(cluster: ClusterState) -> Backoffs:
     return keyed(BackoffKind.OUT_OF_MEMORY, found)
 
 
-def _follows(pod: Pod, victim: KubeletEviction) -> bool:
+def follows(pod: Pod, victim: KubeletEviction) -> bool:
     """Return whether the pod is the victim itself, restarted in place, or was created after it."""
     is_restarted = victim.message == OOM_KILLED and pod.key == victim.pod
     return is_restarted or (pod.meta.created_at or victim.at) >= victim.at - CLOCKS_DIFFER
