@@ -12,15 +12,12 @@ import msgspec
 
 from agent.core.scheduling.pods import is_active
 from agent.model.actions import Launch
+from agent.model.burstable import BASELINES, SURPLUS_NANO_USD
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Placement, Snapshot
 from agent.report.fleet import Fleet
 
-BASELINES: Final = {"nano": 5, "micro": 10, "small": 20, "medium": 20, "large": 30, "xlarge": 40, "2xlarge": 40}
-"""By size, the percentage of each vCPU that the price of a T3, T3a or T4g instance includes."""
-SURPLUS_NANO_USD: Final = {"t3": 50_000_000, "t3a": 50_000_000, "t4g": 40_000_000}
-"""The price of a vCPU-hour above the baseline. These families start in unlimited mode; T2 is slowed down instead."""
 _VCPUS: Final = dict.fromkeys(BASELINES, 2) | {"xlarge": 4, "2xlarge": 8}
 
 

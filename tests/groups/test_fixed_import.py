@@ -8,8 +8,11 @@ from typing import Any
 import pytest
 import yaml
 from click.testing import CliRunner, Result
+from msgspec.structs import replace
 
 from agent.cli import root
+from agent.groups.fixed_import import import_workers
+from agent.groups.fixed_machines import read_machines
 from agent.kube import paths
 from agent.kube.kinds import CRD
 from tests.groups.fixed_helpers import Json, add_worker, import_node, manifests
@@ -369,3 +372,39 @@ def test_the_taint_of_a_full_worker_is_in_no_pool(cluster: Cluster, tmp_path: Pa
     add_worker(cluster, "full", taints=({"key": "joinery.sh/memory-full", "effect": "PreferNoSchedule"},))
     [pool] = manifests(import_node(tmp_path), "NodePool").values()
     assert "taints" not in pool["spec"]["template"]["spec"]
+
+
+def imported(cluster: Cluster, kind: str, **changes: Json) -> tuple[dict[str, Json], str]:
+    """Return the pools' specs by name, and the notes, for workers of this type with these further fields."""
+    machines = read_machines(cluster.api, cluster.world.session, ()).workers
+    changed = [replace(one, **{k: getattr(one, k) | v for k, v in changes.items()}) for one in machines]
+    done = import_workers([replace(one, worker=replace(one.worker, instance_type=kind)) for one in changed], "nodes")
+    pools = {one["metadata"]["name"]: one["spec"] for one in done.manifests if one["kind"] == "NodePool"}
+    return pools, "\n".join(done.notes)
+
+
+@pytest.mark.parametrize(
+    ("changes", "family", "said"),
+    [
+        ({}, "t3", "a: new nodes are T3 instead of T2"),
+        ({"image": {"Public": False, "EnaSupport": True}}, "t3", "needs an NVMe driver"),
+        ({"image": {"Public": False, "EnaSupport": False}}, "t2", "T3 needs an image with ENA support"),
+        ({"instance": {"Placement": {"AvailabilityZoneId": "use1-az3"}}}, "t2", "its zone has no T3"),
+    ],
+)
+def test_t2_workers_get_t3_nodes_where_those_can_boot(cluster: Cluster, changes: Json, family: str, said: str) -> None:
+    add_worker(cluster, "a")
+    pools, notes = imported(cluster, "t2.large", **changes)
+    assert pools["workers"]["template"]["spec"]["requirements"][0]["values"] == [family]
+    assert said in notes
+
+
+@pytest.mark.parametrize(("taints", "weight"), [((), 10), ((DEDICATED,), None)])
+def test_a_pool_of_spot_instances_comes_last_for_the_other_workers_pods(
+    cluster: Cluster, taints: tuple[Json, ...], weight: int | None
+) -> None:
+    add_worker(cluster, "a")
+    add_worker(cluster, "b", taints=taints, InstanceMarketOptions={"MarketType": "spot"})
+    pools, notes = imported(cluster, "m5.large")
+    assert [pool.get("weight") for pool in pools.values()] == [weight, None]
+    assert ("NodePool workers gets a weight" in notes) == bool(weight)

@@ -11,6 +11,7 @@ from agent.core.decide import decide
 from agent.core.disruption.candidates import as_candidate
 from agent.core.disruption.holds import held_by_place_out_of_reach, lasting_hold
 from agent.core.forecast.memory_limits import limit_above_machine, machine_memory
+from agent.core.forecast.spot_and_burstable import machine_drawbacks
 from agent.core.lifecycle.draining import is_waited_for
 from agent.core.lifecycle.lost_data import why_left_files_keep
 from agent.core.local_volumes import why_data_keeps
@@ -61,11 +62,13 @@ class Outlook(msgspec.Struct, frozen=True):
     """The plan's place for each pod that moves."""
     closing: str = ""
     """A clause that names the pools with a closing time into which pods would move; empty if there are none."""
+    machines: tuple[str, ...] = ()
+    """A clause for each move that may end on a spot instance, or on a burstable one with a drawback."""
 
     @property
     def afterwards(self) -> tuple[str, ...]:
         """A clause for each drawback of the pods' new places."""
-        return tuple(filter(None, (self.closing, self.above_machine)))
+        return tuple(filter(None, (*self.machines, self.closing, self.above_machine)))
 
 
 def marked(snapshot: Snapshot, chosen: Collection[str]) -> Snapshot:
@@ -110,12 +113,13 @@ def outlook(snapshot: Snapshot, chosen: Collection[str]) -> Outlook:
             refused.setdefault(pod.key, Refusal(pod.key, (("", Reason("FailedScheduling", _UNDECIDED)),)))
     data = {str(node.name): _why_data_keeps(cluster, node) for node in snapshot.nodes if node.name in chosen}
     moves = tuple(placement for placement in plan.placements if placement.pod in leaving)
+    launches = tuple(launch for launch in plan.launches if launch.id in bought)
     return Outlook(
         places,
         coming,
         tuple(refused.values()),
         unmovable_pods(cluster, pods),
-        tuple(launch for launch in plan.launches if launch.id in bought),
+        launches,
         unknown=unknown if refused else "",
         data={node: why for node, why in sorted(data.items()) if why},
         gathered=_gathered(cluster, moves),
@@ -123,6 +127,7 @@ def outlook(snapshot: Snapshot, chosen: Collection[str]) -> Outlook:
         unreached=unreached,
         above_machine=limit_above_machine(pods, machine_memory(snapshot, plan.placements, plan.launches)),
         closing=_closing_pools(snapshot, moves, plan.launches),
+        machines=tuple(machine_drawbacks(cluster, chosen, pods, launches)),
     )
 
 
