@@ -30,9 +30,10 @@ locals {
       source  = "https://raw.githubusercontent.com/projectcalico/calico/v%s/manifests/calico.yaml"
     }
     # Cilium publishes no manifest; its program makes one. This is the program's source, the version is Cilium's.
+    # 1.19 is tested with Kubernetes 1.32 to 1.35: https://docs.cilium.io/en/v1.19/network/kubernetes/compatibility/
     cilium = {
-      version = "1.18.2"
-      source  = "https://github.com/cilium/cilium-cli/releases/download/v0.18.7/cilium-linux-${var.architecture}.tar.gz"
+      version = "1.19.5"
+      source  = "https://github.com/cilium/cilium-cli/releases/download/v0.19.5/cilium-linux-${var.architecture}.tar.gz"
     }
   }
   network         = local.networks[var.pod_network.name]
