@@ -7,6 +7,10 @@
 locals {
   prefix = coalesce(var.prefix, "/joinery/${var.cluster}")
   tags   = merge(var.tags, { "joinery.sh/cluster" = var.cluster })
+
+  # The version of the defaults that a new cluster gets.
+  newest_defaults   = 4
+  state_description = "Whether the cluster was made, with version ${local.newest_defaults} of the defaults; written by its first control-plane machine"
 }
 
 resource "aws_ssm_parameter" "join_facts" {
@@ -27,15 +31,16 @@ resource "aws_ssm_parameter" "join_facts" {
 resource "aws_ssm_parameter" "control_plane_state" {
   # checkov:skip=CKV2_AWS_34: what it holds is public
   name        = "${local.prefix}/control-plane/state"
-  description = "Whether the cluster ${var.cluster} was made; written by its first control-plane machine"
+  description = local.state_description
   type        = "String"
   value       = "new"
 
-  # This tag is written only at the creation, so a cluster keeps its defaults when the modules are upgraded.
-  tags = merge(local.tags, { "joinery.sh/defaults" = "4" })
+  # The tags are written only at the creation, so a cluster keeps its defaults when the modules are upgraded.
+  # Ignoring only this one is not enough: a single computed tag makes all of them unknown to a plan.
+  tags = merge(local.tags, { "joinery.sh/defaults" = tostring(local.newest_defaults) })
 
   lifecycle {
-    ignore_changes = [value, description, tags["joinery.sh/defaults"]]
+    ignore_changes = [value, description, tags]
   }
 }
 

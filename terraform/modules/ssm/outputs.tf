@@ -18,5 +18,11 @@ output "kms_key_arn" {
 
 output "defaults_version" {
   description = "Version of the defaults with which the cluster was created, for the modules manifests and network."
-  value       = try(tonumber(aws_ssm_parameter.control_plane_state.tags["joinery.sh/defaults"]), 1)
+
+  # A count depends on this, so every plan must know it. The tags of a new cluster may be unknown, but its description is not.
+  value = (
+    aws_ssm_parameter.control_plane_state.description == local.state_description
+    ? local.newest_defaults
+    : try(tonumber(aws_ssm_parameter.control_plane_state.tags["joinery.sh/defaults"]), 1)
+  )
 }

@@ -42,7 +42,7 @@ variable "kms_key_arn" {
 }
 
 variable "tags" {
-  description = "Tags for everything that is made here."
+  description = "Tags for everything that is made here. The parameter control-plane/state keeps those that it was created with."
   type        = map(string)
   default     = {}
 

@@ -10,7 +10,10 @@ import yaml
 from tests.real.terraform.tool import TREE, Terraform, outputs, resources
 
 EXAMPLE = "examples/minimal"
-RELEASES = {"0.5.0": "e40714c7", "0.6.0": "7e2b4eed", "0.7.0": "415dc35d", "0.8.0": "9b29a002"}
+RELEASES = {"0.5.0": "e40714c7", "0.6.0": "7e2b4eed", "0.7.0": "415dc35d", "0.8.0": "9b29a002", "0.9.0": "6936cabb"}
+COMPUTED_TAG = {"tags": {"Applied": "${timestamp()}"}}
+COMPUTED_NAME = {"cluster": "team-${terraform_data.suffix.output}"}
+WHEEL = "-var=wheel=https://example.com/joinery_agent-0.5.0-py3-none-any.whl"
 pytestmark = pytest.mark.timeout(1200)
 
 
@@ -36,30 +39,51 @@ def test_a_new_cluster_gets_todays_defaults_unless_others_are_given(tmp_path, gi
     assert (yaml.safe_load(told["agent_yaml"])["handOver"], *times) == expected
 
 
+def run(terraform, world, *words):
+    done = terraform.run(EXAMPLE, *words, endpoint=world.server.endpoint)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def planned(terraform, world, **arguments):
+    """Return the plan of the example, whose cluster module gets the arguments."""
+    (terraform.tree / EXAMPLE / "override.tf.json").write_text(json.dumps({"module": {"cluster": arguments}}))
+    run(terraform, world, "plan", "-no-color", "-refresh=false", "-out=plan", WHEEL)
+    return json.loads(run(terraform, world, "show", "-json", "plan"))
+
+
+def endpoint_actions(plan):
+    return [one["change"]["actions"] for one in plan["resource_changes"] if one["type"] == "aws_vpc_endpoint"]
+
+
+@pytest.mark.parametrize("computed", [COMPUTED_NAME, COMPUTED_TAG], ids=["name", "tag"])
+def test_a_new_cluster_with_a_computed_name_or_tag_is_planned_with_todays_defaults(tmp_path, world, computed):
+    terraform = Terraform(tmp_path)
+    (terraform.tree / EXAMPLE / "suffix.tf").write_text('resource "terraform_data" "suffix" { input = "a1b2" }')
+    terraform.ready(EXAMPLE)
+
+    assert endpoint_actions(planned(terraform, world, **computed)) == [["create"]]
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_todays_modules_change_nothing_of_an_existing_cluster_but_one_right_of_the_daemon(tmp_path, world, release):
     terraform = Terraform(tmp_path)
-
-    def run(*words):
-        done = terraform.run(EXAMPLE, *words, endpoint=world.server.endpoint)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
-
-    wheel = "-var=wheel=https://example.com/joinery_agent-0.5.0-py3-none-any.whl"
     today = terraform.tree.rename(tmp_path / "today")
     released = subprocess.check_output(["git", "archive", RELEASES[release], "terraform"], cwd=TREE.parent)
     subprocess.run(["tar", "-x"], input=released, cwd=tmp_path, check=True)
     terraform.ready(EXAMPLE)
-    run("apply", "-no-color", "-auto-approve", wheel)
+    run(terraform, world, "apply", "-no-color", "-auto-approve", WHEEL)
     shutil.copytree(today, terraform.tree, dirs_exist_ok=True)
     terraform.ready(EXAMPLE)
+    version = tuple(map(int, release.split(".")))
 
-    run("plan", "-no-color", "-refresh=false", "-out=plan", wheel)
+    plan, tagged = planned(terraform, world), planned(terraform, world, **COMPUTED_TAG)
 
-    plan = json.loads(run("show", "-json", "plan"))
+    # A computed tag neither adds the endpoint nor takes it away.
+    assert endpoint_actions(tagged) == ([["update"]] if version >= (0, 9, 0) else [])
     assert {tuple(change["actions"]) for change in plan["output_changes"].values()} == {("no-op",)}
     changes = [one for one in plan["resource_changes"] if one["change"]["actions"] != ["no-op"]]
-    if release == "0.8.0":  # it has that right already
+    if version >= (0, 8, 0):  # it has that right already
         assert changes == []
         return
     [changed] = changes
