@@ -12,6 +12,7 @@ from agent.manifests.disks import root_volume_bytes, volumes
 from agent.manifests.examine import read
 from agent.manifests.expressions import ExpressionError, compute, split, with_values
 from agent.manifests.hashes import HASH_VERSION, class_hash
+from agent.manifests.mistakes import kubelet_mistakes
 from agent.manifests.nodeclass import EC2NodeClassManifest, EC2NodeClassSpec, EC2NodeClassStatus
 from agent.manifests.notes import class_notes
 from agent.manifests.parsing import conditions_of, fault_lines, meta_of, resources_of
@@ -76,7 +77,7 @@ def parse_node_class(obj: Mapping[str, Any], *, given_hash: bool = False) -> Par
         hash_version=meta.annotations.get(names.NODECLASS_HASH_VERSION, "") if carried else HASH_VERSION,
         former_hash=class_hash(examined.value, meta.annotations.get(names.USERDATA_MODE, ""), former=True),
         faults=faults,
-        notes=class_notes(spec, meta.annotations),
+        notes=(*class_notes(spec, meta.annotations), *kubelet_mistakes(spec.kubelet)),
     )
 
 

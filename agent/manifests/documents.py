@@ -19,7 +19,7 @@ from agent.manifests.examine import read
 from agent.manifests.faults import Fault, Note, Place, path_text, text_of
 from agent.manifests.headroom import parse_headroom
 from agent.manifests.meant import alike, similar
-from agent.manifests.mistakes import pool_mistakes, pool_omissions, unit_mistakes
+from agent.manifests.mistakes import kubelet_mistakes, pool_mistakes, pool_omissions, unit_mistakes
 from agent.manifests.nodeclaim import NodeClaimManifest
 from agent.manifests.nodeclass import EC2NodeClassManifest
 from agent.manifests.nodeoverlay import NodeOverlayManifest
@@ -179,7 +179,9 @@ def _is_stored(document: Document) -> bool:
 
 
 def _mistakes(value: Written | None) -> Iterable[str]:
-    """Return ``path: sentence`` for each valid but surely unintended value in a NodePool or NodeOverlay."""
+    """Return ``path: sentence`` for each valid but surely unintended value in a pool, a class or an overlay."""
+    if isinstance(value, EC2NodeClassManifest):
+        return kubelet_mistakes(value.spec.kubelet)
     if isinstance(value, NodeOverlayManifest):
         return unit_mistakes(value.spec.requirements, "spec.requirements")
     return pool_mistakes(value.spec) if isinstance(value, NodePoolManifest) else ()

@@ -1,12 +1,12 @@
-"""Finds NodePool values that the API server accepts but that cannot be intended, and settings that are easy to forget.
+"""Finds values that the API server accepts but that cannot be intended, and settings that are easy to forget.
 
-In a file, such a mistake is reported as a fault. For a pool that is already in a cluster it is only a note, because
+In a file, such a mistake is reported as a fault. For an object that is in a cluster it is only a note, because
 that pool has to keep working after an upgrade of Joinery.
 """
 
 import re
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
 
 from agent.manifests.meant import similar
 from agent.manifests.nodepool import NodePoolSpec
@@ -34,6 +34,11 @@ _UNITS: Final = {
     f"{_AWS}ebs-bandwidth": ("Mbit/s", "Gbit/s", 1000, 30),
 }
 """By label: its unit, the unit that people think in, the factor between them, and a value that all types exceed."""
+_PLAIN_AMOUNT: Final = re.compile(r"\d+(\.\d+)?(m|[KMG]i|[MG])?")
+_RESOURCE_OF_SIGNAL: Final = {
+    "memory.available": MEMORY,
+    **dict.fromkeys(("nodefs.available", "imagefs.available"), EPHEMERAL_STORAGE),
+}
 _DECIDE_ARCHITECTURE: Final = frozenset({names.INSTANCE_TYPE, f"{_AWS}family", f"{_AWS}cpu-manufacturer"})
 STOPS_REPAIRS = "a budget of zero without reasons also stops the repair of hung nodes, unlike in Karpenter 1.16"
 ALLOW_REPAIRS = "add reasons: [Empty, Underutilized, Drifted] to it, and also Unhealthy if repairs should wait"
@@ -48,6 +53,15 @@ def pool_mistakes(spec: NodePoolSpec) -> Iterator[str]:
         if why := _resource_mistake(name) or _amount_mistake(name, amount):
             yield f"spec.limits[{name}]: {why}" if "/" in name or "." in name else f"spec.limits.{name}: {why}"
     yield from unit_mistakes(spec.template.spec.requirements, "spec.template.spec.requirements")
+
+
+def kubelet_mistakes(kubelet: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a ``path: message`` line for each reserve or eviction threshold of a class that has the wrong unit."""
+    for field in ("kubeReserved", "systemReserved", "evictionHard", "evictionSoft"):
+        for key, value in (kubelet.get(field) or {}).items():
+            is_amount = _PLAIN_AMOUNT.fullmatch(str(value))
+            if is_amount and (why := _amount_mistake(_RESOURCE_OF_SIGNAL.get(key, key), str(value))):
+                yield f"spec.kubelet.{field}{f'[{key}]' if '.' in key else f'.{key}'}: {why}"
 
 
 def unit_mistakes(requirements: Iterable[Requirement], path: str) -> Iterator[str]:
@@ -81,6 +95,11 @@ def pool_omissions(spec: NodePoolSpec) -> Iterator[str]:
         yield (
             "spec.template.spec.requirements: no architecture is named, so arm64 nodes may be bought, on which images "
             f"built for amd64 alone do not start; add {{key: {names.ARCH}, operator: In, values: [amd64]}}, or both"
+        )
+    if not any(key == names.CAPACITY_TYPE for key, _ in operators):
+        yield (
+            "spec.template.spec.requirements: no capacity type is named, so spot instances are bought, which EC2 can "
+            f"take back at any time; add {{key: {names.CAPACITY_TYPE}, operator: In, values: [on-demand]}}, or spot"
         )
     for number, budget in enumerate(spec.disruption.budgets):
         if budget.reasons is None and Budget(budget.nodes).is_zero:

@@ -33,8 +33,8 @@ from agent.manifests.scripts import (
 
 EKS_ONLY: Final = ("/etc/eks/bootstrap.sh", "nodeadm")
 """Programs that join a node to EKS; only EKS's own images have them."""
-PLAIN_BYTES: Final = 4_096
-"""userData up to this size always fits into EC2's limit together with Joinery's own."""
+PLAIN_BYTES: Final = 1_024
+"""userData up to this size fits into EC2's limit together with Joinery's own, even if it cannot be compressed."""
 
 
 class UserData(msgspec.Struct, frozen=True):

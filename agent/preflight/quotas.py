@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from agent.aws.errors import Denied, Gone, mapped
 from agent.aws.session import AwsSession
 from agent.aws.shipped import shipped_catalog
+from agent.core.scheduling.requirements import Requirements
 from agent.model import names
 from agent.model.kubernetes import NodePool
 from agent.model.quotas import quota_group, quota_name
@@ -69,14 +70,9 @@ def compare_quota(capacity_type: str, quota: int, pools: Sequence[NodePool], use
 
 
 def _may_buy(pool: NodePool, capacity_type: str) -> bool:
-    """Return whether the pool's requirements allow the capacity type.
-
-    A pool with no requirement on the capacity type allows only on-demand.
-    """
-    asked = [r for r in pool.requirements if r.key == names.CAPACITY_TYPE]
-    if not asked:
-        return capacity_type == "on-demand"
-    return all((capacity_type in r.values) == (r.operator == "In") for r in asked if r.operator in {"In", "NotIn"})
+    """Return whether the pool allows the capacity type. One that names none allows all, and prefers spot."""
+    allowed = Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
+    return allowed.get(names.CAPACITY_TYPE).allows(capacity_type)
 
 
 def vcpus(session: AwsSession, code: str) -> int:

@@ -18,7 +18,6 @@ from agent.join.builder import render_builder
 from agent.join.facts import parse_facts
 from agent.join.formats import script_in
 from agent.join.userdata import render
-from agent.manifests.userdata import PLAIN_BYTES
 from tests.join.classes import ATTESTED, FACTS, KUBESPRAY, PROVING, node_class
 from tests.join.machine import Boot, Machine
 from tests.join.script_helpers import QUICK, USER, Make, make, metadata, store
@@ -167,8 +166,8 @@ def test_what_only_the_daemon_needs_is_not_published_so_that_older_releases_read
 
 
 @pytest.mark.parametrize("family", ["Ubuntu", "RHEL", "Flatcar"])
-def test_a_script_of_the_size_that_is_promised_fits_beside_everything_that_a_cluster_can_need(family: str) -> None:
-    noise = "".join(hashlib.sha256(bytes([n])).hexdigest() for n in range(256))[: PLAIN_BYTES - 20]
+def test_four_kibibytes_of_hex_digits_fit_beside_everything_that_a_cluster_can_need(family: str) -> None:
+    noise = "".join(hashlib.sha256(bytes([n])).hexdigest() for n in range(256))[:4076]
     facts = replace(KUBESPRAY, uses_ecr=True, cluster_uid=ATTESTED.cluster_uid, kubernetes_version="v1.28.4")
 
     assert render(node_class(amiFamily=family, userData=f"#!/bin/bash\n#{noise}\n"), facts, options=PROVING)

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import base64
 import json
+from contextlib import nullcontext
+from random import Random
 
 import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
 
+from agent.cli import root
+from agent.join.errors import TemplateFault
 from agent.join.unready import node_class_faults
+from agent.join.userdata import render
 from agent.manifests.ami_families import SUPPORTED, cgroup_v1_fault
 from agent.manifests.documents import load_documents
+from agent.manifests.userdata import PLAIN_BYTES
+from tests.join.classes import ATTESTED, KUBESPRAY, PROVING, node_class
 from tests.manifests.cases import CLASS
 
 
@@ -39,3 +49,26 @@ def test_an_image_with_cgroup_v1_is_a_fault_from_kubernetes_1_35_on(alias: str, 
     [fault] = node_class_faults(load_documents(json.dumps(named), "-").documents)
     assert fault.message.endswith(f"does not start from Kubernetes 1.35 on; use {instead}")
     assert cgroup_v1_fault([alias], "1.34") == ""
+
+
+def noise(size: int, seed: int = 1) -> str:
+    return base64.b64encode(Random(seed).randbytes(size)).decode()[:size]
+
+
+AUTHORITY = f"-----BEGIN CERTIFICATE-----\n{noise(1040, seed=2)}\n-----END CERTIFICATE-----\n"
+
+
+@pytest.mark.parametrize(("size", "fits"), [(2800, True), (3900, False), (4600, False)])
+def test_check_refuses_the_user_data_that_a_new_installation_cannot_launch(size: int, *, fits: bool) -> None:
+    script = f"#!/bin/bash\n# {noise(size)}\n"
+    with nullcontext() if fits else pytest.raises(TemplateFault):
+        render(node_class(userData=script), replace(ATTESTED, certificate_authority=AUTHORITY), options=PROVING)
+    written = CLASS | {"spec": CLASS["spec"] | {"userData": script}}
+    done = CliRunner().invoke(root, ["check", "-f", "-"], input=json.dumps(written))
+    assert (done.exit_code, "that EC2 accepts" in done.stderr) == (int(not fits), not fits)
+
+
+def test_user_data_that_is_not_looked_into_fits_beside_everything_that_a_cluster_can_need() -> None:
+    facts = replace(KUBESPRAY, uses_ecr=True, cluster_uid=ATTESTED.cluster_uid, certificate_authority=AUTHORITY)
+    spec = node_class(userData=f"#!/bin/bash\n# {noise(PLAIN_BYTES)}\n", instanceStorePolicy="RAID0")
+    assert render(spec, facts, options=PROVING)

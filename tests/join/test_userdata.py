@@ -23,7 +23,6 @@ from agent.join.formats import script_in, unpacking
 from agent.join.userdata import RenderOptions, render
 from agent.manifests.ami_families import SUPPORTED
 from agent.manifests.cloud_init import MAX_USER_DATA_BYTES
-from agent.manifests.userdata import PLAIN_BYTES
 from tests.join.classes import (
     ATTESTED,
     AUTHORITY,
@@ -80,7 +79,7 @@ def test_it_leaves_room_below_the_limit(name: str) -> None:
 
 
 def test_our_part_leaves_four_kibibytes_to_the_user() -> None:
-    script = f"#!/bin/bash\nkubeadm join\n# {Random(1).randbytes(PLAIN_BYTES // 2).hex()}\n"
+    script = f"#!/bin/bash\nkubeadm join\n# {Random(1).randbytes(2048).hex()}\n"
 
     assert script in script_in(render(node_class(userData=script), ATTESTED, options=PROVING))
 

@@ -8,10 +8,17 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.manifests import parse_node_pool
-from tests.manifests.cases import CLASS, OVERLAY, POOL, changed
+from agent.manifests import parse_node_class, parse_node_pool
+from agent.model import names
+from tests.manifests import cases
+from tests.manifests.cases import CLASS, OVERLAY, changed
 
 REQUIREMENT = "spec.template.spec.requirements.0"
+ON_DEMAND = {"key": names.CAPACITY_TYPE, "operator": "In", "values": ["on-demand"]}
+POOL = changed(
+    cases.POOL,
+    ("spec.template.spec.requirements", [*cases.POOL["spec"]["template"]["spec"]["requirements"], ON_DEMAND]),
+)
 LIMITED = changed(POOL, ("spec.limits", {"cpu": 8}))
 
 
@@ -88,6 +95,37 @@ def test_check_warns_of_a_pool_without_limits_or_architecture() -> None:
     assert "spec.limits: there are none" in done.stderr
     assert "no architecture is named" in done.stderr
     assert check(changed(POOL, (REQUIREMENT, requirement("family", "In", "m7i")), ("spec.replicas", 2))).stderr == ""
+
+
+def test_check_says_that_a_pool_without_a_capacity_type_buys_spot() -> None:
+    done = check(changed(LIMITED, ("spec.template.spec.requirements", [requirement("family", "In", "m7i")])))
+    assert done.exit_code == 0
+    assert "no capacity type is named, so spot instances are bought" in " ".join(done.stderr.split())
+
+
+@pytest.mark.parametrize(
+    ("kubelet", "said"),
+    [
+        ({"systemReserved": {"memory": "512m"}}, "systemReserved.memory: 512m is 512 thousandths of a byte"),
+        ({"kubeReserved": {"memory": 512}}, "kubeReserved.memory: needs a unit"),
+        ({"kubeReserved": {"cpu": "100Mi"}}, "kubeReserved.cpu: 100Mi is an amount of bytes"),
+        ({"evictionHard": {"memory.available": "100m"}}, "evictionHard[memory.available]: 100m is 100 thousandths"),
+        ({"systemReserved": "512m"}, "spec.kubelet.systemReserved: must be"),
+    ],
+)
+def test_a_reserve_in_the_wrong_unit_is_a_fault(kubelet: dict[str, Any], said: str) -> None:
+    done = check(changed(CLASS, ("spec.kubelet", kubelet)))
+    assert done.exit_code == 1
+    assert said in done.stderr
+
+
+def test_reserves_in_the_right_unit_pass_and_a_stored_class_stays_usable_with_a_wrong_one() -> None:
+    right = {"kubeReserved": {"cpu": "80m", "memory": "vcpus * 100", "pid": 1000, "ephemeral-storage": "0"}}
+    right["evictionHard"] = {"memory.available": "5%", "nodefs.inodesFree": "1000"}
+    assert check(changed(CLASS, ("spec.kubelet", right))).exit_code == 0
+    parsed = parse_node_class(changed(CLASS, ("spec.kubelet", {"systemReserved": {"memory": "512m"}})))
+    assert not parsed.faults
+    assert "write 512Mi" in parsed.notes[-1]
 
 
 @pytest.mark.parametrize("spelt", ["1.10", "010", "yes", "0x1F", "1_000"])

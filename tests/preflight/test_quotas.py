@@ -2,6 +2,7 @@
 
 import json
 from http.server import BaseHTTPRequestHandler
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,7 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
-from agent.preflight.quotas import STANDARD, compare_quota, in_use, vcpus
+from agent.preflight.quotas import STANDARD, check_quotas, compare_quota, in_use, vcpus
 from tests.loopback import Loopback
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World
@@ -69,6 +70,19 @@ def test_what_runs_is_counted_against_the_quota_that_it_uses(world: World) -> No
     assert spot.instance is not None
     world.ec2.create_fleet(world.request(world.override("g4dn.xlarge"), claim="c"), world.token("c"))
     assert in_use(world.session) == {"on-demand": 2, "spot": 4}
+
+
+@pytest.mark.parametrize(
+    ("pool", "tested"),
+    [
+        (NodePool(Meta("any"), ClassName("default")), ["on-demand", "spot"]),
+        (_pool("a", 8_000), ["on-demand"]),
+        (_pool("a", 8_000, "spot"), ["spot"]),
+    ],
+)
+def test_the_quotas_that_a_pool_may_use_are_checked(world: World, pool: NodePool, tested: list[str]) -> None:
+    found = check_quotas(SimpleNamespace(session=world.session, pools=[pool]))
+    assert [one.message.partition("vCPUs of ")[2].split()[0] for one in found] == tested
 
 
 def test_the_quota_is_read_from_the_account(monkeypatch: pytest.MonkeyPatch) -> None:
