@@ -20,18 +20,18 @@ USAGE: Final = 64
 """Exit code of a wrong command line (sysexits.h EX_USAGE); click's own 2 would mean "something to do"."""
 SECTIONS: Final = {
     "What most people need": {
+        "cost": ("cost", "Show what the cluster costs, and what it could safely save."),
+        "workloads": ("workloads", "List what a saving and an upgrade do to each workload, and the edits that help."),
         "import": ("import_asg", "Write manifests for what runs today."),
         "check": ("check", "Check the installation, or with -f the manifests or settings in files."),
         "try": ("trial", "Buy a NodePool's cheapest machine, see that it joins and runs a pod, and give it back."),
-        "status": ("status", "Show the cluster's cost, its use and its nodes, including those being launched."),
-        "explain": ("explain", "Explain why a pod has no node, why a node stays, or what a NodePool buys and removes."),
-        "plan": ("plan", "Show which nodes would be launched and disrupted now, and why."),
-        "cost": ("cost", "Show what the cluster costs, and what it could safely save."),
-        "workloads": ("workloads", "List what a saving and an upgrade do to each workload, and the edits that help."),
         "replace": (
             "replace",
             "Move the pods of nodes that Joinery did not launch, and say how to give back their machines.",
         ),
+        "status": ("status", "Show the cluster's cost, its use and its nodes, including those being launched."),
+        "explain": ("explain", "Explain why a pod has no node, why a node stays, or what a NodePool buys and removes."),
+        "plan": ("plan", "Show which nodes would be launched and disrupted now, and why."),
         "history": (
             "history",
             "List the nodes that were bought and removed, when and why, and what the cluster cost from then on.",
@@ -130,6 +130,17 @@ class Commands(click.Group):
         with _hidden("rich"):  # the CEL library installs it, and structlog would then load its 4 MB for nothing
             command: click.Command = getattr(importlib.import_module(f"agent.cli.{module}"), name)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Return the command that the arguments begin with. For an unknown one, the error suggests a similar name."""
+        if args[0] not in MODULES and not args[0].startswith("-") and not ctx.resilient_parsing:
+            from agent.manifests.meant import similar  # noqa: PLC0415 - only a mistyped command needs it
+
+            if meant := similar(args[0], MODULES.keys() - HIDDEN.keys()):
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
         """Write the list of commands for the help, in sections by purpose."""

@@ -4,6 +4,7 @@ import os
 from collections.abc import Collection, Sequence
 
 import click
+import msgspec
 
 from agent.cli import whatif
 from agent.cli.context import with_context
@@ -13,10 +14,11 @@ from agent.cli.whatif import Answer, Question
 from agent.core.cluster import ClusterState
 from agent.core.disruption.move_effects import workload_name
 from agent.core.explain import explain_pod, explain_pool
-from agent.core.explain_node import explain_node
+from agent.core.explain_node import NodeExplained, explain_node
 from agent.core.forecast.workloads import WorkloadAnswer, answers
 from agent.core.provisioning.request_progress import request_progress
 from agent.core.scheduling.pods import is_active
+from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.messages import printable
 from agent.model.names import PodKey
@@ -30,6 +32,7 @@ Examples:
   joinery explain pod/shop/cart-7d4b9
   joinery explain deployment/cart -n shop
   joinery explain node/i-0123456789abcdef0
+  joinery explain node worker-1
   joinery explain nodepool/worker-scalable
   joinery explain provreq/ml/train-1
   joinery explain pod/scan-worker-0 -f examples/worker-scalable.yaml -f examples/five-scan-workers.yaml
@@ -62,12 +65,14 @@ KINDS = {
 WORKLOADS = frozenset({"Deployment", "StatefulSet"})
 NAMESPACED = frozenset({"pod", "request", *WORKLOADS})
 FORMS = "pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, node/NAME, nodepool/NAME or provreq/NAME"
+_ANY_PRICE = 10**15
+"""A price that exceeds that of any new nodes, so that no fixed node stays for lack of a saving."""
 SHOWN = 5
 """The most names that a "did you mean" hint lists."""
 
 
 class Target(click.ParamType[tuple[str, str]]):
-    """An argument of the form ``KIND/NAME``, or ``KIND/NAMESPACE/NAME`` for a namespaced kind."""
+    """An argument of the form ``KIND/NAME``, ``KIND/NAMESPACE/NAME`` for a namespaced kind, or a node's name."""
 
     name = "target"
 
@@ -78,27 +83,31 @@ class Target(click.ParamType[tuple[str, str]]):
         """
         written, *parts = value.split("/")
         kind = written.lower()
+        if kind and kind not in KINDS and not parts:
+            return "node", value
         if not all(parts) or kind not in KINDS or len(parts) not in ({1, 2} if KINDS[kind] in NAMESPACED else {1}):
             self.fail(f'"{value}" is not {FORMS}', param, ctx)
         return KINDS[kind], "/".join(parts)
 
 
 @click.command(name="explain", epilog=EXAMPLES)
-@click.argument("target", type=Target(), metavar="TARGET")
+@click.argument("target", metavar="TARGET")
+@click.argument("name", metavar="[NAME]", required=False)
 @whatif.options
 @click.option(
     "-n", "--namespace", metavar="NAME", help="Namespace of the pod, workload or request.  [default: default]"
 )
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
-def explain(*, target: tuple[str, str], question: Question, namespace: str | None, output: str) -> None:
+def explain(*, target: str, name: str | None, question: Question, namespace: str | None, output: str) -> None:
     """Explain why a pod has no node, why a node stays, or what a NodePool buys and removes.
 
     TARGET is pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, node/NAME, nodepool/NAME, or
-    provreq/NAME for a ProvisioningRequest. For a workload, the pod that is worst off is explained.
+    provreq/NAME for a ProvisioningRequest. As for kubectl, a space may stand for the first slash. A name alone is
+    that of a node. For a workload, the pod that is worst off is explained.
 
     Exit codes: 0 explained, 1 faults in the input or no such object, 64 wrong usage.
     """
-    kind, name = target
+    kind, name = Target().convert(target if name is None else f"{target}/{name}", None, click.get_current_context())
     if kind in NAMESPACED:
         name = _qualified_name(name, namespace)
     answer = whatif.plan_options(question)
@@ -122,7 +131,10 @@ def explain(*, target: tuple[str, str], question: Question, namespace: str | Non
         node = explain_node(answer.snapshot, answer.plan, name)
         if node is None:
             known = [*(n.name for n in answer.snapshot.nodes), *(c.name for c in answer.snapshot.claims)]
-            raise _not_found_error("node", name, known)
+            others = f"; for another kind, write {FORMS}" * (name == target)
+            raise click.ClickException(_not_found_error("node", name, known).message + others)
+        if node.state == "Fixed":
+            node = _with_obstacle(answer.snapshot, node)
         text, body = rendered.fitted(node_text(node), width), node_json(node)
     else:
         pool = explain_pool(answer.snapshot, answer.plan, name)
@@ -130,6 +142,21 @@ def explain(*, target: tuple[str, str], question: Question, namespace: str | Non
             raise _not_found_error("NodePool", name, [p.name for p in answer.snapshot.pools])
         text, body = rendered.fitted(rendered.pool_text(pool), width), rendered.pool_json(pool)
     click.echo(body.decode() if output == "json" else with_context(text), nl=output == "json")
+
+
+def _with_obstacle(snapshot: Snapshot, explained: NodeExplained) -> NodeExplained:
+    """Add to a fixed node's explanation what keeps it from going, whatever it costs, as `joinery cost` finds that."""
+    from agent.cli.cost_facts import known_from  # noqa: PLC0415 - slow import, needed only for fixed nodes
+    from agent.core.forecast.fixed_nodes import Cause, replaceable  # noqa: PLC0415
+
+    if any(node.name == explained.node and names.REPLACE in node.meta.labels for node in snapshot.nodes):
+        return explained
+    found = replaceable(snapshot, known_from(snapshot, {explained.node: _ANY_PRICE}).facts)
+    cause, why = found.kept.get(explained.node, (Cause.UNKNOWN, ""))
+    more = f"Nor can it go as things are: {why}"
+    if cause is Cause.UNKNOWN:
+        more = "To see whether it can safely go for a saving: `joinery cost -v`"
+    return msgspec.structs.replace(explained, message=f"{explained.message}. {more}")
 
 
 def _explain_workload(question: Question, answer: Answer, kind: str, key: str, width: int | None) -> tuple[str, bytes]:

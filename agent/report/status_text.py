@@ -68,20 +68,20 @@ _NODE: Final[tuple[Column, ...]] = (
     ("PRICE", lambda n, _: "?" if n.price_per_hour is None else usd(n.price_per_hour)),
     ("PODS", lambda n, _: amount("pods", _resource_amount(n, "pods").requested)),
     ("PHASE", lambda n, fleet: f"{n.phase} {lasted(n.since, fleet.at)}".rstrip()),
-    ("CPU", lambda n, _: percent(_resource_amount(n, "cpu").share)),
-    ("REQUESTED", lambda n, _: _memory(_resource_amount(n, "memory").requested, _resource_amount(n, "memory").share)),
+    ("CPU-REQ", lambda n, _: percent(_resource_amount(n, "cpu").share)),
+    ("MEM-REQ", lambda n, _: _memory(_resource_amount(n, "memory").requested, _resource_amount(n, "memory").share)),
     ("USED", lambda n, _: _memory(n.used_memory, n.used_share)),
 )
 _NARROW: Final[tuple[Column, ...]] = (
     *(column for column in _NODE if column[0] in {"NAME", "POOL"}),
     ("TYPE", lambda n, _: f"{n.instance_type or '<unknown>'}{' spot' * (n.capacity_type == 'spot')}"),
     *(column for column in _NODE if column[0] in {"PRICE", "PHASE"}),
-    ("REQUESTED", lambda n, _: percent(_resource_amount(n, "memory").share)),
+    ("MEM-REQ", lambda n, _: percent(_resource_amount(n, "memory").share)),
     ("USED", lambda n, _: "?" if n.used_share is None else percent(n.used_share)),
 )
 _WIDE: Final[tuple[Column, ...]] = (
     ("ZONE", lambda n, _: n.zone or "<none>"),
-    ("NODECLAIM", lambda n, _: n.node_claim or "<none>"),
+    ("CLAIM", lambda n, _: n.node_claim or "<none>"),
     ("AGE", lambda n, fleet: lasted(n.created_at, fleet.at)),
     ("START", lambda n, _: _ready_in(n.startup)),
 )

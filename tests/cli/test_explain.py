@@ -175,11 +175,52 @@ def test_who_is_not_there_ends_with_1_and_a_suggestion(target: str, line: str) -
     assert line in done.stderr
 
 
-@pytest.mark.parametrize("target", ["pod", "pod/", "pod/a/b/c", "node/a/b", "nodepool/a/b", "/pod", "default"])
+@pytest.mark.parametrize("target", ["pod", "pod/", "pod/a/b/c", "node/a/b", "nodepool/a/b", "/pod", "service/a"])
 def test_a_wrong_target_is_wrong_usage(target: str) -> None:
     done = run(target, *WORKERS)
     assert (done.exit_code, done.stdout) == (2, "")
     assert f'"{target}" is not pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, ' in done.stderr
+
+
+@pytest.mark.parametrize("words", ["node a", "no a", "a", "pod p", "pod default/p", "nodepool default"])
+def test_a_kind_and_a_name_may_be_two_words_and_a_node_needs_no_kind(tmp_path: Path, words: str) -> None:
+    files = world(tmp_path, pool(), pod("p"), FIXED)
+    done = run(*words.split(), *files)
+    assert (done.exit_code, done.stdout) == (
+        0,
+        run("node/a" if words == "a" else words.replace(" ", "/"), *files).stdout,
+    )
+
+
+def test_a_bare_name_that_is_no_node_says_how_to_name_other_kinds() -> None:
+    done = run("scan-worker-0", *WORKERS)
+    assert done.exit_code == 1
+    assert "there is no node scan-worker-0; for another kind, write pod/NAME" in done.stderr
+
+
+OWNED = {"ownerReferences": [{"kind": "ReplicaSet", "name": "p", "uid": "1", "controller": True}]}
+FIXED = {
+    "apiVersion": "v1",
+    "kind": "Node",
+    "metadata": {"name": "a", "labels": {"disk": "ssd"}},
+    "status": {"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "9"}, "conditions": [condition("Ready")]},
+}
+
+
+@pytest.mark.parametrize(
+    ("about", "spec", "said"),
+    [
+        ({}, {}, "Nor can it go as things are: pod default/p has no controller"),
+        (OWNED, {"nodeSelector": {"disk": "ssd"}}, "Nor can it go as things are: pod default/p would have no place"),
+        (OWNED, {}, "To see whether it can safely go for a saving: `joinery cost -v`"),
+    ],
+)
+def test_a_fixed_node_says_what_keeps_it(
+    tmp_path: Path, about: dict[str, Any], spec: dict[str, Any], said: str
+) -> None:
+    there = pod("p", nodeName="a", **spec) | {"status": {"phase": "Running"}}
+    there["metadata"] |= about
+    assert said in explained("a", *world(tmp_path, pool(), FIXED, there))["message"]
 
 
 def test_the_namespace_may_be_said_in_either_place(tmp_path: Path) -> None:

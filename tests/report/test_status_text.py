@@ -27,7 +27,7 @@ def test_money_comes_first_then_bars_then_a_row_for_each_node() -> None:
         "TYPE",
         "PRICE",
         "PHASE",
-        "REQUESTED",
+        "MEM-REQ",
         "USED",
     ]
     at = next(n for n, line in enumerate(lines) if "Draining 90s" in line)

@@ -28,7 +28,7 @@ def last_cells(fleet, width):
 
 def test_each_node_shows_both_on_any_screen():
     fleet = fleet_with({"default/chart": 3 * GIB})
-    alike = {"NAME": ["REQUESTED", "USED"], "new": ["0%", "0%"]}
+    alike = {"NAME": ["MEM-REQ", "USED"], "new": ["0%", "0%"]}
     assert last_cells(fleet, 80) == alike | {"full": ["0%", "75%"], "unread": ["25%", "?"]}
     assert last_cells(fleet, None) == alike | {"full": ["0%", "75% 3Gi"], "unread": ["25% 1Gi", "?"]}
 
