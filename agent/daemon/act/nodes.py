@@ -154,8 +154,10 @@ def label_initialized(context: EffectContext, action: InitializeNode) -> None:
 
 @effect
 def relabel_node(context: EffectContext, action: RelabelNode) -> None:
-    """Change labels of the node."""
+    """Change labels of the node. That of `joinery replace` changes only if the node is as the decision saw it."""
     metadata: dict[str, object] = {"uid": action.node.uid, "labels": action.labels}
+    if names.REPLACE in action.labels:  # a late write would begin a drain again that a person has just undone
+        metadata["resourceVersion"] = action.node.resource_version
     if action.annotations:
         metadata["annotations"] = action.annotations
     _patch_node(context, action.node.name, {"metadata": metadata})
