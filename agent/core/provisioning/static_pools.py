@@ -12,7 +12,7 @@ from agent.core.provisioning.node_templates import node_template, why_unready
 from agent.core.provisioning.offerings import BASE_RESOURCES, OfferingIndex, union
 from agent.core.provisioning.packing import NewNode
 from agent.core.provisioning.pool_fit import may_run_in
-from agent.core.provisioning.refusals import explain_no_types
+from agent.core.provisioning.refusals import explain_no_types, refused_by_ec2
 from agent.core.scheduling.daemonsets import daemon_pods
 from agent.core.scheduling.input import SchedulingInput
 from agent.core.scheduling.node_affinity import alternatives
@@ -74,9 +74,11 @@ def _replica_launches(
     offerings = OfferingIndex((template,), BASE_RESOURCES, daemon_pods(inputs.daemonsets, inputs.bound))
     keeps = f"NodePool {pool.name} keeps {pool.replicas} node{'' if pool.replicas == 1 else 's'}"
     available = offerings.every & ~offerings.exhausted(inputs.refusals)
-    if not available:
+    if not offerings.every:
         sentence = f"{keeps}, but none can be bought: {explain_no_types(offerings, pool.name)}"
-        return [], Reason("InsufficientCapacity" if offerings.every else "NoCompatibleInstanceTypes", sentence)
+        return [], Reason("NoCompatibleInstanceTypes", sentence)
+    if not available:
+        return [], refused_by_ec2(inputs, offerings, pool.name, offerings.every)
     usable = available & ~usage.reservations.closed(offerings)
     near_volumes = _near_volumes(inputs, pool, offerings)
     purchases = list[Purchase]()
@@ -97,6 +99,9 @@ def _replica_launches(
     ]
     if len(purchases) == lacking:
         return launches, None
+    refused = offerings.every & ~available
+    if refused and pool.name in usage.held and usage.why_forbidden(offerings, pool.name, refused) is None:
+        return launches, refused_by_ec2(inputs, offerings, pool.name, refused, " that the limits allow")
     return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, available)
 
 
