@@ -70,6 +70,9 @@ class SlowWatch:
         """Wait up to the longest delay."""
         self._stopped.wait(self._random.uniform(0, self._longest))
 
+    def before_write(self) -> None:
+        """Let a write pass at once. A subclass may hold it back."""
+
     def _handler(self) -> type[BaseHTTPRequestHandler]:
         proxy = self
 
@@ -79,6 +82,8 @@ class SlowWatch:
             def _forward(self) -> None:
                 length = int(self.headers.get("Content-Length") or 0)
                 body = self.rfile.read(length) if length else None
+                if self.command != "GET":
+                    proxy.before_write()
                 with closing(http.client.HTTPSConnection(proxy.upstream, context=proxy.context)) as connection:
                     self._through(connection, body)
 
