@@ -10,9 +10,10 @@ import yaml
 
 from agent.kube import paths
 from agent.model import names
+from agent.sim.controllers.view import is_true
 from agent.sim.daemon import JOINERY
 from agent.sim.embedded import REGION
-from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed
+from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed, apply
 from tests.real.cluster.processes import wait_until
 
 pytestmark = pytest.mark.slow
@@ -131,3 +132,27 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
         assert done.returncode == 1
         assert re.search(r"no more pods of ReplicaSet default/web are moved.* Keep the machines", done.stdout)
         assert json.loads(sandbox.api.get(paths.nodes(node)))["metadata"]["labels"][names.REPLACE] != names.DRAINED
+
+
+def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path):
+    with Sandbox(tmp_path, fixed=FIXED[:1]) as sandbox:
+        wait_until("a node", lambda: sandbox.fixed_ready() == 1)
+        sandbox.ec2.account(vcpus=2)
+        apply(sandbox.api, list(yaml.safe_load_all(EXAMPLE.read_text())))
+        owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
+        about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "ownerReferences": [owner]}}
+        spec = {"nodeName": OLD, "containers": [{"name": "main", "image": "main"}]}
+        sandbox.api.create(paths.pods("default"), about | {"spec": spec})
+        daemon = sandbox.start_daemon()
+        wait_until("a leader", lambda: daemon.events("lease.leading"))
+        wait_until(
+            "a ready pool", lambda: is_true(json.loads(sandbox.api.get(paths.node_pools()))["items"][0], "Ready")
+        )
+
+        where = ("--settings", str(sandbox.settings), "--kubeconfig", str(sandbox.kubeconfig))
+        command = [*JOINERY, "replace", OLD, *where]
+        with subprocess.Popen(command, env=sandbox.environment, stdout=subprocess.PIPE, text=True) as running:
+            said = next((line for line in running.stdout if "has no other place" in line), "")
+            running.kill()
+        assert "the account's vCPU quota is full (VcpuLimitExceeded)" in said
+        assert "spec.limits" not in said

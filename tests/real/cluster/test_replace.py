@@ -84,7 +84,8 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
         instances = launch_workers(stack, api)
         stack.wait("five workers", lambda: open_nodes(stack) == set(WORKERS))
         for name in DATABASES:
-            stack.apply(workload(name, 1, container("sleep infinity", cpu="300m"), "StatefulSet"), service(name))
+            main = container("sleep infinity", cpu="300m")
+            stack.apply(workload(name, 1, main, "StatefulSet", terminationGracePeriodSeconds=1), service(name))
         stack.wait("a database on each worker", lambda: places(stack) == set(WORKERS))
         stack.apply(node_class(), node_pool(["t3.medium"]))
         stack.wait("a ready pool", lambda: is_true(stack.listed("nodepools.karpenter.sh")[0], "Ready"))
