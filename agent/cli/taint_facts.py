@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent import wire
 from agent.cli.leading import namespace_of
 from agent.cli.question import say
-from agent.core.forecast.full_workers import full_workers, why_untainted
+from agent.core.forecast.full_workers import awaiting_taint, why_untainted
 from agent.core.forecast.safe_places import Measured
 from agent.core.used_memory import with_used_memory
 from agent.kube import paths
@@ -46,7 +46,7 @@ def with_awaited_taints(api: KubeApi, snapshot: Snapshot, settings: str, going: 
 
     The daemon sets none before the first NodePool, which a script creates just before `joinery replace`.
     """
-    due = {node.name for node in full_workers(with_used_memory(snapshot)) if not node.is_full} - set(going)
+    due = {node.name for node in awaiting_taint(with_used_memory(snapshot), going)}
     has_begun = any(names.REPLACE in node.meta.labels for node in snapshot.nodes if node.name in going)
     if has_begun or not due or not snapshot.pools or _no_leader(api, settings):
         return snapshot

@@ -52,7 +52,7 @@ def test_without_a_pool_or_the_setting_no_taint_is_set_and_none_stays(change):
 
 
 def test_a_node_near_the_threshold_keeps_its_state():
-    assert taints(filled(mib=2800)[0]) == taints(filled(mib=2800, is_full=True)[0]) == {}
+    assert taints(filled(mib=3800)[0]) == taints(filled(mib=3800, is_full=True)[0]) == {}
 
 
 @pytest.mark.parametrize(("neighbour_mib", "is_full"), [(3400, True), (500, False)])

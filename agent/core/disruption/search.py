@@ -14,7 +14,7 @@ from agent.core.disruption.elsewhere import NewNodePrices
 from agent.core.disruption.holds import Hold, HoldKind
 from agent.core.disruption.moves import Moves
 from agent.core.disruption.savings import LEAST_SAVING, Command, Replacement, Savings, saved
-from agent.core.disruption.spread_replicas import avoiding, nodes_to_avoid
+from agent.core.disruption.spread_replicas import apart_from, nodes_to_avoid
 from agent.core.provisioning.scheduler import start_scheduling
 from agent.core.scheduling.input import SchedulingInput
 from agent.core.scheduling.met_preferences import met_preferences
@@ -249,7 +249,7 @@ class Search(Consolidation):
         """Return the pod with its met preferences as requirements, and kept off the node of its other replicas."""
         if pod.key in self._met_preferences:
             pod = msgspec.structs.replace(pod, **self._met_preferences[pod.key])
-        return avoiding(pod, self._avoided[pod.key]) if pod.key in self._avoided else pod
+        return apart_from(self._cluster, pod, self._avoided[pod.key]) if pod.key in self._avoided else pod
 
     def _replica_kept_apart(self, candidates: Sequence[Candidate]) -> str:
         """Return the key of a pod on these nodes that may not join its other replicas, or ""."""

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from agent.core.cluster import ClusterState
 from agent.core.forecast.safe_places import Measured, counting_use
 from agent.core.full_nodes import full_nodes
+from agent.core.lifecycle.spared_workers import spared_workers
 from agent.core.unmeasured_nodes import listed_nodes
 from agent.core.used_memory import with_used_memory
 from agent.model import names
@@ -20,6 +21,20 @@ def full_workers(counted: Snapshot) -> list[Node]:
     full = full_nodes(ClusterState.of(counted))
     nodes = (node for node in counted.nodes if node.name in full and names.REPLACE not in node.meta.labels)
     return sorted((node for node in nodes if node.ready == "True" and not node.unschedulable), key=lambda n: n.name)
+
+
+def awaiting_taint(counted: Snapshot, going: Collection[str] = ()) -> list[Node]:
+    """Return the full workers that are not ``going``, and lack a taint that a daemon would set now.
+
+    A worker that it spares is not among them, since it gets the taint before pods move that could overfill it.
+    """
+    spared = _spared(counted)
+    return [node for node in full_workers(counted) if not (node.is_full or node.name in spared or node.name in going)]
+
+
+def _spared(counted: Snapshot, going: Collection[str] = ()) -> set[names.NodeName]:
+    cluster = ClusterState.of(counted)
+    return spared_workers(cluster, full_nodes(cluster), going)
 
 
 def why_untainted(
@@ -40,25 +55,31 @@ def why_untainted(
     if not is_preview and (no_leader or not snapshot.pools):
         return no_leader or "there is no NodePool"
     known = {node.name for node in full_workers(with_used_memory(snapshot))}
-    full = [
-        node for node in full_workers(counting_use(snapshot, measured)) if not node.is_full and node.name not in going
-    ]
+    counted = counting_use(snapshot, measured)
+    full = [node for node in full_workers(counted) if not node.is_full and node.name not in going]
     if unknown := [node.name for node in full if node.name not in known]:
         return f"the daemon cannot measure {listed_nodes(unknown)}"
-    return f"the daemon has not tainted {listed_nodes([node.name for node in full])}" if full and not is_preview else ""
+    late = [] if is_preview else [node.name for node in awaiting_taint(counted, going)]
+    return f"the daemon has not tainted {listed_nodes(late)}" if late else ""
 
 
 def staying_full(snapshot: Snapshot, measured: Measured, going: Collection[str]) -> str:
     """Return a clause that names the full workers that stay, and says whether they are tainted. Empty without any."""
-    staying = [node for node in full_workers(counting_use(snapshot, measured)) if node.name not in going]
+    counted = counting_use(snapshot, measured)
+    staying = [node for node in full_workers(counted) if node.name not in going]
     if not staying:
         return ""
     is_one = len(staying) == 1
     full = (
         f"{listed_nodes([node.name for node in staying])} {'is' if is_one else 'are'} full by the memory that pods use"
     )
-    if all(node.is_full for node in staying):
-        return f"{full}, and tainted {names.MEMORY_TAINT} to keep further pods away"
-    if measured.why_untainted:
+    is_tainted = all(node.is_full for node in staying)
+    if measured.why_untainted and not is_tainted:
         return f"{full}, and no taint keeps further pods away: {measured.why_untainted}"
-    return f"{full}, and will be tainted {names.MEMORY_TAINT} to keep further pods away"
+    clause = f"{full}, and {'' if is_tainted else 'will be '}tainted {names.MEMORY_TAINT} to keep further pods away"
+    if spared := sorted(_spared(counted, going)):
+        clause += (
+            f"; unless Joinery has a node beside it, {listed_nodes(spared)} then goes without the taint, which would "
+            "gather all replicas on the only other worker"
+        )
+    return clause

@@ -4,13 +4,14 @@ It prefers workers without a zone label, as kubeadm's are, even to an empty node
 node still takes a pod for which no other has room.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from agent.core.cluster import ClusterState, nodes_by_name, target
 from agent.core.full_nodes import free_bytes, full_nodes
 from agent.core.lifecycle.crowded_out import crowded_out, is_due_for_eviction, pods_to_make_room_for
 from agent.core.lifecycle.places import Places
+from agent.core.lifecycle.spared_workers import spared_workers
 from agent.core.scheduling.input import SchedulingResult
 from agent.core.scheduling.node_fit import suits
 from agent.core.scheduling.pods import budgets_refusing_eviction
@@ -28,7 +29,7 @@ def wanted_taints(cluster: ClusterState, placements: tuple[Placement, ...]) -> s
     """Return the nodes that should have the taint. For ``ClusterState.once``.
 
     These are the full nodes, and the fixed workers without room for a pod that moves. If that leaves the moving pods
-    no node of their plan, the roomiest is spared.
+    no node of their plan, the roomiest is spared. So are the ``spared_workers``, which keep replicas apart.
     """
     snapshot = cluster.snapshot
     if not (snapshot.settings.count_used_memory and snapshot.pools):
@@ -36,9 +37,8 @@ def wanted_taints(cluster: ClusterState, placements: tuple[Placement, ...]) -> s
     crowded = [pod for _, pod in cluster.once(crowded_out).values()]
     places = {placement.pod: placement for placement in placements}
     moving = [pod for pod in cluster.bound if pod.excess_bytes and pod.key in places] if places else []
-    wanted = cluster.once(full_nodes) | _workers_without_room(cluster, [*crowded, *moving])
+    wanted = _short_of_memory(cluster, moving)
     nodes = cluster.once(nodes_by_name)
-    wanted |= {pod.node_name for pod in crowded if pod.node_name is not None and pod.node_name in nodes}
     for pod in crowded:
         if pod.key not in places or places[pod.key].node is None or nodes[places[pod.key].node].unschedulable:
             # Until its room is ready, the taint must not send the pod past a node that would do.
@@ -48,7 +48,43 @@ def wanted_taints(cluster: ClusterState, placements: tuple[Placement, ...]) -> s
     if destinations and destinations <= wanted:
         wanted.remove(max((nodes[name] for name in destinations), key=lambda n: (free_bytes(cluster, n), n.name)).name)
     awaiting = {places[pod.key].node for pod in crowded if pod.key in places}
-    return {name for name in wanted if name not in awaiting and not cluster.is_control_plane(nodes[name])}
+    return _without_spared(cluster, {name for name in wanted if name not in awaiting}, placements)
+
+
+def tainted_during(cluster: ClusterState, placements: Iterable[Placement]) -> set[NodeName]:
+    """Return the nodes that may have the taint while pods move to these places."""
+    if not cluster.snapshot.settings.count_used_memory:
+        return set()
+    places = tuple(placements)
+    placed = {placement.pod for placement in places}
+    moving = [pod for pod in cluster.bound if pod.excess_bytes and pod.key in placed]
+    return _without_spared(cluster, _short_of_memory(cluster, moving), places)
+
+
+def _short_of_memory(cluster: ClusterState, moving: Sequence[Pod]) -> set[NodeName]:
+    """Return the full nodes, those that crowd a pod out, and the fixed ones without room for it or a ``moving`` pod."""
+    crowded = [pod for _, pod in cluster.once(crowded_out).values()]
+    nodes = cluster.once(nodes_by_name)
+    found = cluster.once(full_nodes) | _workers_without_room(cluster, [*crowded, *moving])
+    found |= {pod.node_name for pod in crowded if pod.node_name is not None and pod.node_name in nodes}
+    return {name for name in found if not cluster.is_control_plane(nodes[name])}
+
+
+def _without_spared(cluster: ClusterState, full: set[NodeName], placements: Sequence[Placement]) -> set[NodeName]:
+    """Return the ``full`` nodes but for the ``spared_workers``.
+
+    None is spared while a node is bought for a moving pod that could land on one of them instead.
+    """
+    if not full:
+        return full
+    crowded = {pod.key: pod for _, pod in cluster.once(crowded_out).values()}
+    places = {placement.pod: placement for placement in placements}
+    moving = [pod for pod in cluster.bound if pod.key in places and pod.key not in crowded] if places else []
+    workers = [node for node in open_fixed_nodes(cluster) if node.name in full]
+    if any(suits(cluster, pod, node) for pod in moving if places[pod.key].node is None for node in workers):
+        return full
+    going = {pod.node_name for pod in moving if pod.node_name is not None}
+    return full - spared_workers(cluster, full, going, [*crowded.values(), *moving])
 
 
 def _workers_without_room(cluster: ClusterState, pods: Sequence[Pod]) -> set[NodeName]:
