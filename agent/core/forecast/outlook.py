@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core.cluster import ClusterState
+from agent.core.cluster import ClusterState, nodes_by_name
 from agent.core.decide import decide
 from agent.core.disruption.candidates import as_candidate
 from agent.core.disruption.holds import held_by_place_out_of_reach, lasting_hold
@@ -14,9 +14,12 @@ from agent.core.forecast.memory_limits import limit_above_machine, machine_memor
 from agent.core.forecast.spot_and_burstable import machine_drawbacks
 from agent.core.lifecycle.draining import is_waited_for
 from agent.core.lifecycle.lost_data import why_left_files_keep
+from agent.core.lifecycle.memory_taints import tainted_during
+from agent.core.lifecycle.spared_workers import prefers_untainted
 from agent.core.local_volumes import why_data_keeps
 from agent.core.scheduling.marks import KEEPS_POD, kept_by, may_be_lost
 from agent.core.scheduling.pods import budgets_of, displaced, is_active, is_reschedulable, may_be_evicted
+from agent.core.used_memory import with_used_memory
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
@@ -175,8 +178,20 @@ def _missing_fact(cluster: ClusterState) -> str:
 
 
 def _gathered(cluster: ClusterState, moves: Sequence[Placement]) -> tuple[str, ...]:
-    """Return one pod of each workload whose replicas these moves would bring from several nodes onto one."""
+    """Return one pod of each workload whose replicas these moves could bring from several nodes onto one.
+
+    A place on a node that is tainted as full does not count, if kube-scheduler would send the pod elsewhere.
+    """
+    tainted = tainted_during(ClusterState.of(with_used_memory(cluster.snapshot)), moves)
+    nodes = cluster.once(nodes_by_name)
     target = {one.pod: one.node or one.claim or f"launch {one.launch}" for one in moves}
+
+    def passes(pod: Pod, places: Collection[str | None]) -> bool:
+        if target.get(pod.key) not in tainted:
+            return False
+        others = (nodes.get(name or "", Node(Meta(""))) for name in places if name not in tainted)
+        return any(prefers_untainted(pod, nodes[target[pod.key]], other) for other in others)
+
     replicas = defaultdict[str, list[Pod]](list)
     for pod in cluster.bound:
         if pod.owner_uid and pod.owner_kind in {"ReplicaSet", "StatefulSet"} and is_active(pod):
@@ -185,6 +200,7 @@ def _gathered(cluster: ClusterState, moves: Sequence[Placement]) -> tuple[str, .
     for pods in replicas.values():
         now = {pod.node_name for pod in pods}
         then = {target.get(pod.key, pod.node_name) for pod in pods}
+        then = {target.get(pod.key, pod.node_name) for pod in pods if not passes(pod, then)}
         if len(now) > 1 and len(then) == 1:
             gathered.append(min(pod.key for pod in pods))
     return tuple(sorted(gathered))

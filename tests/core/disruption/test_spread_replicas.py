@@ -66,5 +66,12 @@ def test_cost_counts_on_a_tainted_worker_only_if_the_scheduler_would_take_it(rul
     assert ("could end up on one node" not in risk(workers, "barn")) == is_apart
 
 
+@RULES
+def test_replace_warns_of_a_replica_whose_only_other_place_is_tainted(rules, is_apart):
+    workers = tainted_worker().fixed("barn", web(0, **rules)).bought(web(1, **rules))
+    ahead = outlook(workers.snapshot(), {"barn"})
+    assert (ahead.places, bool(ahead.gathered)) == ({"default/web-v1-0": "attic"}, not is_apart)
+
+
 def test_cost_counts_on_a_full_worker_that_is_spared():
     assert not risk(tainted_worker().fixed("barn", web(0)).fixed("cellar", web(1)), "cellar")
