@@ -53,7 +53,8 @@ def summary(snapshot: Snapshot, plan: Plan, listed: PriceTable, unled: str = "")
     cluster = ClusterState.of(snapshot)
     offered = _on_demand_prices(snapshot)
     prices = {(kind, ""): price for kind, price in listed.on_demand.items()} | offered
-    nodes = tuple(_fleet_nodes(cluster, plan, prices))
+    tainted = {node.name for node in snapshot.nodes if node.is_full}
+    nodes = tuple(_with_taint(row) if row.name in tainted else row for row in _fleet_nodes(cluster, plan, prices))
     priced = {name for name, instance in snapshot.fixed_instances.items() if instance.price_nano_usd}
     unsure = (node for node in nodes if node.name not in priced)
     own_prices = {} if snapshot.prices_of else offered
@@ -152,6 +153,12 @@ def _fleet_nodes(cluster: ClusterState, plan: Plan, prices: Prices) -> Iterator[
                 if names.REPLACE in node.meta.labels
                 else row
             )
+
+
+def _with_taint(node: f.FleetNode) -> f.FleetNode:
+    """Return the status of a node that has the taint of full nodes, with a clause about that."""
+    clause = f"tainted {names.MEMORY_TAINT}, so new pods prefer other nodes"
+    return msgspec.structs.replace(node, reason=f"{node.reason}; {clause}" if node.reason else clause)
 
 
 def _awaited_pods(cluster: ClusterState, plan: Plan) -> dict[str, str]:

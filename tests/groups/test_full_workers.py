@@ -202,6 +202,20 @@ def test_cost_and_replace_agree_once_the_full_worker_is_tainted(beside_full):
     assert script.endswith("set -e joinery replace barn")
 
 
+def test_replace_neither_awaits_nor_promises_a_lasting_taint_for_one_of_two_workers(team):
+    team.worker("attic", gateway=50, prometheus=3000, keycloak=2800)
+    team.worker("barn", loki=100)
+    team.install(leads=True)
+    snapshot = team.snapshot()
+    assert with_awaited_taints(team.api, snapshot, "none", ["barn"]) is snapshot
+    assert not with_taint_facts(team.api, snapshot, Measured(), "none").why_untainted
+
+    team.worker("cellar")
+    team.taint("attic")
+    _, said = team.joinery("replace", "--dry-run", "barn")
+    assert "unless Joinery has a node beside it, node attic then goes without the taint" in said
+
+
 def test_before_an_installation_cost_counts_on_the_taint(beside_full):
     _, said = beside_full.joinery("cost")
     assert "without changing a workload" in said

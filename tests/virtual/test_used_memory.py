@@ -1,5 +1,8 @@
 """Pods use memory, whatever they request, and kubelets evict them when a node has too little."""
 
+import json
+import shlex
+from collections import Counter
 from contextlib import contextmanager
 
 import pytest
@@ -266,3 +269,66 @@ def test_the_large_nodes_of_a_deploy_that_leaks_go_after_the_fix_even_if_the_dae
         cluster.world.processes[-1].kill()
         cluster.run(2 * HOUR)
         assert set(types(cluster)) == {"t3.medium"}
+
+
+def test_deploys_beside_a_full_worker_keep_replicas_apart_and_so_does_the_end_of_a_peak():
+    with measured({"prometheus": 4200, "web": 60, "api": 60, "peak": 100}, sizes=("large",)) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        full = cluster.add_fixed_worker("t3.large")
+        cluster.install(PROMETHEUS)
+        cluster.run(10 * MINUTE)
+        cluster.add_fixed_worker("t3.large")
+        cluster.run(MINUTE)
+        cluster.install(App("web", 3, 50, 64))
+        cluster.run(2 * MINUTE)
+        cluster.deploy("web")
+        cluster.run(3 * MINUTE)
+        assert (len(set(cluster.nodes_of("web"))), tainted(cluster)) == (2, set())
+
+        cluster.install(App("peak", 3, 1200, 128, service=None))
+        cluster.run(5 * MINUTE)
+        cluster.install(App("api", 2, 50, 64, prefers_apart=True))
+        cluster.run(3 * MINUTE)
+        assert tainted(cluster) == {full}
+        assert set(cluster.nodes_of("api")) & cluster.nodes().keys()
+        cluster.scale("peak", 0)
+        cluster.run(HOUR)
+        assert (cluster.nodes(), len(set(cluster.nodes_of("api"))), kubelets.evictions) == ({}, 2, [])
+
+
+def keeps_skew(cluster, node, pod):
+    """Return whether the pod may run on one of two workers, by its required spread over hosts."""
+    for spread in pod["spec"].get("topologySpreadConstraints", ()):
+        wanted = spread["labelSelector"]["matchLabels"] | {key: label(pod, key) for key in spread["matchLabelKeys"]}
+        alike = (one for one in cluster.cluster.items(PODS) if wanted.items() <= one["metadata"]["labels"].items())
+        counts = Counter(one["spec"]["nodeName"] for one in alike if "nodeName" in one["spec"])
+        here = counts.pop(name_of(node), 0)
+        return here + 1 - min(here, counts.total()) <= spread["maxSkew"]
+    return True
+
+
+def test_beside_a_bought_node_the_taint_prevents_evictions_and_status_tells_how_to_part_replicas():
+    def notes():
+        return [one.message for one in cluster.world.processes[-1].status().trouble if one.code == "ReplicasGathered"]
+
+    use = {"prometheus": 5200, "api": 2200, "peak": 100, "web": 60}
+    with measured(use, sizes=("large",)) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        full = cluster.add_fixed_worker("t3.large")
+        cluster.install(App("prometheus", 1, 1000, 0, "StatefulSet", storage="ebs"))
+        cluster.run(10 * MINUTE)
+        cluster.install(App("peak", 1, 1500, 2000, service=None))
+        cluster.run(5 * MINUTE)
+        cluster.install(App("api"), App("web", 2, 50, 64))
+        cluster.run(10 * MINUTE)
+        assert full not in cluster.nodes_of("api") + cluster.nodes_of("web")
+        (note,) = notes()
+        *command, patch = shlex.split(note.split("`")[1])
+        assert command == ["kubectl", "patch", "deployment", "web", "-n", "default", "-p"]
+
+        template = cluster.apps["web"].template()
+        template.extra |= json.loads(patch)["spec"]["template"]["spec"]
+        cluster.world.components.suits = lambda node, pod: keeps_skew(cluster, node, pod)
+        cluster.websites["web"].deploy(template)
+        cluster.run(5 * MINUTE)
+        assert (len(set(cluster.nodes_of("web"))), notes(), cluster.chat.lines, kubelets.evictions) == (2, [], [], [])
