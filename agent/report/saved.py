@@ -1,7 +1,7 @@
 """Saves and loads snapshots, so that the decision in a bug report can be reproduced elsewhere.
 
-A snapshot never contains pods' environments or user data. Saving also drops certificate requests and token IDs. The
-annotations of other tools are dropped too, except those that affect decisions.
+A snapshot never contains pods' environments, their output or user data. Saving also drops certificate requests and
+token IDs. The annotations of other tools are dropped too, except those that affect decisions.
 """
 
 from typing import Any, Final
@@ -11,6 +11,7 @@ import msgspec
 from agent.model.names import AWS_GROUP, KARPENTER_GROUP, POD_ANNOTATIONS
 from agent.model.plan import Snapshot
 from agent.report.json_text import API_VERSION
+from agent.wire.container_messages import without_container_messages
 
 KIND: Final = "Snapshot"
 _OURS: Final = ("joinery.sh", KARPENTER_GROUP, AWS_GROUP)
@@ -45,7 +46,19 @@ def decode(raw: bytes) -> Snapshot:
         raise Unreadable(f"is not a snapshot that this version can read: {error}") from error
     if (file.api_version, file.kind) != (API_VERSION, KIND):
         raise Unreadable(f"is a {file.kind} of {file.api_version}, not a {KIND} of {API_VERSION}")
-    return file.snapshot
+    return _without_container_messages(file.snapshot)
+
+
+def _without_container_messages(snapshot: Snapshot) -> Snapshot:
+    """Return the snapshot without the containers' words that daemons and files of version 0.9.0 have."""
+    memory = snapshot.memory
+    crowded_out = {key: (at, without_container_messages(pod)) for key, (at, pod) in memory.crowded_out.items()}
+    return msgspec.structs.replace(
+        snapshot,
+        pods=tuple(map(without_container_messages, snapshot.pods)),
+        evicted_pods=tuple(map(without_container_messages, snapshot.evicted_pods)),
+        memory=msgspec.structs.replace(memory, crowded_out=crowded_out),
+    )
 
 
 def _without_foreign_annotations(value: Any) -> Any:  # noqa: ANN401 - any JSON value

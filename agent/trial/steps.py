@@ -15,6 +15,7 @@ from agent.model.reasons import count
 from agent.model.times import parse_time
 from agent.report import joining
 from agent.trial.targets import Targets
+from agent.wire.container_messages import waiting_words
 
 STEPS: Final = ("request", "boot", "packages", "join", "ready", "pod", "daemonsets", "service", "dns", "peer", "pull")
 _AFTER_PACKAGES: Final = frozenset({"certificate", "token", "user-script", "join", "joined"})
@@ -266,7 +267,8 @@ def _kubelets_words(pod: Manifest) -> str:
     status = pod.get("status", {})
     statuses = (*(status.get("initContainerStatuses") or ()), *_container_statuses(pod))
     waiting = [w for one in statuses if (w := one.get("state", {}).get("waiting"))]
-    said = (*(w.get("message") for w in waiting), status.get("message"), *(w.get("reason") for w in waiting))
+    errors = (waiting_words(w.get("reason", ""), w["message"]) for w in waiting if w.get("message"))
+    said = (*errors, status.get("message"), *(w.get("reason") for w in waiting))
     return next(filter(None, said), "")
 
 
