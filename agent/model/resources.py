@@ -164,5 +164,9 @@ class Resources(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         names = {n for n, _ in self.items()} | {n for n, _ in other.items()}
         return Resources.of({n: max(self.amount(n), other.amount(n)) for n in names})
 
+    def smallest(self, other: "Resources") -> "Resources":
+        """Return the minimum of the two amounts for each resource."""
+        return self + other - self.largest(other)
+
 
 ZERO = Resources()

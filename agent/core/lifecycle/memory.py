@@ -10,7 +10,7 @@ from agent.core.lifecycle.claims import VISIBLE_AFTER, Step, intent_of
 from agent.core.lifecycle.failed_launches import failed_launch
 from agent.core.lifecycle.lost_data import folder_nodes
 from agent.core.lifecycle.node_pools import recent_joins
-from agent.core.lifecycle.observed import seen_allocatable
+from agent.core.lifecycle.observed import with_seen_allocatable
 from agent.core.lifecycle.orphans import BRAKE_WINDOW, Sweep
 from agent.model.actions import DeleteClaim
 from agent.model.kubernetes import NodeClaim
@@ -31,7 +31,7 @@ def next_memory(
     Expired entries are dropped, and this cycle's observations are added.
     """
     snapshot = cluster.snapshot
-    memory = cluster.snapshot.memory
+    memory = with_seen_allocatable(cluster)
     alive = {c.uid for c in snapshot.claims}
     # Many cycles see the same listing of EC2, which counts as one look.
     listed_at = snapshot.machines_at if snapshot.machines is not None else None
@@ -51,7 +51,6 @@ def next_memory(
         join_failures=_count_join_failures(cluster, steps, failed_joins),
         recent_joins=recent_joins(cluster, _join_outcomes(cluster, steps, failed_joins)),
         given_up=tuple(sorted(failed_joins | alive.intersection(memory.given_up))),
-        seen_allocatable=seen_allocatable(cluster),
         pods=pods,
         folder_nodes=folder_nodes(cluster),
     )

@@ -2,28 +2,74 @@
 
 The kernel's share of a machine's memory and kubelet's reservations are estimates. If they were too low for a type, a
 pod would be promised a node that it does not fit on, and the same node would be launched again and again. So the
-smallest amount ever seen replaces the estimate.
+smallest amount seen replaces the estimate. One odd node must not make its type unusable, though: an amount does not
+count if other nodes, or the same node earlier, reported far more, and it is forgotten after a day.
 """
 
+import heapq
 from collections.abc import Mapping
+from datetime import timedelta
+from typing import Final
 
 import msgspec
 
 from agent.core.cluster import ClusterState
+from agent.core.scheduling.taints import is_new
 from agent.model import names
 from agent.model.ec2 import InstanceType, NodeClass
-from agent.model.names import ClassName
+from agent.model.kubernetes import Node
+from agent.model.names import ClaimUid, ClassName
+from agent.model.plan import Memory
 from agent.model.resources import Resources
+
+REMEMBERED_FOR: Final = timedelta(days=1)
+"""How long an amount counts after the last node has reported it. At worst, one node a day is then bought in vain."""
+ALIKE: Final = 0.9
+"""Nodes of one type and class differ by a few percent. One that has less than this share of the next is an outlier."""
+PLAUSIBLE: Final = 0.5
+"""The share of the estimate below which a single node is believed only while it is new."""
 
 
 def seen_allocatable(cluster: ClusterState) -> dict[str, Resources]:
     """Return the real allocatable resources of the instance types whose nodes had less than Joinery estimated.
 
-    Each value is the lowest that any node has reported. The keys have the form ``class/hash/type``, so editing a class
-    discards its entries.
+    The keys have the form ``class/hash/type``, so editing a class discards its entries.
     """
+    return with_seen_allocatable(cluster).seen_allocatable
+
+
+def with_seen_allocatable(cluster: ClusterState) -> Memory:
+    """Return the snapshot's memory, brought up to date with the allocatable resources that nodes report."""
+    memory, now = cluster.snapshot.memory, cluster.snapshot.now
     current = {_class_key(c) for c in cluster.snapshot.classes}
-    seen = {k: v for k, v in cluster.snapshot.memory.seen_allocatable.items() if k.rpartition("/")[0] in current}
+    seen_at = {key: memory.seen_allocatable_at.get(key, now) for key in memory.seen_allocatable}
+    seen = {
+        key: amounts
+        for key, amounts in memory.seen_allocatable.items()
+        if key.rpartition("/")[0] in current and now - seen_at[key] < REMEMBERED_FOR
+    }
+    most = dict[ClaimUid, Resources]()
+    for key, (estimate, nodes) in _nodes_by_type(cluster).items():
+        reports = [_min_resources(node.allocatable, estimate) for node in nodes.values()]
+        for uid, report in zip(nodes, reports, strict=True):
+            before = memory.most_allocatable.get(uid, report)
+            most[uid] = report if before == report else report.largest(before)
+        (uid, node), *others = nodes.items()
+        remembered = [seen.pop(key)] if key in seen else []
+        witnesses = [*reports, *remembered] if others or remembered else [*reports, most[uid]]
+        floor = 0 if others or is_new(node, now) or remembered else PLAUSIBLE
+        least = Resources.of({name: _least(witnesses, name, amount, floor) for name, amount in estimate.items()})
+        if least != estimate:
+            seen[key] = least
+            if not remembered or all(min(r.amount(n) for r in reports) <= a for n, a in least.items()):
+                seen_at[key] = now
+    seen_at = {key: seen_at[key] for key in seen}
+    return msgspec.structs.replace(memory, seen_allocatable=seen, seen_allocatable_at=seen_at, most_allocatable=most)
+
+
+def _nodes_by_type(cluster: ClusterState) -> dict[str, tuple[Resources, dict[ClaimUid, Node]]]:
+    """Return, by ``class/hash/type``, the estimated allocatable resources and the nodes that have reported theirs."""
+    found = dict[str, tuple[Resources, dict[ClaimUid, Node]]]()
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         kind = cluster.kind_of(claim)
@@ -33,10 +79,17 @@ def seen_allocatable(cluster: ClusterState) -> dict[str, Resources]:
         if claim.meta.annotations.get(names.NODECLASS_HASH, node_class.hash) != node_class.hash:
             continue
         key = f"{_class_key(node_class)}/{kind.name}"
-        least = _min_resources(node.allocatable, seen.get(key, kind.allocatable))
-        if least != _min_resources(kind.allocatable, kind.allocatable):
-            seen[key] = least
-    return seen
+        if key not in found:
+            found[key] = _min_resources(kind.allocatable, kind.allocatable), {}
+        found[key][1][claim.uid] = node
+    return found
+
+
+def _least(witnesses: list[Resources], resource: str, estimate: int, floor: float) -> int:
+    """Return the smallest of two or more amounts, unless it is an outlier or below ``floor`` times the estimate."""
+    lowest, second = heapq.nsmallest(2, (one.amount(resource) for one in witnesses))
+    believed = lowest if lowest >= ALIKE * second else second
+    return believed if believed >= floor * estimate else estimate
 
 
 def corrected_types(cluster: ClusterState) -> dict[ClassName, tuple[InstanceType, ...]]:

@@ -11,7 +11,7 @@ from agent.model.names import PoolName
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
 
-_MINOR: Final = re.compile(r"v?(\d+)\.(\d+)")
+_MINOR: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})")
 
 
 def minor(version: str) -> tuple[int, int] | None:

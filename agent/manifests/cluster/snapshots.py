@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.core.devices.counting import may_use_devices, with_devices
+from agent.core.future_times import without_future_times
 from agent.core.parts import FaultBarrier
 from agent.core.provisioning.node_overlays import apply_overlays
 from agent.core.provisioning.requests import with_merged_pod_sets
@@ -58,6 +59,7 @@ def build_snapshot(base: Snapshot, read: Read, types_of: TypesOf, default_spread
         **{kind.field: read(kind) or () for kind in KINDS if kind.field},
     )
     snapshot = replace(snapshot, instance_types=_instance_types(snapshot.classes, types_of, parts))
+    snapshot = parts.run("times in the future", snapshot, without_future_times, snapshot)
     snapshot = parts.run("NodeOverlays", replace(snapshot, overlays=()), with_overlays, snapshot)
     snapshot = parts.run("pods of known programs", snapshot, with_known_pods, snapshot)
     snapshot = parts.run("Services and workloads", snapshot, with_workloads, snapshot, read)

@@ -1,5 +1,6 @@
 """A type that gives pods less than was estimated is not bought again for the pod that does not fit on it."""
 
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -8,7 +9,7 @@ from agent.core.decide import decide
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
 from agent.model.resources import Resources
-from tests.build import TYPES, claim, machine, node, node_class, pod, snapshot
+from tests.build import NOW, TYPES, claim, machine, node, node_class, pod, snapshot
 
 KIND = TYPES[1]
 GIB = 1 << 30
@@ -59,3 +60,40 @@ def test_a_disk_that_is_not_reported_yet_says_nothing() -> None:
     early = less(KIND.allocatable, ephemeral_storage_bytes=0)
 
     assert decide(joined(early)).memory.seen_allocatable == {}
+
+
+def test_what_no_node_has_reported_for_a_day_is_forgotten() -> None:
+    memory = decide(joined(SMALL)).memory
+    gone = joined(SMALL, machines=(), nodes=(), claims=(), memory=memory)
+    renewed = decide(joined(SMALL, memory=memory, now=NOW + timedelta(hours=20))).memory
+
+    def remembered(world: Snapshot, hours: int) -> bool:
+        return bool(decide(msgspec.structs.replace(world, now=NOW + timedelta(hours=hours))).memory.seen_allocatable)
+
+    assert remembered(gone, 23)
+    assert not remembered(gone, 25)
+    assert remembered(msgspec.structs.replace(gone, memory=renewed), 25)
+
+
+def test_a_node_that_shrinks_says_nothing_about_its_type() -> None:
+    memory = decide(joined(KIND.allocatable)).memory
+
+    assert decide(joined(SMALL, memory=memory)).memory.seen_allocatable == {}
+
+
+def test_a_node_that_recovers_corrects_what_it_has_reported() -> None:
+    memory = decide(joined(SMALL)).memory
+
+    assert decide(joined(KIND.allocatable, memory=memory)).memory.seen_allocatable == {}
+
+
+def test_two_nodes_that_agree_are_believed_against_a_third_and_one_is_not() -> None:
+    def seen(*amounts: Resources) -> list[int]:
+        instances = [machine(number) for number in range(1, len(amounts) + 1)]
+        nodes = tuple(node(one, allocatable=amount) for one, amount in zip(instances, amounts, strict=True))
+        claims = tuple(claim(f"claim-{one.id}", instance=one) for one in instances)
+        memory = decide(snapshot(machines=tuple(instances), nodes=nodes, claims=claims)).memory
+        return [one.memory_bytes for one in memory.seen_allocatable.values()]
+
+    assert seen(SMALL, SMALL, KIND.allocatable) == [SMALL.memory_bytes]
+    assert seen(SMALL, KIND.allocatable) == []

@@ -10,6 +10,7 @@ import pytest
 from agent.core.cluster import StateNode
 from agent.core.decide import decide
 from agent.core.provisioning.scheduler import schedule
+from agent.core.scheduling.daemonsets import daemon_pods
 from agent.core.scheduling.input import SchedulingInput
 from agent.core.verification import PlanInvalid, verify
 from agent.model import names
@@ -198,3 +199,22 @@ def test_the_verifier_refuses_a_launch_that_may_end_up_where_the_daemonset_leave
     assert spoilt.placements == (Placement(PodKey("default/web"), launch=0),)
     with pytest.raises(PlanInvalid, match="do not fit on every one of its types"):
         verify(asked, spoilt)
+
+
+@pytest.mark.parametrize(
+    ("template", "oldest_first", "generation", "counted"),
+    [
+        ("100m", ["150m"], 1, 150),  # admission has added a sidecar
+        ("100m", ["900m"], 2, 100),  # resized
+        ("100m", ["8"], 1, 100),
+        ("100m", ["150m", "8"], 1, 150),
+        ("100m", ["150m", "8", "8"], 1, 8000),
+        ("8", ["100m", "8"], 1, 8000),  # a rollout has begun
+    ],
+)
+def test_one_pod_does_not_speak_for_its_daemonset(template, oldest_first, generation, counted) -> None:
+    about: dict[str, Any] = {"memory": "64Mi", "owner_kind": "DaemonSet", "owner_uid": "uid-log"}
+    pods = [pod(f"log-{n}", cpu=cpu, **about) for n, cpu in enumerate(oldest_first)]
+    pods = [msgspec.structs.replace(one, meta=Meta(one.meta.name, generation=generation)) for one in pods]
+
+    assert daemon_pods([of({}, template)], pods)[0].requests.cpu_milli == counted
