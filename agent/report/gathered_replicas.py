@@ -13,6 +13,7 @@ from agent.core.lifecycle.replicas import topmost_owner, workload_of
 from agent.core.lifecycle.spared_workers import may_choose, open_nodes, prefers_untainted
 from agent.core.scheduling.node_fit import fits
 from agent.core.scheduling.pods import is_active
+from agent.core.scheduling.taints import tolerates
 from agent.core.used_memory import with_used_memory
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Service, Workload
@@ -52,6 +53,8 @@ def _passed_node(cluster: ClusterState, pod: Pod, home: Node) -> Node | None:
     """
     if home.is_full or pod.affinity:
         return None
+    if cluster.is_control_plane(home) and not tolerates((), home.taints):
+        return None  # kubeadm starts CoreDNS there before any worker has joined
     passed = list[Node]()
     for nodes in cluster.once(open_nodes):
         for node in nodes:

@@ -7,7 +7,7 @@ from agent.aws.shipped import price_table
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.constraints import TopologySpread
-from agent.model.kubernetes import Toleration
+from agent.model.kubernetes import Taint, Toleration
 from agent.report.fleet import needs_attention
 from agent.report.status_text import Screen, status
 from agent.report.summary import summary
@@ -60,6 +60,12 @@ def test_there_is_no_note_unless_the_taint_gathers_a_service(workers):
 def test_a_bought_node_draws_no_replica_from_a_worker_without_a_zone(labels, count):
     workers = gathered(replica("queue-v1-0")).fixed("barn", web(0), web(1), labels=labels)
     assert len(notes(workers.snapshot())) == count
+
+
+def test_replicas_that_kubeadm_has_started_on_the_control_plane_are_not_blamed_on_the_taint():
+    dns = (web(number, tolerations=(Toleration(names.CONTROL_PLANE, "Exists"),)) for number in range(2))
+    closed = {"labels": {names.CONTROL_PLANE: ""}, "taints": (Taint(names.CONTROL_PLANE, "NoSchedule"),)}
+    assert not notes(gathered(replica("queue-v1-0")).fixed("control", *dns, **closed).snapshot())
 
 
 def test_replicas_that_would_overfill_the_worker_are_led_to_a_new_node():

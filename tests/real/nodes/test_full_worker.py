@@ -79,11 +79,13 @@ def deploy_beside_bought_node(cluster: Cluster):
 
 
 def follow_note(cluster: Cluster):
-    cluster.wait("the notes", lambda: len(notes(cluster)) == len(SITES))
+    cluster.wait("the notes", lambda: len(notes(cluster)) >= len(SITES), seconds=60)
     said = cluster.show("joinery status || true")
     assert re.search(rf"^{FULL_WORKER} .*tainted {names.MEMORY_TAINT}", said, re.MULTILINE)
     assert "note: all " in said
-    for note in notes(cluster):
+    noted = notes(cluster)
+    assert len(noted) == len(SITES), noted
+    for note in noted:
         cluster.show(re.findall("`(kubectl .*?)`", note)[0])
     assert places(cluster) == deploy(cluster) == len(SITES) * [{FULL_WORKER, *cluster.bought()}]
     assert not notes(cluster)
