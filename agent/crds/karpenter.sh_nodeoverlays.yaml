@@ -103,7 +103,8 @@ spec:
                   - type: string
                   pattern: ^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$
                   x-kubernetes-int-or-string: true
-                description: Extended resources that the nodes will have, for example from your own device plugin.
+                description: Extended resources that the nodes will have, for example from your own device plugin, or huge
+                  pages. They must apply to all pools that share an EC2NodeClass.
                 type: object
               weight:
                 maximum: 10000

@@ -55,7 +55,8 @@ class NodeOverlaySpec(Written):
     ) = None
     """What to add to the list price: dollars per hour or a percentage, both with a sign. At least -100%."""
     capacity: dict[str, Quantity] = Field(default_factory=dict)
-    """Extended resources that the nodes will have, for example from your own device plugin."""
+    """Extended resources that the nodes will have, for example from your own device plugin, or huge pages. They
+    must apply to all pools that share an EC2NodeClass."""
     weight: Annotated[Whole, Between(1, 10000)] | None = Field(None, json_schema_extra={"format": "int32"})
     """If several overlays apply, the one with the highest weight counts. Unset: 0. Two with the same weight conflict,
     and the one whose name comes first in the alphabet has no effect."""

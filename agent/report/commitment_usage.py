@@ -2,6 +2,9 @@
 
 Rules: docs.aws.amazon.com/AWSEC2/latest/UserGuide/apply_ri.html and
 docs.aws.amazon.com/savingsplans/latest/userguide/sp-applying.html.
+
+A Compute Savings Plan also covers other regions, Fargate and Lambda. Those are not seen, so less of it may be unused
+than is worked out here.
 """
 
 import re

@@ -1,6 +1,9 @@
 """Rewrites a snapshot so that DRA devices become ordinary countable resources.
 
 Packing, consolidation and verification then handle devices like any other resource.
+
+No claim is assigned a particular device. If different claims compete for the same few devices, more pods may be planned
+for a node than kube-scheduler then accepts.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -1,6 +1,9 @@
 """The devices that each driver will publish on a node of an instance type.
 
 The figures are those that Karpenter 1.15 collected from real nodes, and those of AWS's Neuron documentation.
+
+Of a GPU family that is not listed, only the number of GPUs and the attribute ``type`` are known. It is never known
+which nodes share an NVLink domain or a Neuron UltraServer.
 """
 
 import re
