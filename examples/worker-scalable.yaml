@@ -38,7 +38,7 @@ spec:
     cpu: 20
     memory: 40Gi
   disruption:
-    consolidationPolicy: WhenEmptyOrUnderutilized  # with WhenEmpty, a burst's last pods keep its node: docs/nodes/autoscalers.md
+    consolidationPolicy: WhenEmptyOrUnderutilized  # with WhenEmpty, a burst's last pods keep its node: docs/nodes/scheduling.md
     consolidateAfter: 30s
     budgets:
     - nodes: "10%"

@@ -16,7 +16,7 @@ def test_the_field_and_the_manual_warn_that_new_types_forget_idle_connections_wi
     schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     for name in ("spec", "connectionTracking", "tcpEstablishedTimeout"):
         schema = schema["properties"][name]
-    manual = (ROOT / "docs/nodes/machines.md").read_text().partition("## Idle connections")[2].partition("\n## ")[0]
+    manual = (ROOT / "docs/nodes/your-cluster.md").read_text().partition("## Idle connections")[2].partition("\n## ")[0]
     for text in (schema["description"], manual):
         assert all(fact in " ".join(text.split()) for fact in ("350", "Nitro v6", "five days"))
     assert "connectionTracking.tcpEstablishedTimeout" in manual
