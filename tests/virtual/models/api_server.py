@@ -251,6 +251,8 @@ class Cluster:
             message = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
             raise Refused(500, "InternalError", message)
         for budget in budgets:
+            if _exempts(budget, pod):
+                continue
             if budget["status"]["disruptionsAllowed"] < 1:
                 cause = {"reason": "DisruptionBudget", "message": "The disruption budget needs more healthy pods"}
                 message = "Cannot evict pod as it would violate the pod's disruption budget."
@@ -321,6 +323,14 @@ class Cluster:
         for watcher in self.watchers:
             watcher(collection, kind, body)
         return body
+
+
+def _exempts(budget: Json, pod: Json) -> bool:
+    """Return whether the pod is unready, and the budget's unhealthyPodEvictionPolicy lets it go without a charge."""
+    if any((one["type"], one["status"]) == ("Ready", "True") for one in pod.get("status", {}).get("conditions", ())):
+        return False
+    is_met = budget["status"].get("currentHealthy", 0) >= budget["status"].get("desiredHealthy", 0) > 0
+    return is_met or budget["spec"].get("unhealthyPodEvictionPolicy") == "AlwaysAllow"
 
 
 def guards(budget: Json, pod: Json) -> bool:

@@ -1,0 +1,30 @@
+"""The rules about a PodDisruptionBudget's room answer as the Eviction API does, also for unready pods."""
+
+import pytest
+
+from agent.core.cluster import ClusterState
+from agent.core.scheduling.pods import budgets_refusing_eviction, can_spare, overspent_budget
+from tests.build import pod, snapshot
+from tests.core.disruption.rules_disruption_helpers import guard
+
+READY, UNREADY = pod("ready", node="a", ready=True), pod("unready", node="a", ready=False)
+
+
+@pytest.mark.parametrize(
+    ("budget", "pods", "is_spared"),
+    [
+        (guard(0), [UNREADY], False),
+        (guard(0, is_met=True), [UNREADY], True),
+        (guard(0, always_allow_unhealthy=True), [UNREADY], True),
+        (guard(0, is_met=True, always_allow_unhealthy=True), [READY], False),
+        (guard(1), [UNREADY], True),
+        (guard(1, is_met=True), [READY, UNREADY], True),
+        (guard(1), [READY, UNREADY], False),  # it wants no healthy pod, so both are charged
+    ],
+)
+def test_all_rules_give_one_answer(budget, pods, is_spared):
+    cluster = ClusterState.of(snapshot(pods=tuple(pods), pdbs=(budget,)))
+    assert can_spare(budget, pods) is is_spared
+    assert (overspent_budget(cluster, pods) is None) is is_spared
+    if len(pods) == 1:
+        assert (not budgets_refusing_eviction(cluster, pods[0])) is is_spared
