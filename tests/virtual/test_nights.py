@@ -6,6 +6,7 @@ from tests.virtual.nights import CLOSES, App, Night, draw, play
 
 ONE_AT_A_TIME = {"maxUnavailable": 1}
 GUARDED, PLAIN = App(2, "800m", ONE_AT_A_TIME), App(2, "800m")
+CLIENT = App(1, "800m", ONE_AT_A_TIME, needs_database=True, has_node_port=True)
 REGULAR = (10, 12, 13)
 NIGHTS = {
     "a period that ends after the opening": (Night((GUARDED,), grace="48h"), 1),
@@ -18,6 +19,12 @@ NIGHTS = {
     "a percentage that spares one pod": (Night((App(2, "800m", {"minAvailable": "50%"}),)), 1),
     "a percentage that is rounded up to all pods": (Night((App(2, "800m", {"maxUnavailable": "60%"}),)), 0),
     "no turns": (Night((GUARDED,), hand_over_seconds=0), 1),
+    "a guarded client closes before its database": (Night((CLIENT,), databases=1), 0),
+    "also if all nodes may go at once": (Night((CLIENT,), databases=1, at_once="100%"), 0),
+    "clients move, and their database waits": (
+        Night((App(2, "500m", needs_database=True),), databases=1, fixed_workers=1),
+        0,
+    ),
 }
 """Each with the number of nodes that have to stay."""
 
@@ -33,3 +40,7 @@ def test_only_the_nodes_stay_whose_drain_could_not_end(name):
 )
 def test_a_random_night_needs_nobody(seed):
     assert play(draw(seed), seed).faults == []
+
+
+def test_the_regular_nights_have_probes_that_ask_a_database_and_one_has_none():
+    assert {any(app.needs_database for app in draw(seed).apps) for seed in REGULAR} == {True, False}

@@ -9,7 +9,7 @@ import pytest
 from agent.core.decide import decide
 from agent.manifests.closed import parse_closed
 from agent.model import names
-from agent.model.kubernetes import Closed, NodePool
+from agent.model.kubernetes import Budget, Closed, NodePool
 from tests.build import NOW, meta, pod
 from tests.core.disruption.repair_helpers import sick
 from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, kept, own, running, small, world
@@ -153,3 +153,45 @@ def test_a_fixed_worker_that_waits_for_the_morning_keeps_no_node_of_a_closed_poo
     waiting = msgspec.structs.replace(worker.node, meta=meta(worker.node.name, labels=labels))
     about = {"claims": (other.claim,), "machines": (other.machine,), "pdbs": (guard(1),), "pools": closed()}
     assert going(decide(world(other, worker._replace(node=waiting), **about))) == {"workers-1": "Closed"}
+
+
+def database(name):
+    return small(name, owner_kind="StatefulSet", owner_uid=name)
+
+
+def begun(node):
+    about = msgspec.structs.replace(node.claim.meta, deleted_at=NOW)
+    return node._replace(claim=msgspec.structs.replace(node.claim, meta=about))
+
+
+@pytest.mark.parametrize("at_once", ["1", "100%"])
+def test_nodes_without_a_database_close_first_and_those_with_nothing_else_last(at_once) -> None:
+    pools = (msgspec.structs.replace(closed()[0], budgets=(Budget(nodes=at_once),)),)
+    nodes = [own(1, database("db")), own(2, database("queue"), small("a")), own(3, small("b"), small("c"), small("d"))]
+    for left in (3, 2, 1):
+        assert going(decide(world(*nodes[:left], pools=pools))) == {f"workers-{left}": "Closed"}
+
+
+def test_a_database_waits_until_the_pods_of_other_closing_nodes_have_ended_but_not_all_night() -> None:
+    def goes(*pods, minutes=0):
+        nodes = own(1, running("db", cpu="1900m", owner_kind="StatefulSet")), begun(own(2, *pods))
+        return "workers-1" in going(decide(world(*nodes, pools=closed(), now=NOW + timedelta(minutes=minutes))))
+
+    ending = small("web", meta=meta("web", namespace="default", deleted_at=NOW + timedelta(seconds=30)))
+    assert (goes(small("web")), goes(ending), goes()) == (False, False, True)
+    assert goes(small("web"), minutes=15)
+
+
+def test_a_database_waits_for_no_node_that_stays_all_night() -> None:
+    protected = small("web", meta=meta("web", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"}))
+    assert going(decide(world(own(1, database("db")), own(2, protected), pools=closed()))) == {"workers-1": "Closed"}
+
+
+@pytest.mark.parametrize(("seconds", "goes"), [(-1, True), (1, False)], ids=["from the day", "from tonight"])
+def test_a_node_whose_drain_was_called_off_is_not_tried_again_in_the_same_night(seconds, goes) -> None:
+    both = own(1, *(small(name, owner_uid="web") for name in "ab"))
+    about = msgspec.structs.replace(both.claim.meta, created_at=NOW + timedelta(seconds=seconds))
+    both = both._replace(claim=msgspec.structs.replace(both.claim, meta=about))
+    pools = (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))
+    plan = decide(world(both, pdbs=(guard(1),), pools=pools, now=NOW + timedelta(minutes=10)))
+    assert (going(plan).get("workers-1") == "Closed") is goes

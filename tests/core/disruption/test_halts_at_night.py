@@ -1,0 +1,56 @@
+"""A moved pod that is unready at night is no trouble while it may need a pod that waits for the morning."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.model.kubernetes import Closed, Taint
+from agent.model.plan import Approvals, Served, StoredState
+from tests.build import NOW, meta, pod
+from tests.core.disruption.rules_disruption_helpers import ANY, own, world
+
+MINUTE = timedelta(minutes=1)
+CLOSING = replace(ANY, closed=(Closed("0 12 * * *", 8 * 3600),))
+OPENS = NOW + timedelta(hours=8) - 5 * MINUTE
+DATABASE = pod("db", meta=meta("db", namespace="default", created_at=NOW), owner_kind="StatefulSet", owner_uid="db")
+
+
+def is_halted(now, *, pool=CLOSING, pending=(DATABASE,), started=(), moved_at=NOW, **fields):
+    about = meta("web", namespace="default", created_at=moved_at)
+    web = pod("web", cpu="100m", meta=about, owner_uid="web", started_at=moved_at, **fields)
+    stored = StoredState(moved={"web": (moved_at, moved_at + 6 * MINUTE)}, served={"web": Served(1)})
+    fixed = {"claims": (), "machines": (), "approvals": Approvals(holds=stored)}
+    plan = decide(world(own(1, web, *started), pods=pending, pools=(pool,), now=now, **fixed))
+    assert not plan.faults
+    return any(notice.reason.code == "MoveHalted" for notice in plan.notices)
+
+
+def test_the_patience_counts_from_the_opening():
+    assert [is_halted(time) for time in (NOW + 60 * MINUTE, OPENS + 9 * MINUTE)] == [False, False]
+    assert is_halted(OPENS + 10 * MINUTE)
+
+
+def test_it_counts_from_the_start_of_the_database_if_that_is_later():
+    late = {"pending": (), "started": (replace(DATABASE, started_at=OPENS + 8 * MINUTE),)}
+    assert (is_halted(OPENS + 17 * MINUTE, **late), is_halted(OPENS + 18 * MINUTE, **late)) == (False, True)
+
+
+def test_a_pod_that_crashes_without_its_database_is_no_halt_either():
+    assert not is_halted(NOW + 60 * MINUTE, crash="CrashLoopBackOff")
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"pending": ()},
+        {"waiting": "ErrImagePull: not found"},
+        {"moved_at": NOW - 30 * MINUTE},
+        {"pool": replace(CLOSING, taints=(Taint("team", "NoSchedule"),))},
+        {"pool": replace(ANY, closed=(Closed("0 12 25 11 *", 14 * 86400),))},
+    ],
+    ids=["no pod waits", "a missing image", "since the day", "another team's pool", "closed for weeks"],
+)
+def test_a_halt_that_the_night_does_not_explain_is_told_at_once(change):
+    assert is_halted(NOW + 10 * MINUTE, **change)

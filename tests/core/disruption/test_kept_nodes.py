@@ -1,0 +1,21 @@
+"""The warning of a node that has to go at once says by when, and what to do."""
+
+from datetime import timedelta
+
+from agent.core.decide import decide
+from agent.model import names
+from tests.build import NOW, meta
+from tests.core.disruption.rules_disruption_helpers import going, own, small, world
+
+
+def plan_with(annotations):
+    debug = small("debug", owner_kind="", meta=meta("debug", namespace="default", annotations=annotations))
+    maintenance = {names.MAINTENANCE: (NOW + timedelta(days=3)).isoformat()}
+    return decide(world(own(1, debug, small("web"), annotations=maintenance)))
+
+
+def test_the_warning_before_maintenance_has_the_date_and_a_command_that_frees_the_node():
+    (warning,) = (notice.reason.message for notice in plan_with({}).notices if notice.warning)
+    assert "before 2026-11-28 12:00 UTC, when EC2 may stop it with all its pods" in warning
+    assert f"`kubectl annotate pod -n default debug {names.SAFE_TO_EVICT}=true`" in warning
+    assert going(plan_with({names.SAFE_TO_EVICT: "true"})) == {"workers-1": "Maintenance"}

@@ -1,0 +1,100 @@
+"""A drain at closing time waits for nothing that only the morning brings, and is called off if it cannot end."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import EvictPod, StampClaim
+from agent.model.kubernetes import DISRUPTED, Closed, Condition, Workload
+from agent.model.plan import Approvals, Served, StoredState
+from tests.build import NOW, meta, pod
+from tests.core.disruption.rules_disruption_helpers import ANY, OLD, guard, own, world
+
+MINUTE = timedelta(minutes=1)
+EXCLUDED = {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}
+CLOSING = replace(ANY, closed=(Closed("0 12 * * *", 8 * 3600),))
+"""It closes at ``NOW``, when the drains begin."""
+
+
+def web(name, *, ready=False, created=OLD, **fields):
+    about = {"meta": meta(name, namespace="default", created_at=created), "owner_uid": "uid-web-abc"} | fields
+    return pod(name, cpu="100m", memory="100Mi", ready=ready, started_at=created, ready_since=NOW, **about)
+
+
+def plan_of(reason, old_pods, new_pods=(), *, minutes=2, served=None, annotations=None, **fields):
+    """Return the plan for a drained node beside a fixed worker. ``served`` ready pods were there before a move."""
+    old = own(1, *old_pods, taints=(DISRUPTED,), labels=EXCLUDED, annotations=annotations or {})
+    why = Condition("DisruptionReason", "True", reason, "", NOW)
+    claim = replace(
+        old.claim,
+        meta=replace(old.claim.meta, deleted_at=NOW, finalizers=(names.TERMINATION_FINALIZER,)),
+        conditions=(*old.claim.conditions, why),
+    )
+    fixed = own(2, *new_pods)
+    fixed = fixed._replace(node=replace(fixed.node, meta=meta(fixed.node.name)))
+    deployment = Workload(meta("web", namespace="default"), "Deployment", (), served or 1)
+    replica_set = Workload(meta("web-abc", namespace="default"), "ReplicaSet", (), served or 1, deployment.meta.uid)
+    stored = StoredState()
+    if served:
+        record = Served(served, old.node.name if served == 1 else "")
+        stored = StoredState(moved={"uid-web-abc": (NOW, NOW + 6 * MINUTE)}, served={"uid-web-abc": record})
+    about = {"claims": (claim,), "machines": (old.machine,), "pools": (CLOSING,), "approvals": Approvals(holds=stored)}
+    workloads = {one.meta.uid: one for one in (deployment, replica_set)}
+    plan = decide(world(old, fixed, now=NOW + minutes * MINUTE, workloads=workloads, **about, **fields))
+    assert not plan.faults
+    return plan
+
+
+def does(plan, kind):
+    return any(isinstance(action, kind) for action in plan.actions)
+
+
+def is_called_off(plan):
+    return any(isinstance(action, StampClaim) and "stays after all" in action.reason.message for action in plan.actions)
+
+
+@pytest.mark.parametrize("reason", ["Closed", "Drifted"])
+def test_only_at_closing_time_an_unready_replica_follows_a_successor_that_is_unready_too(reason):
+    plan = plan_of(reason, [web("a")], [web("b", created=NOW)], served=2)
+    assert does(plan, EvictPod) is (reason == "Closed")
+
+
+@pytest.mark.parametrize(("reason", "ready"), [("Closed", False), ("Closed", True), ("Drifted", False)])
+def test_a_hand_over_at_closing_time_ends_when_the_old_pod_serves_no_more(reason, ready):
+    released = web("a", ready=ready, owner_kind="", owner_uid="", released_from="web-abc")
+    plan = plan_of(reason, [released], [web("b", created=NOW)])
+    assert does(plan, EvictPod) is (reason == "Closed" and not ready)
+
+
+@pytest.mark.parametrize("reason", ["Closed", "Drifted"])
+def test_a_machine_that_goes_for_closing_time_is_no_way_back(reason):
+    plan = plan_of(reason, [], [web("b", created=NOW)], served=1)
+    is_way_back = any("it is the way back" in notice.reason.message for notice in plan.notices)
+    assert is_way_back is (reason != "Closed")
+
+
+@pytest.mark.parametrize(("budget", "is_stuck"), [(guard(), True), (guard(always_allow_unhealthy=True), False)])
+def test_a_drain_is_called_off_if_a_budget_refuses_its_unready_pod_all_night(budget, is_stuck):
+    assert not is_called_off(plan_of("Closed", [web("a")], pdbs=(budget,), minutes=4))
+    assert is_called_off(plan_of("Closed", [web("a")], pdbs=(budget,), minutes=5)) is is_stuck
+
+
+def test_a_successor_that_starts_slowly_gets_longer_but_the_drain_is_called_off_before_it_is_a_warning():
+    def plan_at(minutes):
+        pods = [web("a", ready=True)], [web("b", created=NOW)]
+        return plan_of("Closed", *pods, served=2, pdbs=(guard(),), minutes=minutes)
+
+    assert (is_called_off(plan_at(8)), is_called_off(plan_at(9))) == (False, True)
+    assert not [notice for notice in plan_at(9).notices if notice.warning]
+
+
+def test_a_drain_for_maintenance_is_not_called_off_at_night():
+    tomorrow = {names.MAINTENANCE: (NOW + timedelta(days=1)).isoformat()}
+
+    def plan_for(reason):
+        return plan_of(reason, [web("a", ready=True)], pdbs=(guard(),), minutes=30, annotations=tomorrow)
+
+    assert (is_called_off(plan_for("Closed")), is_called_off(plan_for("Maintenance"))) == (True, False)
