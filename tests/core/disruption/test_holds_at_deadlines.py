@@ -68,7 +68,8 @@ def out_of_reach():
 
 
 def without_driver():
-    controller = own(2, volumes.controller(ready=False))
+    # Its node stays, or else the database would wait for that to close first.
+    controller = own(2, volumes.controller(ready=False), annotations={names.DO_NOT_DISRUPT: "true"})
     return volumes.cluster(own(1, volumes.DB, small("web", owner_uid="web")), controller)
 
 
