@@ -195,3 +195,13 @@ def test_a_node_whose_drain_was_called_off_is_not_tried_again_in_the_same_night(
     pools = (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))
     plan = decide(world(both, pdbs=(guard(1),), pools=pools, now=NOW + timedelta(minutes=10)))
     assert (going(plan).get("workers-1") == "Closed") is goes
+
+
+def test_the_node_that_needs_room_gets_the_pools_budget_before_one_with_a_deadline() -> None:
+    other = running("other", cpu="1900m", meta=meta("other", namespace="other"))
+    nodes = own(1, other, termination_grace_seconds=600), own(2, database("db"), small("web", owner_uid="web"))
+    pools = (
+        msgspec.structs.replace(closed()[0], budgets=(Budget(nodes="1"),)),
+        msgspec.structs.replace(ANY, meta=meta("open")),
+    )
+    assert going(decide(world(*nodes, pdbs=(guard(1),), pools=pools))) == {"workers-2": "Closed"}
