@@ -267,9 +267,15 @@ def _kubelets_words(pod: Manifest) -> str:
     status = pod.get("status", {})
     statuses = (*(status.get("initContainerStatuses") or ()), *_container_statuses(pod))
     waiting = [w for one in statuses if (w := one.get("state", {}).get("waiting"))]
-    errors = (waiting_words(w.get("reason", ""), w["message"]) for w in waiting if w.get("message"))
+    errors = (_waiting_error(w.get("reason", ""), w["message"]) for w in waiting if w.get("message"))
     said = (*errors, status.get("message"), *(w.get("reason") for w in waiting))
     return next(filter(None, said), "")
+
+
+def _waiting_error(reason: str, message: str) -> str:
+    """Return a waiting container's message. If some of it has to be left out, return its reason and the rest."""
+    words = waiting_words(reason, message)
+    return message if words == f"{reason}: {message}" else words
 
 
 def _was_interrupted(seen: Seen) -> bool:
