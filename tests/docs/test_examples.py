@@ -100,9 +100,7 @@ def test_every_class_that_is_shown_whole_reserves_memory() -> None:
     ],
 )
 def test_the_windows_open_when_the_page_says(heading: str, reason: str, berlin: str, nodes: int) -> None:
-    [pool] = objects(
-        load_documents(json.dumps(example_under("workloads/maintenance-windows.md", heading)), "").documents
-    ).pools
+    [pool] = objects(load_documents(json.dumps(example_under("workloads/disruption.md", heading)), "").documents).pools
     assert allowed_disruptions(pool, reason, datetime.fromisoformat(f"{berlin}+01:00"), total=20, going=0)[0] == nodes
 
 
@@ -116,8 +114,8 @@ def test_the_rules_for_databases_keep_them_off_joinerys_nodes_and_off_spot() -> 
     capacity = {"key": "karpenter.sh/capacity-type", "operator": "In", "values": ["spot", "on-demand"]}
     pool = changed(POOL, ("spec.template.spec.requirements", [capacity]))
     assert [one["capacityType"] for one in launches(pool, CLASS, WHOLE["the StatefulSet"])] == ["spot"]
-    assert launches(pool, CLASS, example_under("workloads/databases.md", "Keep a database on fixed nodes")) == []
-    on_ebs = example_under("workloads/databases.md", "One replica on EBS")
+    assert launches(pool, CLASS, example_under("workloads/data.md", "Keep a database on fixed nodes")) == []
+    on_ebs = example_under("workloads/data.md", "One replica on EBS")
     assert [one["capacityType"] for one in launches(pool, CLASS, on_ebs)] == ["on-demand"]
 
 

@@ -25,7 +25,7 @@ CASES: dict[str, dict[str, Any]] = {
         "pod": {"empty_dir": "data", "owner_kind": "StatefulSet"},
         "pool": {"meta": replace(ANY.meta, annotations={names.ALLOW_DOWNTIME: "true"})},
     },
-    "the only ready pod behind a Service, unless a saving hands it over": {"cluster": {"services": (WEB,)}},
+    "the only ready pod behind a Service, unless it is handed over": {"cluster": {"services": (WEB,)}},
     "a pod that is annotated `do-not-disrupt`": {"pod_annotations": KEEP},
     "a pod whose PodDisruptionBudget allows no eviction": {"cluster": {"pdbs": (guard(),)}},
     "work that cannot be repeated": {"pod": {"restart_policy": "Never"}},

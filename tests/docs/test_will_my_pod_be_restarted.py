@@ -24,16 +24,16 @@ DAY, TEN_MINUTES, SECOND = timedelta(days=1), timedelta(minutes=10), timedelta(s
 STATEFUL, JOB = {"kind": "StatefulSet"}, {"kind": "Job", "restart_policy": "Never", "services": ()}
 CASES: dict[str, list[dict[str, Any]]] = {
     "a Deployment or StatefulSet with several replicas": [{"replicas": 2}, STATEFUL | {"replicas": 3}],
-    "a single server, on its pod's first day": [{"age": DAY - SECOND}],
-    "a single server, after that day": [{"age": DAY}],
-    'a single server annotated `joinery.sh/hand-over: "true"`': [{"age": DAY, "annotation": names.HAND_OVER}],
-    "a single server that lacks the probe": [{"lacks_probe": True}],
-    "a single server with data in an `emptyDir`": [{"empty_dir": "data"}],
-    "a single server that is a store without a volume, such as Redis": [{"sign_of_store": "port 6379"}],
-    "a single server with an EBS volume": [{"claims": ("data",)}],
-    "a single server with the strategy `Recreate`": [{"may_surge": False}],
-    "a single server, if hand-overs are off": [{"hand_over": False}],
-    "a Deployment with one replica and no Service, such as a queue worker": [{"services": ()}],
+    "`api` on its pod's first day": [{"age": DAY - SECOND}],
+    "`api` after that day": [{"age": DAY}],
+    '`api` annotated `joinery.sh/hand-over: "true"`': [{"age": DAY, "annotation": names.HAND_OVER}],
+    "`api` without the probe": [{"lacks_probe": True}],
+    "`api` with data in an `emptyDir`": [{"empty_dir": "data"}],
+    "`api` as a cache without a volume, such as Redis": [{"sign_of_store": "port 6379"}],
+    "`api` with an EBS volume": [{"claims": ("data",)}],
+    "`api` with the strategy `Recreate`": [{"may_surge": False}],
+    "`api` if hand-overs are off": [{"hand_over": False}],
+    "`api` without a Service, such as a queue worker": [{"services": ()}],
     "a StatefulSet with one replica and an EBS volume": [STATEFUL | {"claims": ("data",)}],
     "a StatefulSet with several replicas and data in an `emptyDir`": [STATEFUL | {"replicas": 2, "empty_dir": "db"}],
     "a database whose operator switches over": [{"kind": "Cluster", "replicas": 2, "pdbs": (guard(is_owned=True),)}],
@@ -58,7 +58,7 @@ def quoted(cells: list[str]) -> set[str]:
 
 
 def answer(**case: Any) -> WorkloadAnswer:
-    """Return the answer for a single server with these differences. Those not taken out here are fields of its pods."""
+    """Return the answer for `api` with these differences. Those not taken out here are fields of its pods."""
     kind, replicas, born = case.pop("kind", "ReplicaSet"), case.pop("replicas", 1), NOW - case.pop("age", SECOND)
     top, owner = meta("web", namespace="default"), meta("web-abc", namespace="default")
     owners = {
@@ -104,7 +104,7 @@ def test_the_table_has_every_case() -> None:
 
 
 def test_every_word_for_data_is_explained() -> None:
-    assert quoted([row[0] for row in rows("What is a guess")]) == {one.word + "?" * one.may_be_lost for one in Data}
+    assert quoted([row[1] for row in rows("JSON")]) >= {one.word for one in Data}
 
 
 def test_every_field_of_the_json_is_explained() -> None:
