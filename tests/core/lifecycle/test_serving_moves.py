@@ -827,7 +827,7 @@ def test_a_group_that_cannot_be_read_is_a_warning_and_no_reason_to_register_agai
     found = grouped(joined=ARN, seen={ARN: TargetGroup(fault="denied")})
     assert changes(found) == []
     assert [str(n.reason) for n in decide(found).notices if n.warning and n.kind == "EC2NodeClass"] == [
-        "target group web cannot be read: denied"
+        "target group web cannot be read: denied; to test its ARN and the rights: `joinery check`"
     ]
 
 
