@@ -412,7 +412,7 @@ def test_the_wheel_carries_what_the_script_looks_for_beside_itself() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     carried = project["tool"]["hatch"]["build"]["targets"]["wheel"]["force-include"]
 
-    for name in ("install.sh", "systemd", "requirements-runtime.lock"):
+    for name in ("install.sh", "docs", "systemd", "requirements-runtime.lock"):
         assert (ROOT / name).exists()
         assert carried[name] == f"agent/host/{name}"
     assert "/opt/joinery/unpacked/agent/host/install.sh --wheel" in control_plane()
