@@ -42,7 +42,7 @@ def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no
     cluster = leaking()
     (trouble,) = told(cluster)
     hourly = price_of(ClusterState.of(cluster), cluster.claims[1]) / 1e9
-    assert trouble.title == f"{WEB} seems to leak memory"
+    assert trouble.title.endswith(f"probably from a leak in {WEB}")
     assert (
         f"by now it costs ${hourly:.3f} an hour, or ${hourly * 730:.0f} a month, for 1 bought node" in trouble.message
     )
