@@ -1,9 +1,15 @@
 """Workloads whose pods really hold memory, and request none."""
 
-from collections.abc import Collection
+import http.client
+import threading
+import time
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 
 from agent.kube.approvals import PEAK_MEMORY
 from agent.model import names
+from tests.real.nodes import kubeadm
 from tests.real.nodes.cluster import Cluster
 from tests.real.nodes.manifests import Json, container, workload
 
@@ -14,20 +20,24 @@ socket my $server, 2, 1, 0; # AF_INET and SOCK_STREAM; the image has no modules 
 setsockopt $server, 1, 2, 1; # SO_REUSEADDR
 bind $server, pack "Snx12", 2, 80;
 listen $server, 50;
+my $last = time;
 while (accept my $probe, $server) {
     open my $file, "<", "/size/mib";
-    my $mib = <$file>;
-    push @held, chr(1 + @held % 100) x 2**20 while @held < $mib;
+    my ($first, $mib) = split " ", <$file>;
+    my $next = @held < $first ? $first : @held + 20 * (time - $last);
+    $last = time;
+    push @held, chr(1 + @held % 100) x 2**20 while @held < $next && @held < $mib;
     sysread $probe, my $request, 1000;
     syswrite $probe, "HTTP/1.0 204 No Content\r\n\r\n";
 }
 """
-"""Answers a probe only once it holds what its ConfigMap says. It grows faster than a kubelet notices."""
+"""Answers a probe only once it holds its ConfigMap's first amount, and then grows by 20 MiB a second to the second."""
 
 
-def size(name: str, mib: int) -> Json:
-    """Return the ConfigMap that says how much the holder of this name holds."""
-    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"mib": str(mib)}}
+def size(name: str, mib: int, grows_to: int = 0) -> Json:
+    """Return the ConfigMap that says how much the holder of this name holds at its start, and in the end."""
+    data = {"mib": f"{mib} {grows_to or mib}"}
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
 
 
 def holder(name: str, kind: str = "Deployment", **pod: object) -> Json:
@@ -50,3 +60,33 @@ def wait_for_peaks(cluster: Cluster, apps: Collection[str]) -> None:
         return all(f"default/{name}" in peaks for name in apps)
 
     cluster.wait("the daemon's peaks", has_peaks, seconds=300, pause=5)
+
+
+@contextmanager
+def counting_outages(ports: Mapping[str, int]) -> Iterator[dict[str, float]]:
+    """Ask each holder twice a second at its node port, and yield the seconds for which each has not answered so far."""
+    down, stopped = dict.fromkeys(ports, 0.0), threading.Event()
+
+    def ask(name: str) -> None:
+        last = time.monotonic()
+        while not stopped.wait(0.5):
+            if not answers(ports[name]):
+                down[name] += time.monotonic() - last
+            last = time.monotonic()
+
+    with ThreadPoolExecutor(len(ports)) as threads:
+        asking = threads.map(ask, ports)
+        try:
+            yield down
+        finally:
+            stopped.set()
+        list(asking)
+
+
+def answers(node_port: int) -> bool:
+    with closing(http.client.HTTPConnection(kubeadm.ADDRESS, node_port, timeout=2)) as connection:
+        try:
+            connection.request("GET", "/")
+            return connection.getresponse().status == 204
+        except (OSError, http.client.HTTPException):
+            return False

@@ -15,7 +15,7 @@ from agent.sim.controllers.view import is_true
 from tests.real.nodes import aws, metrics_api
 from tests.real.nodes.cluster import Cluster, Json, start
 from tests.real.nodes.commands import say
-from tests.real.nodes.holders import holder, size, wait_for_peaks
+from tests.real.nodes.holders import answers, counting_outages, holder, size, wait_for_peaks
 from tests.real.nodes.manifests import service
 
 WORKERS = ("worker-1", "worker-2", "worker-3")
@@ -25,6 +25,7 @@ HELD_MIB = 700
 FULL_WORKER, ROOMY_WORKER = WORKERS[:2]
 UNEVEN = {FULL_WORKER: {"prometheus": 1290, "keycloak": 900, "grafana": 340}, ROOMY_WORKER: {"api": 500, "tsdb": 1500}}
 """The MiB that each worker's pods hold. Those of the second fit on a t3.medium, but not on the first worker."""
+PORTS = {name: 31000 + number for number, name in enumerate(name for held in UNEVEN.values() for name in held)}
 GROWN_MIB = 3200
 """More than a t3.medium has left beside any of the other pods."""
 
@@ -57,12 +58,11 @@ def test_pods_avoid_a_full_worker_and_one_that_outgrows_its_node_gets_another():
         metrics_api.install(cluster)
         cluster.import_workers()
         wait_for_peaks(cluster, [name for held in UNEVEN.values() for name in held])
-        for step in (follow_cost_beside_full_worker, drift_to_node_without_evictions):
+        for step in (follow_cost_beside_full_worker, drift):
             step(cluster)
             assert_none_ran_out(cluster)
             assert cluster.nodes_of("api") == cluster.nodes_of("tsdb") == cluster.bought()
         outgrow(cluster)
-        assert_none_ran_out(cluster, but="tsdb-0")
         assert "PlanFault" not in cluster.run("journalctl -u joinery")
 
 
@@ -90,22 +90,21 @@ def has_suffered(pod: Json) -> bool:
     return has_restarted or was_killed(pod) or bool(reasons & {"Evicted", "TerminationByKubelet"})
 
 
-def assert_none_ran_out(cluster: Cluster, but: str = ""):
+def assert_none_ran_out(cluster: Cluster):
     """Check that no pod has been killed or evicted so far, and that all are ready."""
 
     def check():
         pods = recorded_pods(cluster)
         assert pods
-        assert {pod["metadata"]["name"] for pod in pods if has_suffered(pod)} <= {but}
+        assert not {pod["metadata"]["name"] for pod in pods if has_suffered(pod)}
 
     cluster.wait("ready pods", lambda: check() or all(is_true(pod, "Ready") for pod in cluster.get("pods").values()))
     cluster.wait_for_pods()
     cluster.show("kubectl get pods -o wide")
     check()
-    if not but:
-        reasons = {event["reason"] for event in cluster.get("events -A --field-selector source=kubelet").values()}
-        assert "Started" in reasons
-        assert not reasons & {"Evicted", "EvictionThresholdMet", "SystemOOM"}
+    reasons = {event["reason"] for event in cluster.get("events -A --field-selector source=kubelet").values()}
+    assert "Started" in reasons
+    assert not reasons & {"Evicted", "EvictionThresholdMet", "SystemOOM"}
 
 
 def bought_gib(cluster: Cluster) -> int:
@@ -145,22 +144,17 @@ def lose_requests(cluster: Cluster):
     wait_for_peaks(cluster, APPS)
 
 
-def drift(cluster: Cluster, edited: str, spec: Json):
+def drift(cluster: Cluster):
     old = cluster.bought()
-    cluster.patch(edited, {"spec": spec})
+    cluster.patch("nodepool workers", {"spec": {"template": {"metadata": {"labels": {"image": "new"}}}}})
     for node in old:
         cluster.wait_until_gone(node)
-
-
-def drift_to_node_without_evictions(cluster: Cluster):
-    """Leave the next step to the kernel. If a kubelet looks just before a kill, it evicts a pod by old figures."""
-    drift(cluster, "ec2nodeclass workers", {"kubelet": {"evictionHard": {"memory.available": "0%"}}})
 
 
 def drift_by_use(cluster: Cluster):
     """Savings may begin at once from now on, but must find none."""
     cluster.patch("nodepool workers", {"spec": {"disruption": {"consolidateAfter": "0s"}}})
-    drift(cluster, "nodepool workers", {"template": {"metadata": {"labels": {"image": "new"}}}})
+    drift(cluster)
     assert bought_gib(cluster) == 8
 
 
@@ -176,7 +170,9 @@ def fill_unevenly(cluster: Cluster):
         for name, mib in held.items():
             kind = "StatefulSet" if name in {"prometheus", "tsdb"} else "Deployment"
             selector = {names.HOSTNAME: worker} if name == "prometheus" else {}
-            cluster.apply(size(name, mib), holder(name, kind, nodeSelector=selector), service(name))
+            cluster.apply(
+                size(name, mib), holder(name, kind, nodeSelector=selector), service(name, node_port=PORTS[name])
+            )
         cluster.wait(f"the pods of {worker}", lambda held=held: all(map(cluster.nodes_of, held)), pause=0.5)
     cluster.run(f"kubectl uncordon {' '.join(UNEVEN)}")
 
@@ -194,17 +190,30 @@ def follow_cost_beside_full_worker(cluster: Cluster):
 
 
 def outgrow(cluster: Cluster):
-    """Let tsdb need more than its node has, and then only watch."""
+    """Let tsdb grow beyond its node, and then only watch. The kubelets evict, and the kernel kills if it is faster."""
 
-    def runs_again() -> bool:
-        is_killed = any(map(was_killed, recorded_pods(cluster)))
-        return is_killed and any(is_true(pod, "Ready") for pod in cluster.get("pods -l app=tsdb").values())
+    def all_run_again() -> bool:
+        lines = cluster.run("kubectl top pods -l app=tsdb --no-headers || true").split()
+        has_grown = any(word.endswith("Mi") and parse_amount(word) >> 20 >= GROWN_MIB for word in lines)
+        return has_grown and all(map(answers, PORTS.values()))
 
-    old = cluster.bought()
-    cluster.apply(size("tsdb", GROWN_MIB))
-    began = time.monotonic()
-    cluster.run("kubectl annotate pod tsdb-0 grows=now")  # so that the kubelet reads the ConfigMap at once
-    cluster.wait("the kernel's kill, and a tsdb that is ready again", runs_again, seconds=600, pause=5)
-    say(f"tsdb runs again after {time.monotonic() - began:.0f} s")
-    cluster.show("joinery status || true; joinery history")
-    assert cluster.nodes_of("tsdb") == cluster.bought() - old
+    old, cluster.boot_seconds = cluster.bought(), 45
+    for node in (*old, FULL_WORKER):
+        config = json.loads(cluster.run(f"kubectl get --raw /api/v1/nodes/{node}/proxy/configz"))["kubeletconfig"]
+        assert config["evictionHard"]["memory.available"] == "100Mi"
+    assert all(map(answers, PORTS.values()))
+    with counting_outages(PORTS) as down:
+        cluster.apply(size("tsdb", UNEVEN[ROOMY_WORKER]["tsdb"], grows_to=GROWN_MIB))
+        began = time.monotonic()
+        cluster.run("kubectl annotate pod tsdb-0 grows=now")  # so that the kubelet reads the ConfigMap at once
+        try:
+            cluster.wait("a tsdb of its full size, and answers of all pods", all_run_again, seconds=600, pause=5)
+            say(f"all pods run again after {time.monotonic() - began:.0f} s")
+            before = dict(down)
+            time.sleep(30)
+        finally:
+            say(f"seconds without an answer: {', '.join(f'{name} {seconds:.0f}' for name, seconds in down.items())}")
+            cluster.show("kubectl get events --field-selector reason=Evicted; joinery status || true; joinery history")
+    assert all(down[name] < before[name] + 10 for name in down)
+    assert any(has_suffered(pod) for pod in recorded_pods(cluster) if pod["metadata"]["name"] == "tsdb-0")
+    assert cluster.nodes_of("tsdb") <= cluster.bought() - old
