@@ -239,7 +239,7 @@ class Trouble(_Part, frozen=True):
     topic: str = ""
     """Shared by troubles that are signs of one problem, which the webhook gets once. Empty: code and name."""
     wasted_per_hour: float = 0.0
-    """The dollars of a pool's waste. The webhook gets it again once that has doubled."""
+    """The dollars of a pool's waste, or of a leak's nodes. The webhook gets it again once that has doubled."""
 
 
 class Step(_Part, frozen=True):

@@ -263,9 +263,11 @@ def test_the_large_nodes_of_a_deploy_that_leaks_go_after_the_fix_even_if_the_dae
         cluster.deploy("web")
         cluster.run(20 * MINUTE)
         assert "t3.xlarge" in types(cluster)
+        assert "by now it costs $" in cluster.chat.lines[-1].lower()
+        assert "request to" not in cluster.chat.lines[-1]
         cluster.deploy("web")
         cluster.run(10 * MINUTE)
-        assert not any("set its memory request" in one.message for one in cluster.world.processes[-1].status().trouble)
+        assert not any("memory ran out" in one.message for one in cluster.world.processes[-1].status().trouble)
         cluster.world.processes[-1].kill()
         cluster.run(2 * HOUR)
         assert set(types(cluster)) == {"t3.medium"}
