@@ -170,9 +170,7 @@ def fill_unevenly(cluster: Cluster):
         for name, mib in held.items():
             kind = "StatefulSet" if name in {"prometheus", "tsdb"} else "Deployment"
             selector = {names.HOSTNAME: worker} if name == "prometheus" else {}
-            cluster.apply(
-                size(name, mib), holder(name, kind, nodeSelector=selector), service(name, node_port=PORTS[name])
-            )
+            cluster.apply(size(name, mib), holder(name, kind, nodeSelector=selector), service(name))
         cluster.wait(f"the pods of {worker}", lambda held=held: all(map(cluster.nodes_of, held)), pause=0.5)
     cluster.run(f"kubectl uncordon {' '.join(UNEVEN)}")
 
@@ -201,7 +199,9 @@ def outgrow(cluster: Cluster):
     for node in (*old, FULL_WORKER):
         config = json.loads(cluster.run(f"kubectl get --raw /api/v1/nodes/{node}/proxy/configz"))["kubeletconfig"]
         assert config["evictionHard"]["memory.available"] == "100Mi"
-    assert all(map(answers, PORTS.values()))
+    # Earlier node ports would have let each drain wait for load balancers.
+    cluster.apply(*(service(name, node_port=port) for name, port in PORTS.items()))
+    cluster.wait("the node ports", lambda: all(map(answers, PORTS.values())))
     with counting_outages(PORTS) as down:
         cluster.apply(size("tsdb", UNEVEN[ROOMY_WORKER]["tsdb"], grows_to=GROWN_MIB))
         began = time.monotonic()
