@@ -2,7 +2,8 @@
 
 The token comes from the TokenRequest API (kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin), so
 it expires by itself and no Secret holds it. The daemon renews it halfway through its lifetime, with its own rights.
-admin.conf is used to request one only when the API server no longer accepts the stored token.
+admin.conf is used to request one only when the API server no longer accepts the stored token. So a machine without
+admin.conf can run the daemon with a copy of a control-plane node's token and /etc/joinery/kubeconfig.
 """
 
 import base64

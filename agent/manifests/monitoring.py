@@ -4,6 +4,8 @@ They are objects and not Helm values, because Helm replaces the lists that a use
 those that the chart selects by default:
 https://github.com/prometheus-community/helm-charts/blob/main/charts/kube-prometheus-stack/templates/prometheus/prometheus.yaml
 https://github.com/prometheus-community/helm-charts/blob/main/charts/kube-prometheus-stack/values.yaml
+
+The objects fit the CRDs of charts 51 to 88.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""The fixed machines that a cluster had before Joinery launched its first node. Savings are measured against them."""
+"""The fixed machines that a cluster had before Joinery launched its first node. Savings are measured against them.
+
+Each control-plane node keeps its own record, so a new one compares with the fixed machines that are left.
+"""
 
 from collections.abc import Iterable
 from datetime import datetime

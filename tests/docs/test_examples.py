@@ -132,5 +132,5 @@ def test_the_pod_of_the_gpu_page_gets_a_node_of_its_pool() -> None:
 
 
 def test_protecting_a_pool_from_pruning_replaces_no_node() -> None:
-    protected = example_under("operate/gitops.md", "Protect pools from pruning")
+    protected = example_under("operate/operations.md", "Protect pools from pruning")
     assert parse_node_pool(protected).hash == parse_node_pool(POOL).hash

@@ -37,7 +37,7 @@ class Protection(msgspec.Struct, frozen=True):
     """A pool's protected mode: after repeated join failures, it makes only occasional trial launches.
 
     It is stored in the annotation joinery.sh/protected-mode. It ends with a successful join, with `joinery resume`, or
-    with an edit of the pool or its class.
+    with an edit of the pool or its class. Removing the annotation ends it too, and leaves a `joinery pause` in force.
     """
 
     until: datetime
