@@ -4,6 +4,9 @@ The figures are those that Karpenter 1.15 collected from real nodes, and those o
 
 Of a GPU family that is not listed, only the number of GPUs and the attribute ``type`` are known. It is never known
 which nodes share an NVLink domain or a Neuron UltraServer.
+
+The huge pages that EFA's installer reserves are not known either. If pods request them, a NodeOverlay must declare
+them, as in ``capacity: {hugepages-2Mi: 10256Mi}``.
 """
 
 import re
