@@ -110,7 +110,10 @@ class TokenApi:
         return ""
 
     def _has_signed_cluster_info(self, token_id: str) -> bool:
-        """Return whether kube-public/cluster-info has a signature for this token."""
+        """Return whether kube-public/cluster-info has a signature for this token.
+
+        It never gets one if kube-controller-manager runs without its controller ``bootstrapsigner``.
+        """
         try:
             raw = self._api.get(paths.config_maps("kube-public", "cluster-info"))
         except NotFound:

@@ -1,6 +1,6 @@
 """The status document that `joinery status`, the status page and ``/api/v1/status`` all show.
 
-These classes define the JSON (docs/reference/status.md): fields may be added, but never renamed or dropped. Money is US
+These classes define the JSON (docs/reference/json.md): fields may be added, but never renamed or dropped. Money is US
 dollars at list price, CPU is in cores, memory and storage are in bytes. This module does not import the engine, so
 that commands that only query the daemon start at once.
 """

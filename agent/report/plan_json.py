@@ -1,6 +1,6 @@
 """Formats a plan as JSON: ``apiVersion: joinery.sh/v1alpha1``, ``kind: Plan``.
 
-The fields are a contract (docs/reference/plan.md): they may be added, but never renamed or dropped. Prices are numbers
+The fields are a contract (docs/reference/json.md): they may be added, but never renamed or dropped. Prices are numbers
 in dollars per hour, and resource amounts are strings. The names of new claims are not included.
 """
 

@@ -1,4 +1,15 @@
-"""The admin API through which tests and the sandbox control the simulated EC2: JSON over HTTP, under ``/_`` paths."""
+"""The admin API through which tests and the sandbox control the simulated EC2: JSON over HTTP, under ``/_`` paths.
+
+docs/reference/commands.md shows the notices, ``/_instances``, ``/_capacity`` and ``/_faults``. The others include:
+
+* ``POST /_throttle {"like": "ec2"}`` throttles at EC2's own rates.
+* ``POST /_delays {"pending": 30}`` sets the seconds of that state, and likewise of ``stopping`` and ``shutting_down``.
+  ``template`` is how long a new launch template is not found, and ``message`` how late notices are.
+* ``POST /_account`` sets what the account may have, with ``{"plan": "FREE"}`` or ``{"quotas": {"Standard/spot": 4}}``.
+  Its ``commitments`` has the lists ``reservedInstances`` and ``savingsPlans``, with the field names of AWS.
+* ``POST /_prices {"on_demand": {"t3.large": "0.5"}}`` changes prices.
+* ``GET /_calls?action=CreateFleet`` lists the calls so far.
+"""
 
 import base64
 import gzip

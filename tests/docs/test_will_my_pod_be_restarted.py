@@ -47,8 +47,8 @@ CASES: dict[str, list[dict[str, Any]]] = {
 }
 
 
-def rows(heading: str) -> list[list[str]]:
-    section = Page(ROOT / "docs/workloads/workloads.md").text.partition(f"# {heading}\n")[2].partition("\n#")[0]
+def rows(heading: str, page: str = "workloads/workloads.md") -> list[list[str]]:
+    section = Page(ROOT / "docs" / page).text.partition(f"# {heading}\n")[2].partition("\n#")[0]
     lines = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", section).splitlines()
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines if line.startswith("| ")][1:]
 
@@ -104,10 +104,10 @@ def test_the_table_has_every_case() -> None:
 
 
 def test_every_word_for_data_is_explained() -> None:
-    assert quoted([row[1] for row in rows("JSON")]) >= {one.word for one in Data}
+    assert quoted([row[1] for row in rows("Workloads", "reference/json.md")]) >= {one.word for one in Data}
 
 
 def test_every_field_of_the_json_is_explained() -> None:
-    printed = document(answer())
-    assert quoted([row[0] for row in rows("JSON")]) == set(printed)
-    assert quoted([row[1] for row in rows("JSON")]) >= {*printed["saving"], *printed["data"]}
+    printed, explained = document(answer()), rows("Workloads", "reference/json.md")
+    assert quoted([row[0] for row in explained]) == set(printed)
+    assert quoted([row[1] for row in explained]) >= {*printed["saving"], *printed["data"]}
