@@ -1,4 +1,12 @@
-"""Consolidation after a scale-down: how long one decision takes, and what the fleet costs when it has come to rest."""
+"""Consolidation after a scale-down: how long one decision takes, and what the fleet costs when it has come to rest.
+
+Nodes are of random types, or bought by Joinery. They are filled with small services, of which 40 % have ended. Each
+decision is carried out at once, and the budget says how many nodes may go with it. A fresh packing buys nodes for the
+same pods as if there were none.
+
+"A pod comes" is one decision about that cluster with one more pod. The daemon looks for consolidation in a second
+process.
+"""
 
 import random
 import time

@@ -1,4 +1,23 @@
-"""The decision alone, in this process: no I/O. Time, memory, and price over the proven lower bound."""
+"""The decision alone, in this process: no I/O. Time, memory, and price over the proven lower bound.
+
+A time covers one decision, from parsed objects to the verified plan. A mix is measured on three seeds.
+
+* "Memory at its highest" is what one decision allocates beyond its snapshot.
+* "Price over the lower bound" compares the plan with the bound that it proves itself.
+* "Longer for impossible ones" is the delay for 10,000 good pods if 1,000 others, all different, fit on no type.
+* "In gangs" divides the processor time for 100 gangs of 100 equal pods by that for the same pods without gangs. With
+  "half fit", the pool's CPU limit is half of what they request.
+* "858 types" has every current amd64 type, pods of at most 128 shapes, and the limits of the default settings.
+
+The bounds have these reasons:
+
+* A mix gets a tenth of Karpenter's time. vpa and diverse get a third, because the speed comes from deciding about equal
+  pods together.
+* A small cluster gets 50 ms, because small bursts would cost more with fewer tries.
+* 10,000 pods with the default ``launchesPerMinute`` get 2 s, because refused pods are tried again on the new nodes.
+* Gangs may take twice as long as single pods. Under the launch rate they get three times, for five more passes that
+  find the gangs which can start whole.
+"""
 
 import gc
 import statistics

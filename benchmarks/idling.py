@@ -1,4 +1,9 @@
-"""What the daemon costs when nothing happens: processor time, and what it writes."""
+"""What the daemon costs when nothing happens: processor time, and what it writes.
+
+The daemon rests for two minutes, after it has bought a node and terminated it. Its writes are counted in the API
+server's audit log, where only renewals of its Lease are expected. For the heartbeats, each node's status is written
+once in five minutes, as kubelets do when nothing changes.
+"""
 
 import time
 from collections.abc import Iterator

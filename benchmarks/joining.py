@@ -1,4 +1,9 @@
-"""From the first line of our template's userData to a Ready node, with a real kubelet."""
+"""From the first line of our template's userData to a Ready node, with a real kubelet.
+
+That covers the token from Parameter Store, `kubeadm join` and the certificate. The bound of 10 s includes 3 s for the
+simulated pod network, and a restart of the kubelet because the cluster uses cgroupfs. Packages are at hand and no image
+is pulled, so a real instance's boot and downloads come on top.
+"""
 
 import time
 from collections.abc import Iterator

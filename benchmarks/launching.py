@@ -1,4 +1,7 @@
-"""From a pod's creation to the CreateFleet for it on the wire."""
+"""From a pod's creation to the CreateFleet for it on the wire.
+
+The second of the batch window is subtracted. The scheduler's own time is included.
+"""
 
 import time
 from collections.abc import Iterator

@@ -2,6 +2,15 @@
 
 ``WORKLOADS`` in the environment may name a directory with an ``objects.json`` and a ``catalog.json`` in the formats of
 `joinery plan` for each mix, as ``<mix>-<count>-<seed>``; what is not there is made here, of the same kinds.
+
+* karp: a small grid of sizes, as in Karpenter's own benchmark.
+* micro: 150 small services, few of which have most of the pods.
+* vpa: every pod different, as a vertical autoscaler leaves them.
+* mixed: 300 services of very different size.
+* wide: 30 services from a quarter of a core to eight cores.
+* batch: 60 kinds of jobs of 1 to 16 cores.
+* diverse and preferences: see constrained.py. The lower bound knows no rules between pods. In diverse, keeping a fifth
+  of the pods on separate nodes alone costs some 3 % more.
 """
 
 import math

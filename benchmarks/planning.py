@@ -1,6 +1,11 @@
 """`joinery plan` as a whole: from the start of the process to its end, files read and the answer written.
 
 Beside it, commands that people expect to answer at once.
+
+The modules are compiled beforehand, as in an installation. Processor time is the user and system time of the process.
+
+"Beyond the decision" is the command's time less that of the decision: roughly the start, reading, indexing and writing.
+10,000 pods get 1.5 s for that: the second that a small plan may take, and half a second for their 4 MB of JSON.
 """
 
 import json

@@ -1,4 +1,8 @@
-"""How `joinery plan` and the daemon's decision grow from 500 to 5,000 nodes, in a cluster that is in use."""
+"""How `joinery plan` and the daemon's decision grow from 500 to 5,000 nodes, in a cluster that is in use.
+
+"Against 500 nodes" divides the processor time or memory for 5,000 nodes by that for 500. "Reading the metrics API" is
+the decoding of its answer, and "counting" is the part of a cycle that applies the peaks.
+"""
 
 import gc
 import json

@@ -1,4 +1,8 @@
-"""From the start of the process to READY=1, and what is resident then."""
+"""From the start of the process to READY=1, and what is resident then.
+
+The daemon sends READY=1 to systemd once all caches are synced and a cycle has run. "Settled" is VmRSS ten seconds after
+the class was ready, and "at its highest" is VmHWM. Both are in millions of bytes.
+"""
 
 from collections.abc import Iterator
 
