@@ -83,6 +83,10 @@ def test_a_cluster_that_saved_nothing_shows_no_saving(tmp_path, story):
     assert "saved in that time" not in words(recorded(tmp_path / "h", story))
 
 
+def test_prices_that_come_only_with_the_first_node_correct_those_of_another_region(tmp_path):
+    assert recorded(tmp_path / "h", [(2, costs(18, 0.8)), *MOVED[1:]]).baseline.per_hour == 1
+
+
 def test_a_machine_that_never_has_a_price_hides_no_saving(tmp_path):
     story = [(hours, msgspec.structs.replace(money, unpriced_nodes=1)) for hours, money in MOVED]
     history = recorded(tmp_path / "h", story)
