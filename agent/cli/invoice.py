@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.aws import commitments
-from agent.aws.commitments import RunningInstance, SavingsPlan
+from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
 from agent.aws.shipped import price_table
@@ -62,7 +62,7 @@ def _unread(why: str) -> Account:
 
 def _read_commitments(session: AwsSession) -> Account:
     """Return the commitments that apply in the session's region. If one kind cannot be read, the other still counts."""
-    rates = dict[str, Mapping[str, int]]()
+    rates, queued = dict[str, Mapping[str, int]](), list[ReservedInstances]()
 
     def savings_plans() -> list[SavingsPlan]:
         plans = [plan for plan in commitments.savings_plans(session) if plan.region in {"", session.region}]
@@ -72,8 +72,12 @@ def _read_commitments(session: AwsSession) -> Account:
                 raise AwsError(f"{plan.id} lists no rates for {session.region}")
         return plans
 
+    def reserved_instances() -> list[ReservedInstances]:
+        queued.extend(commitments.reserved_instances(session, "queued"))
+        return commitments.reserved_instances(session)
+
     readers: dict[str, Callable[[], Collection[Commitment]]] = {
-        "Reserved Instances": lambda: commitments.reserved_instances(session),
+        "Reserved Instances": reserved_instances,
         "Savings Plans": savings_plans,
     }
     found, failures = list[Commitment](), dict[str, str]()
@@ -83,7 +87,8 @@ def _read_commitments(session: AwsSession) -> Account:
         except AwsError as error:
             failures[kind] = short_reason(error)
     why = " and ".join(dict.fromkeys(failures.values()))
-    return Account(found, rates, unread=f"{' and '.join(failures)} cannot be read, because {why}" if failures else "")
+    unread = f"{' and '.join(failures)} cannot be read, because {why}" if failures else ""
+    return Account(found, rates, unread=unread, queued=queued)
 
 
 def _instance_ids(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> dict[str, str]:

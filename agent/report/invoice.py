@@ -5,14 +5,15 @@ commitments covered before the change and no longer cover after it. Amounts are 
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from datetime import date
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import date, timedelta
 from typing import Final
 
 import msgspec
 
 from agent.aws.commitments import LINUX, ReservedInstances, RunningInstance, SavingsPlan
 from agent.core.forecast.safe_places import certain_zone
+from agent.model.actions import Launch
 from agent.model.plan import Snapshot
 from agent.report.advice import OwnNodes, Step
 from agent.report.commitment_usage import Applied, apply_commitments
@@ -41,6 +42,17 @@ class Account(msgspec.Struct, frozen=True):
     emptied: Mapping[str, RunningInstance] = {}
     """The machines that `joinery replace` has emptied, by node. They are about to be given back, so a step must not
     count on them to take up the commitments that it frees."""
+    queued: Sequence[ReservedInstances] = ()
+    """Purchases that are scheduled for a later day, such as renewals."""
+
+    def lost_cover(self, nodes: Collection[str], launches: Sequence[Launch], open_share: float) -> int:
+        """Return how much less usage today's commitments pay for if these nodes give way to these launches."""
+        return _lost_cover(self, self.commitments, Change(nodes, launches, open_share=open_share))
+
+    def commitments_after(self, day: date) -> list[Commitment]:
+        """Return the commitments that run after this day. A renewal counts even if it starts only on the next day."""
+        begun = [one for one in self.queued if one.starts_at is None or one.starts_at.date() <= day + timedelta(days=1)]
+        return [one for one in (*self.commitments, *begun) if one.ends_at is None or one.ends_at.date() > day]
 
     def with_emptied(self, nodes: Collection[str]) -> "Account":
         """Return the account in which the emptied machines among these nodes count too."""
@@ -78,6 +90,17 @@ class Effect(msgspec.Struct, frozen=True):
         """Whether commitments alter the saving, now or later."""
         return self.saving != self.at_list_prices or self.until is not None
 
+    def saving_after(self, day: date) -> int:
+        """Return the saving once the commitments of this day have ended."""
+        return next((saving for since, saving in reversed(self.later) if since <= day), self.saving)
+
+    def beyond(self, other: "Effect") -> "Effect":
+        """Return how much more this change saves than another, now and later. Only the savings are filled in."""
+        days = {day for day, _ in (*self.later, *other.later)}
+        now = self.saving - other.saving
+        later = _changes(now, days, lambda day: self.saving_after(day) - other.saving_after(day))
+        return Effect(self.at_list_prices - other.at_list_prices, now, later)
+
 
 def are_notable(credits_nano_usd: int, saving: int) -> bool:
     """Return whether CPU credits take so much of a saving that they must stand beside it."""
@@ -92,7 +115,8 @@ def prepaid(account: Account, nodes: Sequence[str]) -> int:
 def effect_of_step(snapshot: Snapshot, fleet: Fleet, account: Account | None, step: Step) -> Effect:
     """Return the effect of a step of `joinery cost`, with its CPU credits."""
     found, facts, own = step.found, step.edit.facts, step.own or OwnNodes((), (), ())
-    change = Change({*found.nodes, *own.nodes}, (*found.launches, *own.after), found.placements, facts.open_share)
+    places = [place for place in found.placements if place.node not in own.nodes]  # ``own.after`` has the other pods
+    change = Change({*found.nodes, *own.nodes}, (*found.launches, *own.after), places, facts.open_share)
     price = round(sum(node.price_per_hour or 0 for node in fleet.nodes if node.name in own.nodes) * 1e9)
     repacking = Change(own.nodes, own.before), price - sum(launch.price_nano_usd for launch in own.before)
     effect = effect_of(account or Account(), change, step.saving, repacking if own.nodes else None)
@@ -113,12 +137,19 @@ def effect_of(account: Account, change: Change, saving: int, repacking: tuple[Ch
             lost -= min(_lost_cover(account, commitments, repacking[0]), max(0, repacking[1]))
         return saving - lost if abs(lost) >= DOLLAR_A_MONTH / 2 else saving
 
-    course = [(date.min, saving_with(account.commitments))]
-    for day in sorted({one.ends_at.date() for one in account.commitments if one.ends_at is not None}):
-        then = saving_with([one for one in account.commitments if one.ends_at is None or one.ends_at.date() > day])
-        if abs(then - course[-1][1]) >= DOLLAR_A_MONTH / 2:
+    days = {one.ends_at.date() for one in (*account.commitments, *account.queued) if one.ends_at is not None}
+    now = saving_with(account.commitments)
+    later = _changes(now, days, lambda day: saving_with(account.commitments_after(day)))
+    return Effect(saving, now, later, _unused(account, change))
+
+
+def _changes(now: int, days: Collection[date], saving_after: Callable[[date], int]) -> list[tuple[date, int]]:
+    """Return those of the days on which a saving changes, each with the saving from then on."""
+    course = [(date.min, now)]
+    for day in sorted(days):
+        if abs((then := saving_after(day)) - course[-1][1]) >= DOLLAR_A_MONTH / 2:
             course.append((day, then))
-    return Effect(saving, course[0][1], course[1:], _unused(account, change))
+    return course[1:]
 
 
 def _lost_cover(account: Account, commitments: Sequence[Commitment], change: Change) -> int:
