@@ -28,7 +28,7 @@ from agent.report.advice import STEPS, WORKLOADS
     "--region", default="", metavar="REGION", help="AWS region.  [default: from the settings, or it is found]"
 )
 @click.option("--step", type=click.Choice(STEPS), help="Print the commands of one step, to read and then run.")
-@click.option("-v", "--verbose", is_flag=True, help="Show the details, such as why each fixed node stays.")
+@click.option("-v", "--verbose", is_flag=True, help="Show the cost by pool, and why each fixed node stays.")
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
 def cost(
     *,

@@ -298,6 +298,7 @@ class Reporting:
             ),
             "/api/v1/snapshot": lambda: self._answer_from_last_cycle(lambda seen, _: Answer(saved.encode(seen), JSON)),
             "/api/v1/cluster": lambda: self._answer_from_last_cycle(lambda seen, _: Answer(seen.cluster.uid.encode())),
+            "/api/v1/baseline": lambda: Answer(msgspec.json.encode(self._history.baseline), JSON),
             "/api/v1/leader": lambda: Answer(self.unled().encode()),
             "/catalogue": lambda: Answer(msgspec.msgpack.encode(self._catalogue()), "application/vnd.msgpack"),
             "/metrics": lambda: Answer(self._metrics.text(), "text/plain; version=0.0.4; charset=utf-8"),

@@ -149,7 +149,7 @@ def test_without_a_daemon_it_says_so_and_reads_the_cluster(tmp_path: Path) -> No
         assert "i-1   default  m5.large  on-demand" in done.stdout
         assert "eu-west-1" not in done.stdout.splitlines()[0], "nobody has said where it is"
         assert done.stdout.startswith("No daemon has led this cluster yet.")
-        cost = run("cost", *asked)
+        cost = run("cost", "-v", *asked)
         assert cost.exit_code == 0, cost.stderr
         assert "same pods" in cost.stdout
         assert server.writes() == []
@@ -194,7 +194,10 @@ def test_with_neither_daemon_nor_cluster_it_is_one_sentence(tmp_path: Path) -> N
 
 
 def test_cost_asks_the_daemon_and_does_the_sums_itself(address: str) -> None:
-    done = run("cost", "--address", address)
+    glance = run("cost", "--address", address).stdout
+    assert "Joinery's nodes cost $101 a month more than their pods need." in glance
+    assert "/h" not in glance
+    done = run("cost", "-v", "--address", address)
     assert done.exit_code == 0
     assert not done.stderr
     assert "workers  on-demand  2      $0.208/h  $151.84/month" in done.stdout

@@ -62,6 +62,8 @@ class Team:
 
     def commit(self, instances=(), plans=()):
         self.world.server.ask("/_account", {"commitments": {"reservedInstances": instances, "savingsPlans": plans}})
+        # A plan's rates are the region's, also where the list prices are those of us-east-1.
+        plans = [plan | {"commitment": float(plan["commitment"]) * self.factor / 1.25} for plan in plans]
         self.commitments = {"reserved": instances, "plans": plans}
 
     def measure(self, cpu):
@@ -122,7 +124,7 @@ def promised(screen):
     """Return the dollars that the screen promises for each step, counted from today's invoice."""
     first = re.search(r"^Save \D*([\d,]+)", screen, re.MULTILINE)
     amounts = {"first": int(first[1].replace(",", ""))} if first else {}
-    rows = re.findall(r"^  \$(\d+) +(\S+)", screen, re.MULTILINE)
+    rows = re.findall(r"^  \$(\d+) +([a-z]\S+)", screen, re.MULTILINE)
     return amounts | {name: amounts.get("first", 0) + int(more) for more, name in rows}
 
 
@@ -141,23 +143,63 @@ ACCOUNTS = {
 }
 
 
-def test_each_step_agrees_with_the_invoice_and_none_that_raises_it_is_listed_as_a_saving(team):
+@pytest.mark.parametrize("account", ACCOUNTS)
+def test_each_step_agrees_with_the_invoice_and_none_that_raises_it_is_listed_as_a_saving(team, account):
     shop = team()
-    shop.commit(**ACCOUNTS["both kinds"])
+    shop.commit(**ACCOUNTS[account])
     steps = shop.steps()
-    assert steps.keys() >= {"first", "spot", "graviton", "close"}
-    for name, step in steps.items():
-        assert step["invoiceSavingPerHour"] * HOURS == about(shop.fall(step)), name
+    assert steps.keys() >= {"first", "close"}
+    falls = {name: shop.fall(step) for name, step in steps.items()}
+    assert {name: step["invoiceSavingPerHour"] * HOURS for name, step in steps.items()} == about(falls)
 
-    for account, commitments in ACCOUNTS.items():
-        shop.commit(**commitments)
-        screen = shop.run("cost").stdout
-        falls = {name: shop.fall(step) for name, step in steps.items()}
-        savings = {name for name, fall in falls.items() if fall > 1 + max(0, falls["first"]) * (name != "first")}
-        assert promised(screen) == {name: about(falls[name]) for name in savings}, account
-        rises = {name: -int(rise) for name, rise in re.findall(rf"(\S+) +{RISES}", screen)}
-        assert rises == {name: about(fall) for name, fall in falls.items() if fall < 0}, account
-        assert bool(rises) == (account not in {"none", "two of six", "both kinds"}), account
+    screen = shop.run("cost", "-v").stdout
+
+    beyond = {name: fall - max(0, falls["first"]) * (name != "first") for name, fall in falls.items()}
+    assert promised(screen) == {name: about(falls[name]) for name, more in beyond.items() if more > 1}
+    rises = {name: -int(rise) for name, rise in re.findall(rf"^  (\S+) +{RISES}", screen, re.MULTILINE)}
+    assert rises == {name: about(more) for name, more in beyond.items() if more < -1}
+    assert bool(rises) or account not in {"all", "zonal"}
+
+
+@pytest.mark.parametrize(
+    "commitments",
+    [
+        {"instances": [reserved("ri", "m5.large", 8)]},
+        {"instances": [reserved("ri", "m5.large", 7)]},
+        {"instances": [reserved("ri", "m5.xlarge", 4, scope="Availability Zone", availabilityZone=ZONE_A)]},
+        {"plans": [savings_plan("sp", "0.48", ec2InstanceFamily="m5", region=REGION)]},
+    ],
+    ids=["regional", "half a worker", "zonal", "family plan"],
+)
+def test_the_workers_that_commitments_pay_for_stay_if_the_invoice_then_falls_more(team, commitments):
+    shop = team(pods=2, types=["m5a.xlarge"])
+    at_list_prices = shop.steps()["first"]
+    shop.commit(**commitments)
+    uncovered = shop.fall({"name": "first", "canGo": ["w0", "w1"], "instead": []})
+
+    first = shop.steps()["first"]
+
+    assert first["invoiceSavingPerHour"] * HOURS == about(shop.fall(first))
+    assert shop.fall(first) >= uncovered - 1 > shop.fall(at_list_prices)
+    assert shop.said("cost", "--step", "first").endswith(f"joinery replace {' '.join(first['canGo'])}")
+
+
+def test_a_queued_renewal_postpones_the_saving(team):
+    shop = team(workers=2, pods=1, types=["m5a.large"])
+    renewal = reserved("next", "m5.xlarge", 2, state="queued", start="2027-02-01T00:00:01.000Z")
+    shop.commit(
+        [
+            reserved("soon", "m5.xlarge", 2, end=SOON),
+            renewal,
+            renewal | {"state": "queued-deleted", "end": "2030-01-01T00:00:00.000Z"},
+        ]
+    )
+
+    screen = shop.said("cost")
+
+    assert "Run this again after 2028-03-01" in screen
+    assert "2027-02-01" not in screen
+    assert "2030" not in screen
 
 
 def test_the_screen_the_script_and_replace_say_what_goes_unused_and_until_when(team):

@@ -26,10 +26,12 @@ from agent.sim.market import price
 from agent.sim.sandbox import Sandbox, is_ours
 from tests.docs.pages import ROOT, Page
 from tests.groups.commands_helpers import run_aws_calls
+from tests.groups.invoice_helpers import GP3_GIB_MONTH
 from tests.groups.migration import Migration
 from tests.migration.reader_helpers import READER, reader
 
 PAGE = Page(ROOT / "docs/start/from-fixed-machines.md")
+COST = Page(ROOT / "docs/start/cost.md")
 README = Page(ROOT / "README.md")
 WHICH, BUNDLE, INSTALL, FIRST_NODE, MEASURE, REPLACE, TERMINATE, BACK = (one.splitlines() for one in PAGE.blocks("sh"))
 OLD = ("worker-ai", "worker-storage")
@@ -71,7 +73,10 @@ class Team(Migration):
             case ["sh", "iam.sh"]:
                 run_aws_calls(self.files["iam.sh"], self.client)
             case ["sh", file]:
-                return "".join(map(self.enter, self.files[file].splitlines()))
+                commands = re.findall(r"^kubectl apply -f - <<'END'$[\s\S]*?^END$|^.+", self.files[file], re.MULTILINE)
+                return "".join(map(self.enter, commands))
+            case ["kubectl", "apply", "-f", "-", "<<END", *_]:
+                self.apply("\n".join(line.splitlines()[1:-1]))
             case ["aws", *_]:
                 run_aws_calls(line, self.client)
             case ["kubectl", *words]:
@@ -85,12 +90,16 @@ class Team(Migration):
         match words:
             case ["label", "--overwrite", "node", name, label]:
                 api.merge_patch(paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
-            case ["patch", "deployment", name, "-n", "team", "--type", "strategic", "-p", patch]:
+            case ["patch", "deployment", name, "-n", "team", "--type", "strategic" | "merge", "-p", patch]:
                 api.merge_patch(f"{DEPLOYMENTS}/{name}", json.loads(patch))
+            case ["taint", "node", name, removal, "||", "true"]:
+                taints = [one for one in self.nodes()[name]["spec"]["taints"] if f"{one['key']}-" != removal]
+                api.merge_patch(paths.nodes(name), {"spec": {"taints": taints}})
             case ["rollout", "status", "deployment", name, "-n", "team"]:
                 self.wait("the rollout", lambda: is_rolled_out(json.loads(api.get(f"{DEPLOYMENTS}/{name}"))))
-            case ["wait", "--for=condition=Ready", _, "nodepool", name]:
-                self.wait("the pool", lambda: is_true(json.loads(api.get(paths.node_pools(name))), "Ready"))
+            case ["wait", "--for=condition=Ready", _, "nodepool", *pools]:
+                for path in map(paths.node_pools, pools):
+                    self.wait("the pool", lambda path=path: is_true(json.loads(api.get(path)), "Ready"))
             case ["delete", "node", name]:
                 api.delete(paths.nodes(name))
             case ["delete", "nodepools.karpenter.sh", "--all"]:
@@ -147,6 +156,20 @@ class Team(Migration):
         alive = (one for one in self.sandbox.ec2.listed() if one.alive)
         return sum(price(REGION, one.type, one.zone, one.capacity_type) for one in alive) / 1e9
 
+    def monthly_invoice(self) -> float:
+        """Return what a month of the running instances and their disks costs."""
+        alive = {one.id for one in self.sandbox.ec2.listed() if one.alive}
+        volumes = self.client("ec2").describe_volumes()["Volumes"]
+        gib = sum(one["Size"] for one in volumes if any(at["InstanceId"] in alive for at in one["Attachments"]))
+        return self.bill() * HOURS_PER_MONTH + gib * GP3_GIB_MONTH
+
+    def give_back(self, said: str) -> None:
+        """Type the commands for the emptied workers that `joinery replace` has printed, as the page shows them."""
+        for pattern in TERMINATE[1:-1]:
+            filled_in = re.findall(rf"^  ({re.sub('[A-Z]{2,}', '[^#]+?', pattern)})(?:  #.*)?$", said, re.MULTILINE)
+            assert filled_in
+            self.play(filled_in)
+
     def ready_pods(self) -> Counter[str]:
         """Return how many pods of each of the team's workloads are ready."""
         ready = (pod["metadata"] for pod in items(self.sandbox.api, paths.pods("team")) if is_true(pod, "Ready"))
@@ -197,13 +220,14 @@ def workers_bill(screen: str) -> int:
     return int(amount.replace(",", ""))
 
 
-def test_the_page_leads_from_the_readmes_example_to_a_bill_that_is_lower_by_the_promised_saving(team: Team) -> None:
+def test_the_page_and_a_second_step_each_lower_the_bill_of_the_readmes_example_as_promised(team: Team) -> None:
     tags = json.dumps(team.client("ec2").describe_tags()["Tags"])
     nodes = json.dumps([(node["metadata"]["labels"], node["spec"]) for node in team.nodes().values()])
     assert not [word for word in ("joinery", "karpenter", "instance-type", "providerID") if word in tags + nodes]
-    before = team.bill()
+    before, first_invoice = team.bill(), team.monthly_invoice()
     _, at_first, _ = team.play(WHICH)
     assert at_first in README.blocks("text")
+    assert at_first in COST.blocks("text")
     assert len(at_first.splitlines()) <= SCREEN
     first_answer = json.loads(team.cost_on_a_laptop("-o", "json"))
     promised, saving = savings(first_answer), first_answer["fixedNodes"]["savingPerHour"]
@@ -228,6 +252,7 @@ def test_the_page_leads_from_the_readmes_example_to_a_bill_that_is_lower_by_the_
     *reading, script = REPLACE
     ahead, _ = team.play(reading)
     assert re.search(r"instead .* 1 m5\.large", ahead), "without the edits, the replicas come together"
+    assert "its script's edits, which may take more nodes" in ahead
     assert ahead.count("terraform apply") == 1
     assert (team.is_at_rest(0), team.bill()) == (True, before)
 
@@ -242,16 +267,24 @@ def test_the_page_leads_from_the_readmes_example_to_a_bill_that_is_lower_by_the_
     assert team.bill() == before
 
     # And to the end. The script's edits are still in place.
-    replace, *patterns, new_bill = TERMINATE
+    replace, *_, new_bill = TERMINATE
     _, said = team.play([FIRST_NODE[2], replace])
     assert team.bill() > before, "the emptied workers still cost money"
-    for pattern in patterns:
-        filled_in = re.findall(rf"^  ({re.sub('[A-Z]{2,}', '[^#]+?', pattern)})(?:  #.*)?$", said, re.MULTILINE)
-        assert filled_in
-        team.play(filled_in)
+    team.give_back(said)
     team.wait("the moved pods", lambda: team.is_at_rest(2))
     assert not team.nodes().keys() & OLD
     assert before - team.bill() == pytest.approx(saving)
     assert saving > before / 4
     assert team.cost_at(team.bill())["fixedNodes"]["canGo"] == []
-    assert workers_bill(team.enter(new_bill)) == pytest.approx(workers_bill(at_first) - monthly, abs=1)
+    screen, second_invoice = team.enter(new_bill), team.monthly_invoice()
+    assert workers_bill(screen) == pytest.approx(workers_bill(at_first) - monthly, abs=1)
+    assert first_invoice - second_invoice == pytest.approx(monthly, rel=0.1)
+    assert f"Saved so far: ${saving * HOURS_PER_MONTH:,.0f} a month" in screen
+    assert "/h" not in screen, "one total, and no bounds"
+
+    # A second step, whose pods may take the room that the first one has left on Joinery's nodes.
+    [sharing] = re.findall(r"^  \$(\d+) +share ", screen, re.MULTILINE)
+    _, said = team.play(["joinery cost --step share >share.sh", "sh share.sh"])
+    team.give_back(said)
+    team.wait("the moved pods", team.sandbox.services_ready)
+    assert second_invoice - team.monthly_invoice() == pytest.approx(int(sharing), rel=0.1)

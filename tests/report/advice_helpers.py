@@ -85,8 +85,9 @@ def steps(report):
     return {step.name: step for step in (report.advice.first, *report.advice.further)}
 
 
-def own_report(*pods, **fields):
-    """Return the report for one t3.xlarge of Joinery's for each pod."""
+def own_report(*pods, fixed=None, **fields):
+    """Return the report for one t3.xlarge of Joinery's for each pod, beside the workers of the team ``fixed``."""
+    fixed = fixed or Team()
     nodes = (own(number, one, kind="t3.xlarge") for number, one in enumerate(pods, 1))
     on_demand = (Requirement(names.CAPACITY_TYPE, "In", ("on-demand",)),)
     seen = world(*nodes, pools=(replace(ANY, requirements=on_demand, **fields.pop("of_pool", {})),), **fields)
@@ -94,9 +95,10 @@ def own_report(*pods, **fields):
         replace(one, offerings=(*one.offerings, Offering(ZONE_A, "spot", one.offerings[0].price_nano_usd // 3)))
         for one in seen.instance_types["default"]
     )
-    seen = replace(seen, instance_types={"default": types})
+    every = {"nodes": (*seen.nodes, *fixed.nodes), "pods": (*seen.pods, *fixed.pods)}
+    seen = replace(seen, instance_types={"default": types}, **every)
     fleet = summary(seen, decide(seen), price_table("ap-northeast-2"))
-    return advice_text.Report(seen, fleet, advice(seen, Facts({}), {}), None)
+    return advice_text.Report(seen, fleet, advice(seen, Facts({node.name: MEDIUM for node in fixed.nodes}), {}), None)
 
 
 def replica(name, **fields):

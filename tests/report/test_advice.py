@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from datetime import UTC, datetime
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +17,8 @@ from agent.model.constraints import Requirement
 from agent.model.kubernetes import Budget, Closed, Service, Taint
 from agent.model.plan import Approvals
 from agent.report import advice_text
-from tests.build import ZONE_A, ZONE_C, meta, pool
+from agent.report.baseline import Baseline
+from tests.build import ZONE_A, ZONE_C, amounts, meta, pool
 from tests.report.advice_helpers import FAMILY, LIKE_WORKERS, MEDIUM, Team, own_report, replica, steps
 
 
@@ -186,17 +188,67 @@ def test_a_workload_that_an_autoscaler_may_scale_gets_no_spread_constraint(zone)
     assert not edited(None), "the autoscalers are not known"
 
 
-def test_the_bill_says_that_it_leaves_out_the_control_plane():
+def test_the_details_say_that_the_bill_leaves_out_the_control_plane():
     team = Team()
     team.worker("a")
-    assert "control plane" not in " ".join(advice_text.screen(team.report()))
+    assert "control plane" not in " ".join(advice_text.screen(team.report(), is_verbose=True))
     labels = team.nodes[0].meta.labels | {names.CONTROL_PLANE: ""}
     team.nodes.append(replace(team.nodes[0], meta=meta("control", labels=labels)))
 
-    lines = advice_text.screen(team.report())
+    lines = advice_text.screen(team.report(), is_verbose=True)
 
     assert lines[0].startswith("1 worker in ap-northeast-2 costs $38 a month")
     assert lines[2] == "This leaves out the control plane ($38), which `joinery status` counts."
+
+
+@pytest.mark.parametrize(
+    ("then", "unpriced", "said"),
+    [
+        (0.152, 0, ["Saved so far: $73 a month on machines, against the fixed ones of 2026-05-01."]),
+        (0.052, 0, ["Saved so far: nothing. The machines cost as much as the fixed ones of 2026-05-01."]),
+        (0.042, 0, ["Saved so far: nothing. The machines cost $7 a month more than the fixed ones of 2026-05-01."]),
+        (0.042, 1, []),
+    ],
+)
+def test_what_has_been_saved_is_said_unless_a_price_is_lacking(then, unpriced, said):
+    team = Team()
+    team.worker("a")
+    report = replace(team.report(), baseline=Baseline(datetime(2026, 5, 1, tzinfo=UTC), 3, then, unpriced))
+
+    assert [line for line in advice_text.screen(report) if line.startswith("Saved")] == said
+
+
+def test_room_on_joinerys_nodes_takes_a_fixed_workers_pods_or_is_given_up_but_not_both():
+    def spot_step(*pods, **fields):
+        return steps(own_report(*pods, **fields))["spot"]
+
+    team = Team()
+    team.worker("a")
+    team.run("api", "a", memory="3Gi")
+    web = replace(replica("web"), requests=amounts("100m", "6Gi"))
+
+    beside_fixed = spot_step(web, fixed=team)
+
+    assert (beside_fixed.found.nodes, beside_fixed.found.launches) == (("a",), ())
+    assert {pod for launch in beside_fixed.own.after for pod in launch.pods} == {"default/web", "shop/api-0"}
+    assert beside_fixed.own_saving < spot_step(web).own_saving
+
+
+def test_a_move_to_a_spot_worker_is_named():
+    def screen(capacity_type):
+        team = Team()
+        for name in "ab":
+            team.worker(name)
+        team.run("web", "a")
+        team.run("api", "b", memory="1Gi")
+        report = team.report()
+        nodes = tuple(
+            replace(one, capacity_type=capacity_type) if one.name == "b" else one for one in report.fleet.nodes
+        )
+        return " ".join(advice_text.screen(replace(report, fleet=replace(report.fleet, nodes=nodes))))
+
+    assert "1 pod would move to spot instances, which EC2 may interrupt." in screen("spot")
+    assert "would move to spot" not in screen("on-demand")
 
 
 def charts(workers="a", apps=6, used_mib=700):

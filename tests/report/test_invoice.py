@@ -99,3 +99,45 @@ def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_dat
     assert "No fixed worker can safely go" in priced
     assert "No fixed worker can safely go" not in unpriced
     assert "The price of 2 workers is not known. That takes AWS credentials" in unpriced
+
+
+def paid_for(team, *commitments, **facts):
+    """Return the report for a team of t3.medium workers with these commitments."""
+    instances = {node.name: RunningInstance("t3.medium", ZONE_A, price_nano_usd=MEDIUM) for node in team.nodes}
+    account = Account(commitments, nodes=instances)
+    return replace(team.report(lost_cover=account.lost_cover, **facts), account=account)
+
+
+def four_workers():
+    team = Team()
+    for name in "abcd":
+        team.worker(name)
+        team.run(f"app-{name}", name)
+    return team
+
+
+def test_another_worker_is_given_back_if_the_one_that_was_taken_as_unpaid_cannot_go():
+    team = four_workers()
+    team.pods[0] = replace(team.pods[0], node_selector={names.HOSTNAME: "a"})
+
+    report = paid_for(team, ReservedInstances("ri", "t3.medium", 3, END))
+
+    assert report.advice.first.found.nodes == ("b",)
+    assert report.effects["first"] == replace(report.effects["first"], saving=MEDIUM, unused=[])
+
+
+def test_it_says_when_to_look_again_only_if_the_end_of_a_commitment_could_change_the_advice():
+    soon = datetime(2027, 2, 10, tzinfo=UTC)
+    other = ReservedInstances("other", "r5.large", 1, datetime(2027, 1, 20, tzinfo=UTC))
+
+    partly, wholly, not_at_all = (
+        said(advice_text.screen(paid_for(four_workers(), other, ReservedInstances("ri", "t3.medium", number, soon))))
+        for number in (3, 4, 0)
+    )
+
+    assert "Save $38 a month" in partly
+    assert "because commitments pay for them" in partly
+    assert "Save " not in wholly
+    assert "Run this again after 2027-02-10" in partly
+    assert "Run this again after 2027-02-10" in wholly
+    assert "Run this again" not in not_at_all
