@@ -97,10 +97,11 @@ class TemplateSpec(Written):
     """Taints that something else removes once the node is prepared. Pods are planned as if they were already gone."""
     expire_after: DurationOrNever = "720h"
     """Age at which a node is replaced, regardless of disruption budgets, so that images and kubelets stay up to date.
-    Never: nodes do not expire."""
+    Never: nodes do not expire. An edit makes the existing nodes drift, and they keep the old value."""
     termination_grace_period: Duration | None = None
     """How long pods may keep a node that has to go, counted from its drift or expiry, or else from the start of its
-    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Unset: no limit."""
+    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Unset: no limit. An edit
+    makes the existing nodes drift, and they keep the old value."""
 
     RULES = (DISTINCT_TAINTS,)
 
