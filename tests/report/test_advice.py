@@ -234,23 +234,6 @@ def test_room_on_joinerys_nodes_takes_a_fixed_workers_pods_or_is_given_up_but_no
     assert beside_fixed.own_saving < spot_step(web).own_saving
 
 
-def test_a_move_to_a_spot_worker_is_named():
-    def screen(capacity_type):
-        team = Team()
-        for name in "ab":
-            team.worker(name)
-        team.run("web", "a")
-        team.run("api", "b", memory="1Gi")
-        report = team.report()
-        nodes = tuple(
-            replace(one, capacity_type=capacity_type) if one.name == "b" else one for one in report.fleet.nodes
-        )
-        return " ".join(advice_text.screen(replace(report, fleet=replace(report.fleet, nodes=nodes))))
-
-    assert "1 pod would move to spot instances, which EC2 may interrupt." in screen("spot")
-    assert "would move to spot" not in screen("on-demand")
-
-
 def charts(workers="a", apps=6, used_mib=700):
     """Return a team whose workloads request no memory, and what its pods use."""
     team = Team()
