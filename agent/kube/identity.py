@@ -183,6 +183,7 @@ def ensure(admin_kubeconfig: Path, target: CredentialFiles, now: datetime) -> st
 def _check_without_admin(admin_kubeconfig: Path, target: CredentialFiles, now: datetime) -> str:
     """Check the stored credential when there is no admin.conf, and return a sentence about how long it is valid.
 
+    On such a machine, an administrator copies the token and the kubeconfig from a control-plane node.
     Raises IdentityError if the credential is missing or unusable.
     """
     copied = _read_file(target.kubeconfig)
