@@ -12,7 +12,7 @@ unexport PYTHONDONTWRITEBYTECODE
 APART  := migration real virtual
 # These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes. test_oldest.py has its own target.
 NEWEST_ONLY := trying kueue story hollow devices allocation_agrees
-QUICK  := core manifests released report test_settings.py
+QUICK  := core manifests model snapshot released report test_settings.py
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo picture bundle check test-quick test test-slow test-cluster test-system test-virtual test-systemd test-roots test-migration test-machine test-terraform story bench hours lock generate clean
@@ -52,20 +52,20 @@ bundle:  ## Make one archive that installs Joinery on a control-plane node (ARGS
 
 # required NAME,EXAMPLE: the value of a variable as one word for the shell. Stops if it is unset.
 required = '$(subst ','\'',$(or $(value $1),$(error $1 is missing, as in: make $@ $2)))'
-FIRST_DAY := exec $(BIN)/python -m agent.first_day
+AWS_TRIAL := exec $(BIN)/python -m agent.aws_trial
 
 .PHONY: wheel aws-trial aws-trial-remove aws-terminate
 wheel: $(SMALL)  ## Build the wheel that Terraform uploads, in dist/
 	@.ci/wheel
 
 aws-trial: wheel  ## Create a cluster in your AWS account in REGION=…, test Joinery, and remove it all (asks first; about 20 cents)
-	@$(FIRST_DAY) trial $(call required,REGION,REGION=us-east-1) $(ARGS)
+	@$(AWS_TRIAL) trial $(call required,REGION,REGION=us-east-1) $(ARGS)
 
 aws-trial-remove: $(SMALL)  ## Remove what is left of TRIAL=aws-trials/…
-	@$(FIRST_DAY) remove $(call required,TRIAL,TRIAL=aws-trials/NAME)
+	@$(AWS_TRIAL) remove $(call required,TRIAL,TRIAL=aws-trials/NAME)
 
 aws-terminate: $(SMALL)  ## Terminate Joinery's instances of CLUSTER=… in REGION=…, if its control plane is gone (asks first)
-	@$(FIRST_DAY) terminate $(foreach name,REGION CLUSTER,$(call required,$(name),REGION=us-east-1 CLUSTER=minimal))
+	@$(AWS_TRIAL) terminate $(foreach name,REGION CLUSTER,$(call required,$(name),REGION=us-east-1 CLUSTER=minimal))
 
 check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 	$(BIN)/ruff format --check .
@@ -73,8 +73,8 @@ check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python -m agent.manifests --check
-	$(BIN)/python -m agent.report.reference --check
-	$(BIN)/python -m agent.join.fixed --check
+	$(BIN)/python -m agent.report.reference_pages --check
+	$(BIN)/python -m agent.join.terraform_userdata --check
 
 test-quick: $(STAMP)  ## Test the decision and what is stored, without servers and generated cases (about a minute)
 	$(PYTEST) -q -n auto -m "not hypothesis and not linux" $(QUICK:%=tests/%)
@@ -184,8 +184,8 @@ hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, an
 
 generate: $(STAMP)  ## Write the CRDs, the manual's generated pages and Terraform's scripts
 	$(BIN)/python -m agent.manifests --write
-	$(BIN)/python -m agent.report.reference --write
-	$(BIN)/python -m agent.join.fixed --write
+	$(BIN)/python -m agent.report.reference_pages --write
+	$(BIN)/python -m agent.join.terraform_userdata --write
 
 UV_COMPILE := uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header
 

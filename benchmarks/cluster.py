@@ -14,9 +14,9 @@ from typing import Any, Self
 
 import yaml
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.sim.daemon import DaemonProcess
+from agent.sim.daemon_process import DaemonProcess
 from benchmarks.process import NotifySocket, cpu_seconds, resident_mb
 from benchmarks.workloads import node_object, pod_object
 from tests.real.cluster.controlplane import ControlPlane
@@ -78,9 +78,9 @@ class Bench:
     def fill(self, nodes: int, pods: int) -> None:
         """Have so many nodes and pods; those that are there stay."""
         began = time.monotonic()
-        self._each(lambda n: self.api.create(paths.nodes(), node_object(n)), range(self.nodes, nodes))
+        self._each(lambda n: self.api.create(api_paths.nodes(), node_object(n)), range(self.nodes, nodes))
         self._each(
-            lambda n: self.api.create(paths.pods("default"), pod_object(n, nodes)),
+            lambda n: self.api.create(api_paths.pods("default"), pod_object(n, nodes)),
             range(self.pods, pods),
         )
         self.nodes, self.pods = nodes, pods
@@ -94,7 +94,7 @@ class Bench:
             if turn < passed * self.nodes / 300:
                 at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
                 ready = {"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": at}
-                path = f"{paths.nodes(f'bench-{turn % self.nodes}')}/status"
+                path = f"{api_paths.nodes(f'bench-{turn % self.nodes}')}/status"
                 self.api.merge_patch(path, {"status": {"conditions": [ready]}})
                 turn += 1
             time.sleep(0.05)

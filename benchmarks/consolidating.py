@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.forecast.carried_out import STEPS, simulate_plan
-from agent.core.forecast.forecast import CYCLE
+from agent.core.forecast.cluster_after_plan import STEPS, simulate_plan
+from agent.core.forecast.future_cycles import CYCLE
 from agent.core.scheduling.offerings import price_of
-from agent.daemon.consolidating import SearchProcess
+from agent.core.state.cluster import ClusterState
+from agent.daemon.consolidation_runner import SearchProcess
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import InstanceType

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import yaml
 
-from agent.aws.shipped import shipped_catalog
+from agent.aws.bundled_instance_types import shipped_catalog
 from benchmarks.report import Row, machine, table
 from benchmarks.watching import Stopwatch
 from tests.virtual.checks import history as h

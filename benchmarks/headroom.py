@@ -10,10 +10,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.core.forecast.headroom_proposals import propose_headroom, warm_replay
+from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, warm_replay
 from agent.model import names
-from agent.model.waits import Waits
-from agent.report import headroom_text
+from agent.model.pod_wait_times import Waits
+from agent.report.records import headroom_text
 from benchmarks import days
 from benchmarks.report import machine
 from benchmarks.watching import Recorder, Stopwatch

@@ -16,9 +16,9 @@ import pytest
 
 from agent.aws.session import AwsSession
 from agent.model import names
-from agent.sim.daemon import DaemonProcess
-from agent.sim.embedded import REGION
-from agent.sim.machines.world import NODES, Pace
+from agent.sim.aws.process import REGION
+from agent.sim.daemon_process import DaemonProcess
+from agent.sim.machines.environment import NODES, Pace
 from agent.sim.sandbox import CLUSTER, QUEUE, Sandbox
 from benchmarks.notices import Notices
 from benchmarks.process import cpu_seconds

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from agent.kube import paths
+from agent.kube import api_paths
 from benchmarks.cluster import Bench, Daemon
 from benchmarks.report import Row
 
@@ -30,10 +30,10 @@ def buy_and_give_back(bench: Bench, number: int) -> float:
     stack.ec2.admin("/_calls", method="DELETE")
     name = f"pending-{number}"
     began = time.time()
-    bench.api.create(paths.pods("default"), _pod(name))
+    bench.api.create(api_paths.pods("default"), _pod(name))
     stack.wait("a launch", lambda: bool(stack.ec2.calls("CreateFleet")), 60)
     at = float(stack.ec2.calls("CreateFleet")[0]["at"])
-    bench.api.delete(paths.pods("default", name), grace_seconds=0)
+    bench.api.delete(api_paths.pods("default", name), grace_seconds=0)
     # A claim that is deleted before it names its instance stays until EC2's list has surely caught up.
     stack.wait("a recorded launch", lambda: any("providerID" in c.get("status", ()) for c in stack.claims()), 30)
     stack.control_plane.kubectl("delete", "nodeclaims.karpenter.sh", "--all", "--wait=false")

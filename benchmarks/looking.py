@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from agent.report.fleet import Amount, Fleet, FleetNode
-from agent.report.server import JSON, Answer, Server
+from agent.report.serving.status_server import JSON, Answer, Server
+from agent.report.status_document import Amount, Fleet, FleetNode
 from benchmarks.report import Row
 
 NODES = 1_000

@@ -24,16 +24,16 @@ from typing import Final
 
 import msgspec
 
-from agent.aws.shipped import shipped_catalog
+from agent.aws.bundled_instance_types import shipped_catalog
 from agent.core.provisioning.instance_types import Market, instance_types
 from agent.manifests import load_documents
-from agent.manifests.catalog import parse_catalog
-from agent.manifests.cluster.objects import objects
+from agent.manifests.instance_type_catalog import parse_catalog
 from agent.model.ec2 import Image, InstanceType, KubeletSettings, NodeClass, Subnet
 from agent.model.kubernetes import Condition, Meta, NodePool, Pod
 from agent.model.names import ClassName, Zone
 from agent.model.plan import Cluster, DecisionSettings, Snapshot
 from agent.model.resources import Resources
+from agent.snapshot.from_files.conversion import objects
 from benchmarks import constrained
 from benchmarks.workloads import MIB, NOW, ZONES, fixed, pending_pod
 

@@ -18,11 +18,11 @@ from pathlib import Path
 
 from agent.model import names
 from agent.model.plan import FixedInstance
-from agent.report.fleet import Running
-from agent.report.history import Entry, History, history_path, spent
-from agent.report.record import read_lines
-from agent.report.reporting import Reporting
-from agent.report.weeks_picture import picture
+from agent.report.records.cost_history import Entry, History, history_path, spent
+from agent.report.records.jsonl_file import read_lines
+from agent.report.serving.cost_chart import picture
+from agent.report.serving.reporter import Reporting
+from agent.report.status_document import Running
 from benchmarks.report import Row, machine, table
 from tests.chat import Chat
 from tests.virtual.checks import history

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import msgspec
 
-from agent.core.forecast.headroom_proposals import propose_headroom, warm_replay
-from agent.core.forecast.replay import Replay, Stay, replay
+from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, warm_replay
+from agent.core.forecast.history_replay.replay import Replay, Stay, replay
 from agent.model.kubernetes import Budget, Meta, Pod
 from agent.model.names import NodeName
 from agent.model.plan import Snapshot
-from agent.report.demand import Demand
+from agent.report.records.pod_history import Demand
 from benchmarks.days import web_day
 from benchmarks.report import Row
 from benchmarks.workloads import MIB, NOW, pending_pod, world

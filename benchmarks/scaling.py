@@ -14,16 +14,16 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
-from agent.core.used_memory import with_used_memory
-from agent.kube.usage import read_used_memory
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.kube.metrics_api import read_used_memory
 from agent.model import names
 from agent.model.actions import EvictPod
 from agent.model.ec2 import Machine
 from agent.model.plan import Snapshot
-from agent.report import saved
-from agent.report.summary import summary
+from agent.report.plans import snapshot_file
+from agent.report.status.document_builder import summary
 from benchmarks import busy_cluster
 from benchmarks.planning import plan_arguments, run_process
 from benchmarks.report import Row
@@ -125,7 +125,7 @@ def daemon_snapshot(folder: Path, command: tuple[str, ...]) -> Snapshot:
     """Return the cluster as the daemon's loop sees it: with EC2's instances, and without the search for savings."""
     file = folder / "snapshot.json"
     run_process((*command, "--what", "provision", "--save", str(file)), folder)
-    snapshot = saved.decode(file.read_bytes())
+    snapshot = snapshot_file.decode(file.read_bytes())
     cluster = snapshot.cluster
     tags = {names.TAG_CLUSTER: cluster.name, names.TAG_CLUSTER_UID: cluster.uid, names.TAG_MANAGED: "true"}
     machines = tuple(

@@ -5,8 +5,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.model.plan import Snapshot
-from agent.model.waits import Waits
-from agent.report.demand import Demand, Recorded, read_demand
+from agent.model.pod_wait_times import Waits
+from agent.report.records.pod_history import Demand, Recorded, read_demand
 from benchmarks.report import Row
 from tests.virtual.models.api_server import GONE, PODS, Json
 from tests.virtual.models.world import World

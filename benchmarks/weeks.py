@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from agent.core.forecast.replay import replay
+from agent.core.forecast.history_replay.replay import replay
 from agent.model.plan import Snapshot
 from agent.model.resources import Resources
 from benchmarks.report import Row, machine, table

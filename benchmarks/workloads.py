@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from agent.aws.shipped import shipped_catalog
+from agent.aws.bundled_instance_types import shipped_catalog
 from agent.core.provisioning.instance_types import Market, instance_types
 from agent.model import names
 from agent.model.ec2 import Image, NodeClass, Subnet

@@ -4,9 +4,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from agent.core.cluster import StateNode
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.requirements import ABSENT, ANYTHING, ValueSet, value_set
+from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.constraints import Operator, Requirement
 from agent.model.ec2 import InstanceType, Offering

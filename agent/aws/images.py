@@ -10,14 +10,14 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
+from agent.aws.bundled_instance_types import ARCHITECTURES
 from agent.aws.errors import Gone, mapped
 from agent.aws.session import AwsSession
-from agent.aws.shipped import ARCHITECTURES
 from agent.aws.ssm import Ssm
 from agent.aws.tags import tag_filters, tags_of
 from agent.manifests import EC2NodeClassSpec
-from agent.manifests.ami_families import Published, default_alias, published
-from agent.manifests.selectors import AmiSelectorTerm
+from agent.manifests.kinds.ec2nodeclass_selectors import AmiSelectorTerm
+from agent.manifests.userdata_checks.ami_families import Published, default_alias, published
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.ec2 import Image

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
+from agent.aws.bundled_instance_types import PriceTable, currency, price_table
 from agent.aws.errors import Retryable, mapped
 from agent.aws.session import AwsSession
-from agent.aws.shipped import PriceTable, currency, price_table
 from agent.model.names import InstanceTypeName, Zone
 
 NANO: Final = 1_000_000_000

@@ -24,7 +24,7 @@ SECTIONS: Final = {
         "workloads": ("workloads", "List what a saving and an upgrade do to each workload, and the edits that help."),
         "import": ("import_asg", "Write manifests for what runs today."),
         "check": ("check", "Check the installation, or with -f the manifests or settings in files."),
-        "try": ("trial", "Buy a NodePool's cheapest machine, see that it joins and runs a pod, and give it back."),
+        "try": ("try_node", "Buy a NodePool's cheapest machine, see that it joins and runs a pod, and give it back."),
         "replace": (
             "replace",
             "Move the pods of nodes that Joinery did not launch, and say how to give back their machines.",
@@ -48,21 +48,21 @@ SECTIONS: Final = {
             "report",
             "Show how long pods waited for nodes and what headroom would cost, or what a dry run would have bought.",
         ),
-        "types": ("types", "List instance types with what they offer to pods, prices and zones."),
+        "types": ("types_and_catalog", "List instance types with what they offer to pods, prices and zones."),
         "prices": ("prices", "List Reserved Instances and Savings Plans, and print NodePools that use them up first."),
-        "catalog": ("types", "Save instance types for `joinery plan --catalog FILE`."),
+        "catalog": ("types_and_catalog", "Save instance types for `joinery plan --catalog FILE`."),
     },
     "Intervene": {
         "resume": (
             "pause",
             "End `joinery pause`, and every wait or refusal that follows from failed nodes or pods.",
         ),
-        "adopt": ("orphans", "Keep Joinery's instances that have lost their NodeClaims."),
-        "sweep": ("orphans", "List Joinery's instances that have lost their NodeClaims, or terminate them."),
+        "adopt": ("orphaned_instances", "Keep Joinery's instances that have lost their NodeClaims."),
+        "sweep": ("orphaned_instances", "List Joinery's instances that have lost their NodeClaims, or terminate them."),
         "ami": ("ami", "Manage the images that nodes are launched from."),
-        "bake": ("baking", "Bake the images of the EC2NodeClasses named, or of all, now, and show the progress."),
+        "bake": ("bake", "Bake the images of the EC2NodeClasses named, or of all, now, and show the progress."),
         "upgrade-nodes": (
-            "upgrade",
+            "upgrade_nodes",
             "Replace nodes that joined before the control plane was upgraded, of the pools named or of all.",
         ),
     },
@@ -128,7 +128,7 @@ class Commands(click.Group):
             gc.enable()
         name = cmd_name.replace("-", "_") + "_" * keyword.iskeyword(cmd_name)
         with _hidden("rich"):  # the CEL library installs it, and structlog would then load its 4 MB for nothing
-            command: click.Command = getattr(importlib.import_module(f"agent.cli.{module}"), name)
+            command: click.Command = getattr(importlib.import_module(f"agent.cli.commands.{module}"), name)
         return command
 
     def resolve_command(
@@ -136,7 +136,7 @@ class Commands(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Return the command that the arguments begin with. For an unknown one, the error suggests a similar name."""
         if args[0] not in MODULES and not args[0].startswith("-") and not ctx.resilient_parsing:
-            from agent.manifests.meant import similar  # noqa: PLC0415 - only a mistyped command needs it
+            from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - only a mistyped command needs it
 
             if meant := similar(args[0], MODULES.keys() - HIDDEN.keys()):
                 ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")

@@ -3,10 +3,10 @@
 from msgspec.structs import replace
 
 from agent.core.scheduling.default_spread import DefaultSpread, with_default_spread
-from agent.daemon.kinds import watch_of
-from agent.kube.cache import Cache, Watched
-from agent.manifests.cluster.kinds import DEPLOYMENTS, SELECTING_KINDS
+from agent.daemon.watches import watch_of
+from agent.kube.watch_cache import Cache, Watched
 from agent.model.kubernetes import Pod
+from agent.snapshot.watched_kinds import DEPLOYMENTS, SELECTING_KINDS
 
 
 def selecting_kinds(defaults: DefaultSpread) -> tuple[Watched, ...]:

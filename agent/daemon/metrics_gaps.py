@@ -5,14 +5,14 @@ from datetime import datetime, timedelta
 from http import HTTPStatus
 from typing import Final
 
-from agent.core.unmeasured_nodes import has_just_become_ready, unmeasured_nodes
-from agent.daemon.memory_use import MemoryUse
+from agent.core.memory_usage.nodes_without_metrics import has_just_become_ready, unmeasured_nodes
+from agent.daemon.pod_metrics import MemoryUse
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
 from agent.kube.errors import KubeError, NotFound
-from agent.kube.usage import METRICS_API
-from agent.report.fleet import Trouble
-from agent.report.unmeasured import metrics_denied, metrics_unreadable, nodes_not_measured
+from agent.kube.metrics_api import METRICS_API
+from agent.kube.watch_cache import Cache
+from agent.report.problems.missing_metrics import metrics_denied, metrics_unreadable, nodes_not_measured
+from agent.report.status_document import Trouble
 
 LASTING: Final = timedelta(seconds=150)
 """How long readings must agree. A missed scrape costs a node its figures for two minutes at most.

@@ -10,12 +10,12 @@ import ipaddress
 from collections.abc import Mapping
 from typing import Any, Final
 
+from agent.join.cluster_info import JoinFacts
 from agent.join.errors import TemplateFault
-from agent.join.facts import JoinFacts
-from agent.join.formats import CONTAINER, toml
-from agent.manifests.bottlerocket import KUBELET_SETTINGS
-from agent.manifests.kubelet import kubelet_configuration
-from agent.manifests.nodeclass import EC2NodeClassSpec
+from agent.join.userdata_formats import CONTAINER, toml
+from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
+from agent.manifests.kinds.kubelet_config import kubelet_configuration
+from agent.manifests.userdata_checks.bottlerocket import KUBELET_SETTINGS
 from agent.model.names import UNREGISTERED_TAINT
 
 IMAGE: Final = "public.ecr.aws/bottlerocket/bottlerocket-bootstrap:v0.4.0"

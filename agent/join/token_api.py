@@ -15,12 +15,12 @@ from agent.join.tokens import (
     secret_manifest,
     secret_name,
 )
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied, NotFound
-from agent.kube.identity import whoami
-from agent.kube.kinds import MANAGED_BY, OWNER
-from agent.kube.rbac import KUBELET_SIGNER
+from agent.kube.installation.object_kinds import MANAGED_BY, OWNER
+from agent.kube.installation.rbac import KUBELET_SIGNER
+from agent.kube.service_account_token import whoami
 from agent.model.names import BOOTSTRAP_GROUP, KUBEADM_GROUP
 
 
@@ -50,18 +50,18 @@ class TokenApi:
 
     def ours(self) -> tuple[TokenSecret, ...]:
         """Return all tokens that have Joinery's label, newest first."""
-        return parse_secrets(self._api.get(paths.secrets(NAMESPACE), {"labelSelector": f"{MANAGED_BY}={OWNER}"}))
+        return parse_secrets(self._api.get(api_paths.secrets(NAMESPACE), {"labelSelector": f"{MANAGED_BY}={OWNER}"}))
 
     def get(self, token_id: str) -> TokenSecret | None:
         """Return the token with this ID, whoever created it, or None if there is none."""
         try:
-            return parse_secret(self._api.get(paths.secrets(NAMESPACE, secret_name(token_id))))
+            return parse_secret(self._api.get(api_paths.secrets(NAMESPACE, secret_name(token_id))))
         except NotFound:
             return None
 
     def create(self, token: BootstrapToken, expires_at: datetime, replaces: str) -> None:
         """Create the token's Secret. The API server accepts the token as soon as its watch has seen the Secret."""
-        self._api.create(paths.secrets(NAMESPACE), secret_manifest(token, expires_at, replaces))
+        self._api.create(api_paths.secrets(NAMESPACE), secret_manifest(token, expires_at, replaces))
 
     def shorten(self, secret: TokenSecret, expires_at: datetime) -> None:
         """Set the token's expiry to ``expires_at``, provided that its Secret is unchanged since it was read.
@@ -71,20 +71,20 @@ class TokenApi:
             NotFound: the Secret is gone.
         """
         self._api.merge_patch(
-            paths.secrets(NAMESPACE, secret_name(secret.id)),
+            api_paths.secrets(NAMESPACE, secret_name(secret.id)),
             expiration_patch(secret.meta.resource_version, expires_at),
         )
 
     def delete(self, secret: TokenSecret) -> None:
         """Delete the token's Secret. Does nothing if it is already gone."""
         try:
-            self._api.delete(paths.secrets(NAMESPACE, secret_name(secret.id)), uid=secret.meta.uid)
+            self._api.delete(api_paths.secrets(NAMESPACE, secret_name(secret.id)), uid=secret.meta.uid)
         except NotFound:
             return
 
     def awaited(self, token_id: str) -> bool:
         """Return whether a kubelet's certificate request made with this token is still undecided."""
-        requests = msgspec.json.decode(self._api.get(paths.csrs()), type=_Requests).items or ()
+        requests = msgspec.json.decode(self._api.get(api_paths.csrs()), type=_Requests).items or ()
         wanted = _RequestSpec(f"system:bootstrap:{token_id}", KUBELET_SIGNER)
         return any(r.spec == wanted and not r.status.conditions for r in requests)
 
@@ -115,7 +115,7 @@ class TokenApi:
         It never gets one if kube-controller-manager runs without its controller ``bootstrapsigner``.
         """
         try:
-            raw = self._api.get(paths.config_maps("kube-public", "cluster-info"))
+            raw = self._api.get(api_paths.config_maps("kube-public", "cluster-info"))
         except NotFound:
             return False
         return f"jws-kubeconfig-{token_id}" in wire.config_map_data(raw)

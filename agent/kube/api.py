@@ -12,7 +12,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from agent.kube import errors, kubeconfig, paths
+from agent.kube import api_paths, errors
+from agent.kube.kubeconfigs import connection
 from agent.kube.transport import JSON, Request, TimedOut, Transport, Watch
 from agent.model.names import FIELD_MANAGER
 
@@ -41,7 +42,7 @@ class KubeApi:
     """
 
     def __init__(
-        self, access: kubeconfig.Access, *, timeout_seconds: float = 10.0, patience_seconds: float = 0.0
+        self, access: connection.Access, *, timeout_seconds: float = 10.0, patience_seconds: float = 0.0
     ) -> None:
         self._access = access
         self._timeout_seconds = timeout_seconds
@@ -54,18 +55,18 @@ class KubeApi:
     def from_kubeconfig(
         cls, path: str | None = None, *, timeout_seconds: float = 10.0, patience_seconds: float = PATIENCE_SECONDS
     ) -> "KubeApi":
-        """Create a client from a kubeconfig: ``path``, else $KUBECONFIG, else one of ``kubeconfig.CANDIDATES``."""
-        return cls(kubeconfig.load(path), timeout_seconds=timeout_seconds, patience_seconds=patience_seconds)
+        """Create a client from a kubeconfig: ``path``, else $KUBECONFIG, else one of ``connection.CANDIDATES``."""
+        return cls(connection.load(path), timeout_seconds=timeout_seconds, patience_seconds=patience_seconds)
 
     def with_bearer(self, token: str) -> "KubeApi":
         """Return a client for the same server that authenticates with this token only."""
-        return self._with_identity(kubeconfig.Identity(lambda: f"Bearer {token}"))
+        return self._with_identity(connection.Identity(lambda: f"Bearer {token}"))
 
     def anonymous(self) -> "KubeApi":
         """Return a client for the same server that sends no credentials."""
-        return self._with_identity(kubeconfig.Identity())
+        return self._with_identity(connection.Identity())
 
-    def _with_identity(self, identity: kubeconfig.Identity) -> "KubeApi":
+    def _with_identity(self, identity: connection.Identity) -> "KubeApi":
         access = self._access.with_identity(identity)
         return KubeApi(access, timeout_seconds=self._timeout_seconds, patience_seconds=self._patience_seconds)
 
@@ -170,7 +171,7 @@ class KubeApi:
         return self._call("DELETE", path, msgspec.json.encode(options))
 
     def evict(self, namespace: str, name: str, uid: str) -> None:
-        """Ask the Eviction API to evict the pod with this UID. ``agent.kube.drain`` interprets the errors."""
+        """Ask the Eviction API to evict the pod with this UID. ``agent.kube.eviction`` interprets the errors."""
         body: dict[str, object] = {
             "apiVersion": "policy/v1",
             "kind": "Eviction",
@@ -178,7 +179,7 @@ class KubeApi:
         }
         if uid:
             body["deleteOptions"] = {"preconditions": {"uid": uid}}
-        self._call("POST", paths.eviction(namespace, name), msgspec.json.encode(body))
+        self._call("POST", api_paths.eviction(namespace, name), msgspec.json.encode(body))
 
     def _write(
         self, method: str, path: str, body: object, content_type: str, params: Mapping[str, str] | None = None

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
+from agent.kube.clock import Clock
 from agent.kube.errors import Conflict, KubeError, NotFound
-from agent.kube.holders import LeaseSpec
-from agent.kube.times import Clock
+from agent.kube.lease_holders import LeaseSpec
 from agent.model.times import micro_time
 
 
@@ -117,7 +117,7 @@ class LeaseLock:
         spec = self._raw.setdefault("spec", {})
         # One second, so that observers of a lock without holder do not wait; zero is refused by validation.
         spec |= {"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": micro_time(self.clock.now())}
-        self._remember_lease(self._api.replace(paths.leases(self._namespace, self._name), self._raw))
+        self._remember_lease(self._api.replace(api_paths.leases(self._namespace, self._name), self._raw))
         return True
 
     def _has_expired(self, spec: LeaseSpec) -> bool:
@@ -125,7 +125,7 @@ class LeaseLock:
         return self.clock.monotonic() > self._spec_changed_at + duration
 
     def _read(self) -> LeaseSpec:
-        return self._remember_lease(self._api.get(paths.leases(self._namespace, self._name)))
+        return self._remember_lease(self._api.get(api_paths.leases(self._namespace, self._name)))
 
     def _write_as_holder(self, *, transitions: int, create: bool = False) -> bool:
         """Write the Lease with this process as its holder, and note the time of renewal. Returns True or raises."""
@@ -144,9 +144,9 @@ class LeaseLock:
         # Send back the whole object as it was read, so that other clients' fields and labels survive.
         raw["spec"] = spec
         if create:
-            self._remember_lease(self._api.create(paths.leases(self._namespace), raw))
+            self._remember_lease(self._api.create(api_paths.leases(self._namespace), raw))
         else:
-            self._remember_lease(self._api.replace(paths.leases(self._namespace, self._name), raw))
+            self._remember_lease(self._api.replace(api_paths.leases(self._namespace, self._name), raw))
         # Counted from before the request: a slow answer must not lengthen the lease.
         self._last_renew = started
         return True

@@ -12,7 +12,7 @@ import urllib3
 from urllib3 import exceptions as http_errors
 
 from agent.kube import errors
-from agent.kube.kubeconfig import Access
+from agent.kube.kubeconfigs.connection import Access
 from agent.model.names import FIELD_MANAGER
 from agent.model.reasons import system_reason
 

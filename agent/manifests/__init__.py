@@ -1,6 +1,8 @@
 """Models of the manifests that users write: the single source for validation, the CRDs and the reference pages."""
 
-from agent.manifests.classes import (
+from agent.manifests.kinds.drift_hashes import HASH_VERSION
+from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
+from agent.manifests.kinds.ec2nodeclass_to_model import (
     ParsedNodeClass,
     is_surely_valid_class,
     kubelet_settings,
@@ -8,12 +10,10 @@ from agent.manifests.classes import (
     parse_node_class,
     planned_kubelet,
 )
-from agent.manifests.documents import CLUSTER, Checked, Document, Documents, check_documents, load_documents
-from agent.manifests.hashes import HASH_VERSION
-from agent.manifests.kubelet import kubelet_configuration
-from agent.manifests.nodeclass import EC2NodeClassSpec
-from agent.manifests.nodeoverlay import parse_node_overlay
-from agent.manifests.parsing import meta_of, parse_node_pool
+from agent.manifests.kinds.kubelet_config import kubelet_configuration
+from agent.manifests.kinds.nodeoverlay import parse_node_overlay
+from agent.manifests.kinds.nodepool_to_model import meta_of, parse_node_pool
+from agent.manifests.yaml_documents import CLUSTER, Checked, Document, Documents, check_documents, load_documents
 
 __all__ = [
     "CLUSTER",

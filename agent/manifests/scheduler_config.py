@@ -11,10 +11,10 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from agent.manifests.examine import examine
-from agent.manifests.faults import path_text
-from agent.manifests.scalars import Between, NonEmpty, Whole
-from agent.manifests.written import Written
+from agent.manifests.validation.base_models import Written
+from agent.manifests.validation.error_messages import path_text
+from agent.manifests.validation.string_formats import Between, NonEmpty, Whole
+from agent.manifests.validation.validator import examine
 from agent.model.constraints import TopologySpread
 
 SETTING: Final = "defaultSpreadConstraints"

@@ -3,25 +3,25 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from agent.core.lifecycle.pod_network import PLUGINS
-from agent.join.workers import MOST_CLASS_TAGS, cluster_tags
-from agent.kube import paths
-from agent.kube.access import is_allowed
-from agent.kube.api_certificate import read_api_certificate
+from agent.core.lifecycle.pod_network_readiness import PLUGINS
+from agent.join.existing_workers import MOST_CLASS_TAGS, cluster_tags
+from agent.kube import api_paths
+from agent.kube.access_review import is_allowed
+from agent.kube.api_server_certificate import read_api_certificate
+from agent.kube.api_server_versions import OLDEST_MINOR, control_plane_versions, minor_of
 from agent.kube.errors import Denied, NotFound
-from agent.kube.identity import parse_token_claims
-from agent.kube.install import karpenter_running, serves_admission_policies
-from agent.kube.kinds import read
-from agent.kube.kubeconfig import token_file
-from agent.kube.policies import POD_POLICY, POLICY, POLICY_API
-from agent.kube.rbac import WITHOUT_POLICY, Rule, grants
-from agent.kube.versions import OLDEST_MINOR, control_plane_versions, minor_of
+from agent.kube.installation.admission_policies import POD_POLICY, POLICY, POLICY_API
+from agent.kube.installation.install import karpenter_running, serves_admission_policies
+from agent.kube.installation.object_kinds import read
+from agent.kube.installation.rbac import WITHOUT_POLICY, Rule, grants
+from agent.kube.kubeconfigs.connection import token_file
+from agent.kube.service_account_token import parse_token_claims
 from agent.model.reasons import system_reason
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site
-from agent.preflight.wording import classes
-from agent.report.dependencies import certificate_ends
-from agent.report.leading import START, no_leader_since
+from agent.preflight.list_formatting import classes
+from agent.report.problems.expiring_dependencies import certificate_ends
+from agent.report.problems.missing_leader import START, no_leader_since
 
 _AUTOSCALER: Final = (
     "app=cluster-autoscaler",
@@ -56,10 +56,10 @@ def check_crds(site: Site) -> Iterator[Finding]:
     """Check that the CRDs of NodePool, NodeClaim, EC2NodeClass and ProvisioningRequest are installed."""
     missing = []
     for name, path in (
-        ("NodePool", paths.node_pools()),
-        ("NodeClaim", paths.node_claims()),
-        ("EC2NodeClass", paths.node_classes()),
-        ("ProvisioningRequest", paths.provisioning_requests()),
+        ("NodePool", api_paths.node_pools()),
+        ("NodeClaim", api_paths.node_claims()),
+        ("EC2NodeClass", api_paths.node_classes()),
+        ("ProvisioningRequest", api_paths.provisioning_requests()),
     ):
         try:
             site.api.get(path, {"limit": "1"})
@@ -138,7 +138,7 @@ def check_other_autoscalers(site: Site) -> Iterator[Finding]:
     if karpenter is not None:
         message = f"Karpenter is running ({karpenter}); the daemon does not start beside it"
         yield Finding("neighbours", "fail", message, "scale its Deployment to 0")
-    if any(site.listed(paths.pods(), selector) for selector in _AUTOSCALER):
+    if any(site.listed(api_paths.pods(), selector) for selector in _AUTOSCALER):
         message = "Cluster Autoscaler is running; it buys nodes for the same pods"
         yield Finding("neighbours", "warn", message, "separate its pods with taints, or scale it to 0")
     elif karpenter is None:

@@ -9,15 +9,15 @@ from typing import Final
 
 import msgspec
 
-from agent.join.workers import Worker
-from agent.kube import paths
-from agent.kube.kinds import Manifest
+from agent.join.existing_workers import Worker
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import Manifest
 from agent.model import names
-from agent.model.messages import shell
+from agent.model.user_messages import shell
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.roles import exposure
-from agent.preflight.site import Site
-from agent.preflight.wording import listing
+from agent.preflight.iam_roles import exposure
+from agent.preflight.list_formatting import listing
 
 CHECK: Final = "ebs-driver"
 _LACKS: Final = "a provider ID or the labels of instance type, zone and region"
@@ -49,7 +49,7 @@ def completing(site: Site, workers: list[Worker]) -> str:
 
 def _commands(site: Site, workers: list[Worker]) -> dict[str, list[str]]:
     """Return the commands that add what each worker's Node lacks, by its name."""
-    fixed = site.listed(paths.nodes(), f"!{names.NODEPOOL}") if workers else []
+    fixed = site.listed(api_paths.nodes(), f"!{names.NODEPOOL}") if workers else []
     nodes = {node["metadata"]["name"]: node for node in fixed}
     return {w.node: list(_missing(nodes[w.node], w, site.settings.region)) if w.node in nodes else [] for w in workers}
 

@@ -4,7 +4,7 @@ from typing import Literal
 
 import msgspec
 
-from agent.report.fleet import Trouble
+from agent.report.status_document import Trouble
 
 Level = Literal["ok", "warn", "fail", "unknown"]
 """``fail``: Joinery cannot work. ``warn``: it can, but something needs attention. ``unknown``: not checkable."""

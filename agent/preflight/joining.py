@@ -10,17 +10,17 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from agent.aws.ssm import Ssm
-from agent.join.facts import authority_of
-from agent.join.published import PublishedToken, TokenPolicy
-from agent.kube import paths
+from agent.join.cluster_info import authority_of
+from agent.join.published_token import PublishedToken, TokenPolicy
+from agent.kube import api_paths
 from agent.kube.errors import Denied, NotFound
-from agent.kube.kubeconfig import tls_context_trusting
-from agent.manifests.cloud_init import whole_text
-from agent.manifests.scripts import calls_kubeadm_join
+from agent.kube.kubeconfigs.connection import tls_context_trusting
+from agent.manifests.userdata_checks.cloud_init import whole_text
+from agent.manifests.userdata_checks.shell_scripts import calls_kubeadm_join
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site
-from agent.preflight.statements import statements_for
-from agent.preflight.wording import classes
+from agent.preflight.iam_statements import statements_for
+from agent.preflight.list_formatting import classes
 
 _CONFIGURATION: Final = ("kubeadm-config", "kubelet-config")
 
@@ -39,7 +39,7 @@ def check_kubeadm_config(site: Site) -> Iterator[Finding]:
     missing = []
     for name in _CONFIGURATION:
         try:
-            site.api.get(paths.config_maps("kube-system", name))
+            site.api.get(api_paths.config_maps("kube-system", name))
         except NotFound:
             missing.append(name)
     if missing:
@@ -58,7 +58,7 @@ def check_discovery(site: Site) -> Iterator[Finding]:
     """
     try:
         with site.api.anonymous() as nobody:
-            nobody.get(paths.config_maps("kube-public", "cluster-info"))
+            nobody.get(api_paths.config_maps("kube-public", "cluster-info"))
     except NotFound:
         message = "the ConfigMap kube-public/cluster-info is missing: no machine can join"
         yield Finding("discovery", "fail", message, "on a control-plane node: kubeadm init phase bootstrap-token")

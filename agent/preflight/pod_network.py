@@ -6,18 +6,18 @@ from typing import Final
 
 from agent.aws.errors import AwsError
 from agent.join.userdata import mentions_local_api
-from agent.kube import paths
-from agent.kube.kinds import Manifest, items, read
-from agent.manifests.ami_families import BY_NAME
-from agent.manifests.classes import planned_kubelet
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import Manifest, items, read
+from agent.manifests.kinds.ec2nodeclass_to_model import planned_kubelet
+from agent.manifests.userdata_checks.ami_families import BY_NAME
 from agent.model import names
 from agent.model.ec2 import DEFAULT_MAX_PODS
-from agent.preflight import simulated
+from agent.preflight import iam_simulation
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.pods import setting
-from agent.preflight.site import Site
-from agent.preflight.statements import statements_for
-from agent.preflight.wording import classes, listing
+from agent.preflight.iam_statements import statements_for
+from agent.preflight.list_formatting import classes, listing
+from agent.preflight.pod_inspection import setting
 
 _MODIFY: Final = "ec2:ModifyInstanceAttribute"
 _IP_POOLS: Final = "/apis/crd.projectcalico.org/v1/ippools"
@@ -64,7 +64,7 @@ def _right_to_turn_it_off(site: Site, check: str, turning: list[str]) -> Finding
     instance = f"arn:{site.partition}:ec2:{site.settings.region}:{site.account}:instance/i-00000000000000000"
     needs = f"nodes of {classes(turning)} take no pods until the daemon has turned their source/destination check off"
     try:
-        is_allowed = simulated.is_allowed(site, simulated.own_role(site), _MODIFY, instance, context)
+        is_allowed = iam_simulation.is_allowed(site, iam_simulation.own_role(site), _MODIFY, instance, context)
     except AwsError as error:
         return Finding(
             check, "unknown", f"{needs}; whether it may could not be checked: {error}", "`joinery try NODEPOOL`"
@@ -123,7 +123,7 @@ def _calico_routing(site: Site, daemonset: Manifest) -> str | None:
 
 def config_map_of(site: Site, daemonset: Manifest, name: str) -> Mapping[str, str]:
     """Return the data of a ConfigMap in the DaemonSet's namespace; empty if there is no such ConfigMap."""
-    return (read(site.api, paths.config_maps(daemonset["metadata"]["namespace"], name)) or {}).get("data") or {}
+    return (read(site.api, api_paths.config_maps(daemonset["metadata"]["namespace"], name)) or {}).get("data") or {}
 
 
 def check_vpc_addresses(site: Site) -> Iterator[Finding]:

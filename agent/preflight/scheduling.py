@@ -5,23 +5,23 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from agent import wire
-from agent.core.forecast.unrequested import request_no_memory, without_memory_request
-from agent.core.provisioning.job_nodes import is_for_jobs
-from agent.core.provisioning.runaway import recurring_taints
-from agent.core.scheduling.marks import KEEPS_NODE, KEEPS_POD
+from agent.core.forecast.missing_requests import request_no_memory, without_memory_request
+from agent.core.provisioning.dedicated_job_nodes import is_for_jobs
+from agent.core.provisioning.runaway_launches import recurring_taints
+from agent.core.scheduling.do_not_disrupt import KEEPS_NODE, KEEPS_POD
 from agent.core.scheduling.taints import tolerates
-from agent.kube import paths
-from agent.kube.approvals import CONFIG_MAP, approvals
+from agent.kube import api_paths
+from agent.kube.approvals_configmap import CONFIG_MAP, approvals
 from agent.kube.errors import NotFound
-from agent.kube.kinds import raw_items
+from agent.kube.installation.object_kinds import raw_items
 from agent.manifests.scheduler_config import SETTING, SchedulerConfigError, config_path
 from agent.model import names
 from agent.model.kubernetes import Taint
-from agent.model.messages import shell
 from agent.model.names import PodKey
 from agent.model.reasons import count
+from agent.model.user_messages import shell
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site
 
 _NETWORK_POD: Final = re.compile(
     r"(calico-system|calico-apiserver|tigera-operator)/|kube-system/(calico|cilium|hubble)-"
@@ -32,7 +32,7 @@ _NETWORK_POD: Final = re.compile(
 def check_taints(site: Site) -> Iterator[Finding]:
     """Warn about taints that the daemon has seen on several new nodes although their NodePool does not declare them."""
     try:
-        stored = approvals(site.api.get(paths.config_maps(site.settings.namespace, CONFIG_MAP))).holds.backoffs
+        stored = approvals(site.api.get(api_paths.config_maps(site.settings.namespace, CONFIG_MAP))).holds.backoffs
     except NotFound:
         stored = {}
     generations = {pool.name: pool.meta.generation for pool in site.pools}
@@ -51,7 +51,7 @@ def check_taints(site: Site) -> Iterator[Finding]:
 
 def check_daemonset_tolerations(site: Site) -> Iterator[Finding]:
     """Name the DaemonSets whose pods run on a node of Jobs, and do not tolerate its taint."""
-    nodes = {node.name for node in map(wire.node, raw_items(site.api, paths.nodes())) if is_for_jobs(node)}
+    nodes = {node.name for node in map(wire.node, raw_items(site.api, api_paths.nodes())) if is_for_jobs(node)}
     taint = Taint(names.FINISHING_TAINT, "NoSchedule", names.FOR_JOBS)
     daemons = (pod for pod in site.pods if pod.model.is_daemon and pod.model.node_name in nodes)
     if lacking := sorted({pod.workload for pod in daemons if not tolerates(pod.model.tolerations, (taint,))}):
@@ -70,7 +70,7 @@ def check_default_spread(site: Site) -> Iterator[Finding]:
     known = site.settings.default_spread_constraints
     if known is not None:
         yield Finding("scheduler", "ok", f"Joinery counts {count(len(known), 'default spread constraint')}")
-    elif any(map(_is_configured, site.listed(paths.pods("kube-system"), "component=kube-scheduler"))):
+    elif any(map(_is_configured, site.listed(api_paths.pods("kube-system"), "component=kube-scheduler"))):
         message = "kube-scheduler has a configuration file, and its default spread constraints are not known"
         yield Finding(
             "scheduler", "warn", message, f"set {SETTING}, or let the daemon read them: `systemctl restart joinery`"
@@ -108,7 +108,7 @@ def check_marks(site: Site) -> Iterator[Finding]:
     Such a label does not protect against disruption.
     """
     found = False
-    for kind, path in (("pod", paths.pods()), ("node", paths.nodes())):
+    for kind, path in (("pod", api_paths.pods()), ("node", api_paths.nodes())):
         for key, value in sorted((KEEPS_POD | KEEPS_NODE).items()):
             own = [obj["metadata"] for obj in site.listed(path, f"{key}={value}")]
             own = [one for one in own if key not in (one.get("annotations") or {})]

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from typing import Final
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model import names
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site
-from agent.preflight.wording import listing
+from agent.preflight.list_formatting import listing
 
 CHECK: Final = "zone-labels"
 
@@ -20,7 +20,7 @@ def check_zone_labels(site: Site) -> Iterator[Finding]:
     keys = {rule.topology_key for pod in site.pods for rule in pod.model.spread} & {names.ZONE, names.REGION}
     if not keys:
         return
-    fixed = [node["metadata"] for node in site.listed(paths.nodes(), f"!{names.NODEPOOL}")]
+    fixed = [node["metadata"] for node in site.listed(api_paths.nodes(), f"!{names.NODEPOOL}")]
     for key in sorted(keys):
         lacking = sorted(node["name"] for node in fixed if key not in (node.get("labels") or {}))
         if not lacking:

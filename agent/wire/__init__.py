@@ -15,11 +15,11 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
-from agent.wire import cluster, storage
-from agent.wire.cluster import claim_manifest
-from agent.wire.objects import WireFault, conditions, quantities, taints, with_condition
+from agent.wire import nodes_and_other_kinds, storage
+from agent.wire.common_fields import WireFault, conditions, quantities, taints, with_condition
+from agent.wire.decoders import reader
+from agent.wire.nodes_and_other_kinds import claim_manifest
 from agent.wire.pods import WirePod, pod_model
-from agent.wire.reading import reader
 
 __all__ = [
     "WireFault",
@@ -47,18 +47,24 @@ __all__ = [
 ]
 
 pod: Callable[[bytes | msgspec.Raw], Pod] = reader(WirePod, pod_model)
-node: Callable[[bytes | msgspec.Raw], Node] = reader(cluster.WireNode, cluster.node_model)
-node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = reader(cluster.WireClaim, cluster.claim_model)
+node: Callable[[bytes | msgspec.Raw], Node] = reader(nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model)
+node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = reader(
+    nodes_and_other_kinds.WireClaim, nodes_and_other_kinds.claim_model
+)
 pod_disruption_budget: Callable[[bytes | msgspec.Raw], PodDisruptionBudget] = reader(
-    cluster.WireBudget, cluster.budget_model
+    nodes_and_other_kinds.WireBudget, nodes_and_other_kinds.budget_model
 )
-daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = reader(cluster.WireDaemonSet, cluster.daemonset_model)
+daemonset: Callable[[bytes | msgspec.Raw], DaemonSet] = reader(
+    nodes_and_other_kinds.WireDaemonSet, nodes_and_other_kinds.daemonset_model
+)
 volume_attachment: Callable[[bytes | msgspec.Raw], VolumeAttachment] = reader(
-    cluster.WireAttachment, cluster.attachment_model
+    nodes_and_other_kinds.WireAttachment, nodes_and_other_kinds.attachment_model
 )
-namespace: Callable[[bytes | msgspec.Raw], Namespace] = reader(cluster.WireNamespace, cluster.namespace_model)
+namespace: Callable[[bytes | msgspec.Raw], Namespace] = reader(
+    nodes_and_other_kinds.WireNamespace, nodes_and_other_kinds.namespace_model
+)
 priority_class: Callable[[bytes | msgspec.Raw], PriorityClass] = reader(
-    cluster.WirePriorityClass, cluster.priority_class_model
+    nodes_and_other_kinds.WirePriorityClass, nodes_and_other_kinds.priority_class_model
 )
 volume: Callable[[bytes | msgspec.Raw], Volume] = reader(storage.WireVolume, storage.volume_model)
 volume_claim: Callable[[bytes | msgspec.Raw], VolumeClaim] = reader(storage.WireVolumeClaim, storage.volume_claim_model)

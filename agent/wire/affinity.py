@@ -17,7 +17,7 @@ from agent.model.constraints import (
     Selector,
     TopologySpread,
 )
-from agent.wire.objects import LabelSelector, WireFault, WireRequirement
+from agent.wire.common_fields import LabelSelector, WireFault, WireRequirement
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"

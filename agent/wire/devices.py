@@ -27,9 +27,9 @@ from agent.model.kubernetes import Taint
 from agent.model.names import NodeName
 from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
-from agent.wire.objects import WireFault, WireMeta
+from agent.wire.common_fields import WireFault, WireMeta
+from agent.wire.decoders import reader
 from agent.wire.pods import WireToleration
-from agent.wire.reading import reader
 
 API_VERSION: Final = "resource.k8s.io/v1"
 TAINT_RULE_VERSIONS: Final = (API_VERSION, "resource.k8s.io/v1beta2", "resource.k8s.io/v1alpha3")

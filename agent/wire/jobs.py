@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from agent.model.kubernetes import Job
-from agent.wire.objects import Owner, WireMeta
-from agent.wire.reading import reader
+from agent.wire.common_fields import Owner, WireMeta
+from agent.wire.decoders import reader
 
 DEFAULT_BACKOFF_LIMIT: Final = 6
 NO_BACKOFF_LIMIT: Final = 2**31 - 1

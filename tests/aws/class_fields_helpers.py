@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from agent.aws.classes import ResolvedClass
-from agent.aws.templates import launch_template_data, template_content
+from agent.aws.launch_templates import launch_template_data, template_content
+from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.model.ec2 import Image
 from agent.model.names import ClassName
 from tests.sim.server import class_spec

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.catalog import describe_catalog, facts_of
-from agent.aws.shipped import ENCLAVES, LABEL, shipped_catalog
+from agent.aws.bundled_instance_types import ENCLAVES, LABEL, shipped_catalog
+from agent.aws.instance_types import describe_catalog, facts_of
 from agent.model.ec2 import InstanceTypeFacts
 from tests.sim.server import ZONE_A, World
 

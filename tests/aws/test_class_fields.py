@@ -10,8 +10,8 @@ import msgspec
 import pytest
 import yaml
 
-from agent.aws.offline import shipped_types
-from agent.manifests.cluster.readers import assumed_class
+from agent.aws.offline_catalog import shipped_types
+from agent.snapshot.from_files.kind_readers import assumed_class
 from tests.aws.class_fields_helpers import template
 
 DISK = {"deviceName": "/dev/sda1", "ebs": {"volumeSize": "40Gi", "snapshotID": "snap-1"}}

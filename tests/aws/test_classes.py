@@ -2,8 +2,8 @@
 
 import pytest
 
-from agent.aws.classes import ResolvedClass, Resolver
-from agent.manifests.ami_families import AMI_FAMILIES
+from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
+from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES
 from agent.model.ec2 import Image
 from tests.sim.server import UBUNTU, UBUNTU_ARM, ZONE_A, ZONE_C, World, class_spec
 

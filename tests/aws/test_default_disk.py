@@ -2,9 +2,9 @@
 
 import pytest
 
-from agent.aws.classes import ResolvedClass, Resolver
-from agent.aws.templates import Disk, template_content
-from agent.manifests.disks import root_volume_bytes
+from agent.aws.launch_templates import Disk, template_content
+from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
+from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes
 from agent.model.ec2 import Image
 from agent.model.names import ClassName
 from tests.sim.server import World, class_spec

@@ -11,8 +11,8 @@ import pytest
 
 from agent.aws.images import Images
 from agent.aws.session import AwsSession
-from agent.manifests.ami_families import AMI_FAMILIES, SUPPORTED, default_alias, published
-from agent.manifests.nodeclass import EC2NodeClassSpec
+from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
+from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES, SUPPORTED, default_alias, published
 from tests.join.classes import node_class
 from tests.loopback import Loopback
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.fleet import (
+from agent.aws.create_fleet import (
     FleetAnswer,
     FleetError,
     after_failed_offerings,
@@ -17,10 +17,10 @@ from agent.aws.fleet import (
     fleet_request,
     offerings_to_leave_out,
 )
-from agent.aws.templates import template_content
+from agent.aws.launch_templates import template_content
 from agent.model.ec2 import CapacityType, LaunchRequest
 from agent.model.names import ClaimUid, ClassName
-from agent.model.quotas import quota_group
+from agent.model.vcpu_quotas import quota_group
 from tests.sim.server import CLUSTER_UID, REGION, UBUNTU, UBUNTU_ARM, ZONE_A, ZONE_C, World, class_spec
 
 NOW = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.aws.classes import Resolver
-from agent.daemon.classes import Classes
+from agent.aws.nodeclass_resolution import Resolver
+from agent.daemon.nodeclass_cache import Classes
 from agent.join.userdata import RenderOptions
 from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model.actions import WriteClassStatus

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.classes import ResolvedClass, Resolver
-from agent.aws.fleet import FleetAnswer, offerings_to_leave_out
-from agent.aws.templates import template_content
+from agent.aws.create_fleet import FleetAnswer, offerings_to_leave_out
+from agent.aws.launch_templates import template_content
+from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
 from agent.model.ec2 import LaunchRequest, PlacementGroup
 from agent.model.names import ClassName
 from tests.sim.server import ZONE_A, ZONE_C, World, class_spec

@@ -8,15 +8,15 @@ import msgspec
 import pytest
 
 from agent.aws import errors
-from agent.aws.classes import ResolvedClass, Resolver
-from agent.aws.fleet import FleetAnswer, fleet_request
-from agent.aws.reservations import capacity_reservations
+from agent.aws.capacity_reservations import capacity_reservations
+from agent.aws.create_fleet import FleetAnswer, fleet_request
+from agent.aws.launch_templates import for_capacity_type, launch_template_data, template_content
+from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
 from agent.aws.session import AwsSession
-from agent.aws.templates import for_capacity_type, launch_template_data, template_content
-from agent.daemon.classes import Classes
+from agent.daemon.nodeclass_cache import Classes
 from agent.join.userdata import RenderOptions
 from agent.manifests import ParsedNodeClass
-from agent.manifests.selectors import CapacityReservationSelectorTerm
+from agent.manifests.kinds.ec2nodeclass_selectors import CapacityReservationSelectorTerm
 from agent.model.ec2 import PlacementGroup
 from agent.model.kubernetes import Meta
 from agent.model.names import ClassName

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.aws import errors
-from agent.aws.classes import ResolvedClass
-from agent.aws.templates import TemplateContent, Templates, launch_template_data, template_content, template_name
+from agent.aws.launch_templates import TemplateContent, Templates, launch_template_data, template_content, template_name
+from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.model import names
 from agent.model.ec2 import Image
 from agent.model.names import ClassName

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from agent.daemon.market import Market
+from agent.daemon.price_poller import Market
 from tests.sim.server import World
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.sim import shapes
+from agent.sim.aws import request_validation
 
 RULE = ("ec2", "UserIdGroupPair", "Description")
 PLACES = {
@@ -39,6 +39,6 @@ def refused_tags(tags: dict[str, str]) -> str:
 
 
 def _fault(service: str, shape: str, member: str, text: str) -> str:
-    model = shapes.service_model(service)
+    model = request_validation.service_model(service)
     assert model is not None
-    return shapes.fault(model.shape_for(shape).members[member], text)  # type: ignore[attr-defined]
+    return request_validation.fault(model.shape_for(shape).members[member], text)  # type: ignore[attr-defined]

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.administrator import admin_kubeconfig
+from agent.cli.admin_kubeconfig import admin_kubeconfig
 from agent.kube.errors import KubeError
 
 

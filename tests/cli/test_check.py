@@ -5,7 +5,7 @@ from random import Random
 import pytest
 from click.testing import CliRunner, Result
 
-from agent.cli.check import check
+from agent.cli.commands.check import check
 from tests.manifests.cases import CLASS, MISTAKEN, POOL, changed
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -9,10 +9,10 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.cli.administrator import kubeconfig_option
-from agent.cli.context import _OPTIONS, echo, with_context
-from agent.kube import kubeconfig
-from agent.kube.context import PathWithContext
+from agent.cli.admin_kubeconfig import kubeconfig_option
+from agent.cli.kubeconfig_options import _OPTIONS, echo, with_context
+from agent.kube.kubeconfigs import connection
+from agent.kube.kubeconfigs.context import PathWithContext
 from tests.kube.install_server import InstallServer
 
 
@@ -49,7 +49,7 @@ def test_every_command_with_a_kubeconfig_has_a_context():
 
 
 def test_the_token_is_that_of_the_chosen_context(config):
-    assert kubeconfig.load(PathWithContext(config, "live")).authorization() == "Bearer of-live"
+    assert connection.load(PathWithContext(config, "live")).authorization() == "Bearer of-live"
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def write_cluster(folder, name, *, current=True):
 def test_of_several_files_the_first_with_a_current_context_chooses_it_as_for_kubectl(tmp_path):
     files = [write_cluster(tmp_path, name, current=name != "old") for name in ("old", "staging", "live")]
 
-    access = kubeconfig.load(":".join(files))
+    access = connection.load(":".join(files))
 
     assert (access.server, access.authorization()) == ("https://staging.invalid", "Bearer staging")
 

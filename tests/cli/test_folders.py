@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 
 UNRELATED = {
     "kustomization.yaml": "resources:\n- pool.json\npatches:\n- target: {kind: NodePool}\n",

@@ -9,11 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.cli.own_daemon import ask_own_daemon
-from agent.file_size import LARGEST_BYTES, read_stream
-from agent.report import saved
-from agent.report.client import Unanswered
-from agent.report.server import JSON, Answer, Server
+from agent.cli.daemon_client import ask_own_daemon
+from agent.input_size_limit import LARGEST_BYTES, read_stream
+from agent.report.plans import snapshot_file
+from agent.report.serving.status_client import Unanswered
+from agent.report.serving.status_server import JSON, Answer, Server
 from tests.kube.install_server import InstallServer
 from tests.report.fleets import drawn
 
@@ -23,7 +23,7 @@ def address() -> Iterator[str]:
     seen, _, fleet = drawn()
     pages = {
         "/api/v1/status": lambda: Answer(msgspec.json.encode(fleet), JSON),
-        "/api/v1/snapshot": lambda: Answer(saved.encode(seen), JSON),
+        "/api/v1/snapshot": lambda: Answer(snapshot_file.encode(seen), JSON),
         "/api/v1/cluster": lambda: Answer(b"ours"),
     }
     server = Server("127.0.0.1:0", pages)

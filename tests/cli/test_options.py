@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import click
 import pytest
 
+from agent.cli.commands.plan import plan
 from agent.cli.options import Since, objects
-from agent.cli.plan import plan
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.kube import paths
-from agent.kube.approvals import approvals
+from agent.kube import api_paths
+from agent.kube.approvals_configmap import approvals
 from agent.model import names
 from tests.build import left_folder
 from tests.kube.install_server import InstallServer
@@ -61,11 +61,13 @@ def test_resume_notes_its_time_and_ends_the_protected_mode_of_the_named_pools_or
     try:
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
         for name in ("web", "batch"):
-            server.store(paths.node_pools(name), {"metadata": {"name": name, "annotations": {names.PROTECTED: "{}"}}})
+            server.store(
+                api_paths.node_pools(name), {"metadata": {"name": name, "annotations": {names.PROTECTED: "{}"}}}
+            )
         for named, resumed in ((["web"], "web"), ([], "batch")):
             done = CliRunner().invoke(root, ["resume", *named, "--kubeconfig", kubeconfig])
             assert done.stdout == f"nodepool/{resumed} resumed\nresumed\n"
-            assert not server.objects[paths.node_pools(resumed)]["metadata"]["annotations"]
+            assert not server.objects[api_paths.node_pools(resumed)]["metadata"]["annotations"]
         assert approvals(json.dumps(server.objects[APPROVALS]).encode()).resumed_at is not None
     finally:
         server.close()

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from agent.cli.check import check
+from agent.cli.commands.check import check
 from agent.core.decide import decide
 from agent.manifests import CLUSTER, Document
-from agent.manifests.cluster.objects import objects
-from agent.report import saved
-from agent.report.plan_notes import notes
+from agent.report.plans import snapshot_file
+from agent.report.plans.plan_notes import notes
+from agent.snapshot.from_files.conversion import objects
 from tests.cli.plan_files_helpers import deployment
 from tests.core.parts_helpers import contradictory
 from tests.manifests.cases import CLASS
@@ -129,7 +129,7 @@ def test_a_plan_names_what_contradicts_itself_and_a_saved_snapshot_ends_with_it(
     wrong = contradictory()
     told = [*notes(wrong, decide(wrong, tolerant=True), wrong.limits)]
     assert "which is a bug in Joinery; this part is left out of the plan" in told[0]
-    (tmp_path / "saved").write_bytes(saved.encode(wrong))
+    (tmp_path / "saved").write_bytes(snapshot_file.encode(wrong))
     again = run("--snapshot", str(tmp_path / "saved"))
     assert again.exit_code == 1
     assert "which is a bug in Joinery" in again.stderr

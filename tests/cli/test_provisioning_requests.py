@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from agent.aws.shipped import PriceTable
+from agent.aws.bundled_instance_types import PriceTable
 from agent.cli import root
 from agent.core.decide import decide
 from agent.model.plan import Snapshot
-from agent.report import status_text
-from agent.report.fleet import Fleet, verdict
-from agent.report.summary import summary
+from agent.report.status import status_text
+from agent.report.status.document_builder import summary
+from agent.report.status_document import Fleet, verdict
 from tests import build
 from tests.cli.live_helpers import fill, run, server  # noqa: F401 - a fixture
 from tests.core.provisioning.provisioning_requests_helpers import provisioned, request

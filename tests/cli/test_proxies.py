@@ -9,7 +9,7 @@ import pytest
 
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError
-from agent.cli.aws import aws_session
+from agent.cli.aws_session import aws_session
 from agent.settings import defaults
 from tests.loopback import Loopback
 

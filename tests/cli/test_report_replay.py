@@ -8,13 +8,13 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from agent.cli.report import report
-from agent.model.waits import Waits
-from agent.report.demand import Demand
-from agent.report.fleet import Share
-from agent.report.history import Entry
-from agent.report.replayed import Published
-from agent.report.weeks import with_cost_added
+from agent.cli.commands.report import report
+from agent.model.pod_wait_times import Waits
+from agent.report.records.cost_history import Entry
+from agent.report.records.daily_costs import with_cost_added
+from agent.report.records.pod_history import Demand
+from agent.report.records.replay_comparison import Published
+from agent.report.status_document import Share
 from tests.build import NOW, meta, snapshot
 from tests.build import pod as seen_pod
 from tests.report.fleets import drawn

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent import settings
-from agent.cli.scheduler_config import scheduler_config
+from agent.cli.commands.scheduler_config import scheduler_config
 from agent.model import names
 from tests.cli.plan_files_helpers import deployment
 from tests.cli.scheduler_config_helpers import BY_ZONE, profile, static_pod

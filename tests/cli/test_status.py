@@ -16,11 +16,11 @@ from click.testing import CliRunner, Result
 
 from agent.cli import root
 from agent.cli.options import SETTINGS
-from agent.report import saved
-from agent.report.client import DEFAULT_ADDRESS, Unanswered, ask, listen_address
-from agent.report.fleet import Fleet
-from agent.report.selecting import selector
-from agent.report.server import JSON, Answer, Server
+from agent.report.plans import snapshot_file
+from agent.report.serving.status_client import DEFAULT_ADDRESS, Unanswered, ask, listen_address
+from agent.report.serving.status_server import JSON, Answer, Server
+from agent.report.status.node_filters import selector
+from agent.report.status_document import Fleet
 from agent.settings import DEFAULT_PATH, defaults
 from tests.build import ZONE_A
 from tests.cli.clusters import Shop
@@ -37,7 +37,7 @@ def address() -> Iterator[str]:
     seen, _, fleet = drawn()
     pages = {
         "/api/v1/status": lambda: Answer(msgspec.json.encode(fleet), JSON),
-        "/api/v1/snapshot": lambda: Answer(saved.encode(seen), JSON),
+        "/api/v1/snapshot": lambda: Answer(snapshot_file.encode(seen), JSON),
     }
     server = Server("127.0.0.1:0", pages)
     assert server.start()

@@ -8,7 +8,7 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.kube import rbac
+from agent.kube.installation import rbac
 from agent.model import names
 from tests.cli.clusters import CLAIM, Shop, budget, service, workload
 from tests.cli.workloads_helpers import of_files

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from agent.kube.times import utc_now
+from agent.kube.clock import utc_now
 from tests.cli.clusters import Shop, workload
 from tests.cli.workloads_helpers import of_files
 

@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.backoffs import BackoffKind, doubled
 from agent.core.decide import decide
+from agent.core.state.backoffs import BackoffKind, doubled
 from agent.model import names
 from agent.model.plan import Approvals, Backoff, StoredState
 from agent.model.reasons import Reason

@@ -3,7 +3,7 @@
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.explain import PodExplained, PoolExplained, explain_pod, explain_pool
+from agent.core.explanations.pods_and_nodepools import PodExplained, PoolExplained, explain_pod, explain_pool
 from agent.model import names
 from agent.model.kubernetes import Budget, Node, Pod, Taint
 from agent.model.names import PodKey

@@ -5,16 +5,16 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.failing_pods import recent_evictions
-from agent.core.forecast.low_requests import low_requests
-from agent.core.memory_peaks import MIB
+from agent.core.forecast.low_memory_requests import low_requests
+from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.state.cluster import ClusterState
+from agent.core.state.failing_pods import recent_evictions
 from agent.model import names
 from agent.model.actions import EvictPod, SetMemoryFull
 from agent.model.kubernetes import Job
 from agent.model.plan import Approvals, DecisionSettings, Memory
-from agent.report.out_of_memory import out_of_memory
+from agent.report.problems.out_of_memory import out_of_memory
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 from tests.core.used_memory_helpers import EVICTED, bought, counted, replica, stored, using

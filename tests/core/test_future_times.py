@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from agent import wire
-from agent.core.future_times import without_future_times
+from agent.core.state.future_timestamps import without_future_times
 from agent.model import names
 from agent.model.times import rfc3339
 from tests.build import NOW, snapshot

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.local_volumes import local_volumes
+from agent.core.state.local_volumes import local_volumes
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim

@@ -4,9 +4,14 @@ from datetime import timedelta
 
 import pytest
 
-from agent.core.unmeasured_nodes import has_just_become_ready, likely_cause, no_figures_for, unmeasured_nodes
+from agent.core.memory_usage.nodes_without_metrics import (
+    has_just_become_ready,
+    likely_cause,
+    no_figures_for,
+    unmeasured_nodes,
+)
 from agent.model.kubernetes import CertificateRequest, Node
-from agent.model.messages import Message
+from agent.model.user_messages import Message
 from tests.build import NOW, meta, pod
 
 ID = "worker-1"

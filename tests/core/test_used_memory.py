@@ -6,20 +6,20 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.explain import explain_pod
-from agent.core.lifecycle.stored_state import write
-from agent.core.memory_peaks import MIB, MOST_STORED
-from agent.core.used_memory import with_used_memory
-from agent.kube.approvals import PEAK_MEMORY, approvals
+from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.memory_usage.workload_peaks import MIB, MOST_STORED
+from agent.core.state.cluster import ClusterState
+from agent.core.stored_state import write
+from agent.kube.approvals_configmap import PEAK_MEMORY, approvals
 from agent.model import names
 from agent.model.actions import RelabelNode
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import DaemonSet, Service, Taint
 from agent.model.plan import Approvals, DecisionSettings, Memory, Peak
-from agent.report import saved
-from agent.report.out_of_memory import out_of_memory
+from agent.report.plans import snapshot_file
+from agent.report.problems.out_of_memory import out_of_memory
 from agent.wire import pod as read_pod
 from tests.build import NOW, conditions, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, READY, going, own, running, world
@@ -240,7 +240,7 @@ def test_use_keeps_no_fixed_worker_closed_to_a_pending_pod_without_another_place
 def test_a_saved_snapshot_repeats_the_decision_and_its_explanation():
     cluster = world(own(1, replica("db-v1-0")), pods=[waiting("web-v1-0")], approvals=stored(6144))
     cluster = replace(cluster, used_memory=using(db_v1_0=3000))
-    again = saved.decode(saved.encode(cluster))
+    again = snapshot_file.decode(snapshot_file.encode(cluster))
     assert decide(again) == decide(cluster)
     assert bought(decide(again)) == ["t3.large", "t3.medium"]
     explained = explain_pod(again, decide(again), "default/web-v1-0")

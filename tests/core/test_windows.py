@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.core.windows import window_open, windows
+from agent.core.state.cron_windows import window_open, windows
 from agent.model.kubernetes import Budget
 
 NOON = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)

@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-from agent.core.memory_peaks import MIB
-from agent.core.used_memory import with_used_memory
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.memory_usage.workload_peaks import MIB
 from agent.model.plan import Approvals, Peak
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import running

@@ -10,11 +10,11 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from agent.daemon.api_certificates import FORGOTTEN_AFTER, ApiCertificates
+from agent.daemon.api_server_certificates import FORGOTTEN_AFTER, ApiCertificates
 from agent.kube.api import KubeApi
-from agent.kube.endpoint import Endpoint, render_kubeconfig
+from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.times import utc_now
+from agent.kube.kubeconfigs.server_and_ca import Endpoint, render_kubeconfig
 from agent.preflight import Site
 from agent.preflight.cluster import check_api_certificate
 from agent.settings import defaults

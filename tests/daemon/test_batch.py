@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from agent.daemon.batch import BatchWindow
+from agent.daemon.pod_batching import BatchWindow
 
 START = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
 

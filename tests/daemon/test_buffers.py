@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from agent.daemon.buffers import CapacityBuffers
+from agent.daemon.capacity_buffers import CapacityBuffers
 from agent.kube.api import KubeApi
 from tests.kube.install_server import InstallServer
 

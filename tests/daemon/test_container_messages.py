@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.report import saved
+from agent.report.plans import snapshot_file
 from tests.build import NOW, pod, snapshot
 from tests.chat import Chat
 from tests.virtual.models import failures
@@ -52,12 +52,12 @@ def test_a_wrong_architecture_is_still_told() -> None:
 def test_a_snapshot_of_an_earlier_release_loses_them_when_it_is_read() -> None:
     old = pod(crash=f"Error (container main, exit code 1): {WORDS}", waiting=f"PostStartHookError: {WORDS}")
     seen = snapshot(pods=(old,), evicted_pods=(old,))
-    raw = saved.encode(replace(seen, memory=replace(seen.memory, crowded_out={"a": (NOW, old)})))
+    raw = snapshot_file.encode(replace(seen, memory=replace(seen.memory, crowded_out={"a": (NOW, old)})))
     assert MARKER.encode() in raw
 
-    again = saved.decode(raw)
+    again = snapshot_file.decode(raw)
 
-    assert MARKER.encode() not in saved.encode(again)
+    assert MARKER.encode() not in snapshot_file.encode(again)
     assert again.pods[0].crash == "Error (container main, exit code 1)"
 
 

@@ -16,20 +16,20 @@ import pytest
 from agent.aws import errors as aws
 from agent.daemon.act import EFFECTS, Actor, EffectContext, Fenced
 from agent.daemon.act import executor as executing
-from agent.daemon.batch import BatchWindow
-from agent.daemon.consolidating import Consolidating
-from agent.daemon.faults import Faults
+from agent.daemon.consolidation_process import search
+from agent.daemon.consolidation_runner import Consolidating
+from agent.daemon.crash_snapshots import Faults
+from agent.daemon.instance_poller import Machines
 from agent.daemon.loop import Loop, Wakeup
-from agent.daemon.machines import Machines
 from agent.daemon.observe import Observer
-from agent.daemon.search import search
+from agent.daemon.pod_batching import BatchWindow
 from agent.kube import errors as kube
 from agent.model import actions as a
 from agent.model.names import ClaimName, ClassName, InstanceTypeName, NodeName, PoolName, Zone
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import Reason
 from agent.model.resources import ZERO
-from agent.report.journal import Publisher
+from agent.report.records.log_and_events import Publisher
 from tests.build import NOW, snapshot
 
 ACT = Path(executing.__file__).parent

@@ -6,7 +6,7 @@ from click.testing import CliRunner
 
 from agent.cli import root
 from agent.core.decide import decide
-from agent.daemon.faults import MOST, Faults
+from agent.daemon.crash_snapshots import MOST, Faults
 from agent.model.plan import Bug, Plan, Snapshot
 from tests.build import NOW, snapshot
 from tests.core.parts_helpers import contradictory

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from agent.daemon.jobs import Jobs
+from agent.daemon.periodic_tasks import Jobs
 
 SECONDS = 10.0
 NEVER = 3600.0
@@ -61,7 +61,7 @@ def test_a_job_that_fails_runs_again_soon(
     jobs: Jobs, fails: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not at its next time: a daemon that starts while the API server does would launch nothing for five minutes."""
-    monkeypatch.setattr("agent.daemon.jobs.RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("agent.daemon.periodic_tasks.RETRY_SECONDS", 0.05)
     runs: list[float] = []
     thrice = threading.Event()
 

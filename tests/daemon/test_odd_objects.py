@@ -8,20 +8,20 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
-from agent.core.health import UNHEALTHY
-from agent.daemon.kinds import watched
-from agent.manifests.cluster.snapshots import build_snapshot
+from agent.core.state.node_health import UNHEALTHY
+from agent.daemon.watches import watched
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Budget
-from agent.report import saved
-from agent.report.fleet import needs_attention, verdict
-from agent.report.metrics import Metrics
-from agent.report.page import page
-from agent.report.summary import summary
-from agent.report.webhook import message
+from agent.report.plans import snapshot_file
+from agent.report.serving.metrics import Metrics
+from agent.report.serving.status_page import page
+from agent.report.serving.webhook import message
+from agent.report.status.document_builder import summary
+from agent.report.status_document import needs_attention, verdict
+from agent.snapshot.builder import build_snapshot
 from tests.kube.apihttp import merged
 from tests.virtual.models.api_server import NODES, PODS, path_of
 from tests.virtual.odd_values import INT64, TEXTS, Odd
@@ -76,7 +76,7 @@ class Frozen:
         assert metrics.text()
         assert page(fleet, verdict(fleet), (), {}, None, None)
         message("team", needs_attention(fleet))
-        saved.decode(saved.encode(replace(seen, memory=plan.memory, instance_types={})))
+        snapshot_file.decode(snapshot_file.encode(replace(seen, memory=plan.memory, instance_types={})))
         msgspec.json.encode((plan, fleet))
         return plan
 

@@ -6,25 +6,25 @@ from datetime import datetime, timedelta
 import msgspec
 import pytest
 
-from agent.cli.question import Question
-from agent.cli.reading import plan_sources
+from agent.cli.planning.input_and_result import Question
+from agent.cli.planning.snapshot_input import plan_sources
 from agent.core.decide import decide
-from agent.daemon.buffers import CapacityBuffers
-from agent.daemon.classes import Classes
+from agent.daemon.capacity_buffers import CapacityBuffers
 from agent.daemon.default_spread import selecting_kinds
-from agent.daemon.kinds import CLASSES, kinds
-from agent.daemon.machines import Machines
+from agent.daemon.instance_poller import Machines
+from agent.daemon.nodeclass_cache import Classes
 from agent.daemon.observe import NotYet, Observer
+from agent.daemon.watches import CLASSES, kinds
 from agent.join.userdata import RenderOptions
-from agent.kube import approvals, paths
+from agent.kube import api_paths, approvals_configmap
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
-from agent.manifests.cluster import kinds as table
+from agent.kube.watch_cache import Cache
 from agent.manifests.scheduler_config import default_spread
 from agent.model import names
 from agent.model.plan import Backoff, Memory
 from agent.model.reasons import Reason
 from agent.settings import defaults, override
+from agent.snapshot import watched_kinds as table
 from tests.build import CLUSTER
 from tests.device_objects import claiming, request, resource, resource_claim, selectors
 from tests.kube.apiserver import ApiServer
@@ -93,12 +93,12 @@ def server() -> Iterator[ApiServer]:
     for obj in OBJECTS:
         kind = by_name[obj["kind"]]
         about = obj["metadata"] | ({"namespace": "default"} if kind.is_namespaced else {})
-        path = paths.path_of(kind.api_version, kind.plural, about.get("namespace"), about["name"])
+        path = api_paths.path_of(kind.api_version, kind.plural, about.get("namespace"), about["name"])
         there.put(path, obj | {"apiVersion": kind.api_version, "metadata": about})
     failed = Backoff(6, NOW, NOW + timedelta(minutes=3), Reason("InstanceGone", "it was terminated"))
-    data = {approvals.BACKOFFS: msgspec.json.encode({"web": failed}).decode()}
-    about = {"name": approvals.CONFIG_MAP, "namespace": names.NAMESPACE}
-    there.put(paths.config_maps(names.NAMESPACE, approvals.CONFIG_MAP), {"metadata": about, "data": data})
+    data = {approvals_configmap.BACKOFFS: msgspec.json.encode({"web": failed}).decode()}
+    about = {"name": approvals_configmap.CONFIG_MAP, "namespace": names.NAMESPACE}
+    there.put(api_paths.config_maps(names.NAMESPACE, approvals_configmap.CONFIG_MAP), {"metadata": about, "data": data})
     yield there
     there.close()
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon.kinds import REQUESTS, kinds, watched_requests
-from agent.kube import paths
+from agent.daemon.watches import REQUESTS, kinds, watched_requests
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
-from agent.manifests.cluster.kinds import OF_REQUESTS
+from agent.kube.watch_cache import Cache
+from agent.snapshot.watched_kinds import OF_REQUESTS
 from tests.kube.apiserver import ApiServer
 from tests.manifests.cases import REQUEST
 from tests.real.cluster.processes import wait_until
@@ -19,8 +19,8 @@ from tests.real.cluster.processes import wait_until
 @pytest.fixture
 def server() -> Iterator[ApiServer]:
     running = ApiServer()
-    running.put(paths.provisioning_requests("default", "request"), REQUEST)
-    running.put(paths.pod_templates("default", "worker"), {"template": {"spec": {"containers": []}}})
+    running.put(api_paths.provisioning_requests("default", "request"), REQUEST)
+    running.put(api_paths.pod_templates("default", "worker"), {"template": {"spec": {"containers": []}}})
     yield running
     running.close()
 

@@ -13,14 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws import errors as aws
-from agent.core.cluster import ClusterState
-from agent.core.lifecycle.admission import SERVING_SIGNER, SIGNER, signer_fault
-from agent.core.lifecycle.certificate_requests import reviews
+from agent.core.admission.certificate_requests import reviews
+from agent.core.admission.client_certificates import SERVING_SIGNER, SIGNER, signer_fault
+from agent.core.state.cluster import ClusterState
 from agent.daemon.act import Actor
 from agent.daemon.act.executor import REVIEWS_AT_ONCE
-from agent.daemon.admitting import UNLISTED_LOOKUPS, Admission
-from agent.daemon.machines import InstanceListing
-from agent.join.caller import NotAccepted, Signature
+from agent.daemon.csr_reviews import UNLISTED_LOOKUPS, Admission
+from agent.daemon.instance_poller import InstanceListing
+from agent.join.sts_caller_identity import NotAccepted, Signature
 from agent.kube import errors as kube
 from agent.model.actions import Action, DeleteTemplate
 from agent.model.ec2 import Machine

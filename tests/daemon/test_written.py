@@ -6,10 +6,10 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from agent.core.cluster import target
-from agent.daemon.act.nodes import open_node, register, sync_node
-from agent.daemon.act.registry import EffectContext
-from agent.daemon.act.status import write_pool_status
+from agent.core.state.cluster import target
+from agent.daemon.act.effect_registry import EffectContext
+from agent.daemon.act.node_writes import open_node, register, sync_node
+from agent.daemon.act.status_writes import write_pool_status
 from agent.kube.errors import Denied
 from agent.model import names
 from agent.model.actions import OpenNode, RegisterNode, WritePoolStatus

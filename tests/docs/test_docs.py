@@ -12,8 +12,8 @@ from click.testing import CliRunner
 
 from agent import __version__
 from agent.cli import root
-from agent.sim.embedded import REGION
-from agent.sim.market import on_demand
+from agent.sim.aws.prices import on_demand
+from agent.sim.aws.process import REGION
 from tests.aws.iam.policy import rendered
 from tests.docs.pages import ROOT, Page, pages, resolve
 from tests.join.classes import FACTS

@@ -10,11 +10,11 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.core.disruption.budgets import allowed_disruptions
+from agent.core.disruption_blockers.nodepool_budgets import allowed_disruptions
 from agent.manifests import load_documents, parse_node_pool
-from agent.manifests.catalog import parse_catalog
-from agent.manifests.cluster.objects import objects
+from agent.manifests.instance_type_catalog import parse_catalog
 from agent.settings import SettingsError, parse
+from agent.snapshot.from_files.conversion import objects
 from tests.docs.examples import WHOLE, completed, example_under, merged
 from tests.docs.pages import Page, pages
 from tests.manifests.cases import CLASS, POOL, changed

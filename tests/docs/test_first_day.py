@@ -2,9 +2,9 @@
 
 import re
 
-from agent.cli.install import LEAST_USD, installation
-from agent.join.fixed import control_plane
-from agent.kube.approvals import CONFIG_MAP
+from agent.cli.commands.install import LEAST_USD, installation
+from agent.join.terraform_userdata import control_plane
+from agent.kube.approvals_configmap import CONFIG_MAP
 from agent.model import names
 from agent.settings import parse
 from tests.docs.pages import ROOT, Page

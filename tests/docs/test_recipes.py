@@ -14,7 +14,7 @@ KEEP = (
         '\nPINNED = "example.com/pinned"\nNODE_ANNOTATIONS = {PINNED} | ',
     ),
     (
-        "core/disruption/holds.py",
+        "core/disruption_blockers/node_holds.py",
         "\nRULES: Final = (\n",
         """
 def held_by_pin(cluster, candidate):
@@ -30,7 +30,7 @@ from datetime import timedelta
 from msgspec.structs import replace
 from agent import wire
 from agent.core.decide import decide
-from agent.core.forecast.replay import Stay, replay
+from agent.core.forecast.history_replay.replay import Stay, replay
 from tests.build import NOW, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import going, own, small, world
 
@@ -51,7 +51,7 @@ WATCH = (
         "    token_ids: tuple[str, ...] = ()\n    widgets: tuple[object, ...] = ()\n",
     ),
     (
-        "manifests/cluster/kinds.py",
+        "snapshot/watched_kinds.py",
         "\nKINDS: Final = (\n",
         '\nKINDS = (Kind("Widget", "example.com/v1", "widgets", wire.namespace, "widgets"),\n',
     ),
@@ -59,9 +59,9 @@ WATCH = (
 WATCHED = """
 import tempfile
 from pathlib import Path
-from agent.cli.question import Question
-from agent.cli.reading import plan_sources
-from agent.daemon.kinds import kinds
+from agent.cli.planning.input_and_result import Question
+from agent.cli.planning.snapshot_input import plan_sources
+from agent.daemon.watches import kinds
 from tests.kube.apiserver import ApiServer
 
 print(*(kind.path for kind in kinds("joinery-system") if kind.name == "widgets"))

@@ -4,7 +4,7 @@ import hashlib
 import json
 from pathlib import Path
 
-from agent.sim.notices import ACCOUNT
+from agent.sim.aws.interruption_notices import ACCOUNT
 
 _USER = f"arn:aws:iam::{ACCOUNT}:user/kim"
 _CONFIG = f"""

@@ -3,10 +3,10 @@
 import pytest
 from click.testing import CliRunner
 
-from agent.first_day.__main__ import KUBERNETES, main
-from agent.first_day.account import make_offer
-from agent.first_day.errors import TrialError
-from agent.first_day.record import CLONE
+from agent.aws_trial.__main__ import KUBERNETES, main
+from agent.aws_trial.account_checks import make_offer
+from agent.aws_trial.errors import TrialError
+from agent.aws_trial.state_file import CLONE
 from tests.sim.server import REGION
 
 

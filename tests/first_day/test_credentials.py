@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import urllib3
 
-from agent.first_day.credentials import lending_credentials
-from agent.first_day.record import Trial, save_trial
-from agent.sim.notices import ACCOUNT
+from agent.aws_trial.credentials import lending_credentials
+from agent.aws_trial.state_file import Trial, save_trial
+from agent.sim.aws.interruption_notices import ACCOUNT
 from tests.first_day.profiles import write_profiles
 from tests.sim.server import REGION
 
@@ -34,7 +34,7 @@ def run(world, tmp_path):
 
     def command(*words, typed="", **variables):
         done = subprocess.run(
-            [sys.executable, "-m", "agent.first_day", *(words or trial)],
+            [sys.executable, "-m", "agent.aws_trial", *(words or trial)],
             env=environment | variables,
             input=typed,
             capture_output=True,

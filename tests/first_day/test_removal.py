@@ -6,15 +6,15 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from agent.first_day.__main__ import main
-from agent.first_day.errors import TrialError
-from agent.first_day.record import Trial, load_trial, save_trial
-from agent.first_day.removal import Removal
-from agent.first_day.report import Report
-from agent.first_day.terraform import Terraform
+from agent.aws_trial.__main__ import main
+from agent.aws_trial.errors import TrialError
+from agent.aws_trial.progress_report import Report
+from agent.aws_trial.removal import Removal
+from agent.aws_trial.state_file import Trial, load_trial, save_trial
+from agent.aws_trial.terraform import Terraform
 from agent.model import names
-from agent.sim.embedded import AdminClient
-from agent.sim.notices import ACCOUNT
+from agent.sim.aws.interruption_notices import ACCOUNT
+from agent.sim.aws.process import AdminClient
 from tests.sim.server import CLUSTER, REGION, ZONE_A
 
 TRIAL = Trial(

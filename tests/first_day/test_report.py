@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.first_day.consoles import Consoles
-from agent.first_day.errors import TrialError
-from agent.first_day.report import Report, redact
-from agent.first_day.results import Result, encode_result
+from agent.aws_trial.console_output import Consoles
+from agent.aws_trial.errors import TrialError
+from agent.aws_trial.progress_report import Report, redact
+from agent.aws_trial.step_results import Result, encode_result
 from agent.model import names
 from tests.sim.server import CLUSTER
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from agent.kube import paths
-from agent.kube.kinds import CRD
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import CRD
 from tests.groups.fixed_helpers import Json
 from tests.preflight.needs.making import Cluster
 
@@ -18,7 +18,7 @@ def run_pod(
     containers = [{"name": "main", "image": "main", "resources": {"requests": requests}, **container}]
     spec = {"nodeName": node, "containers": containers, "volumes": volumes}
     pod = {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}
-    cluster.api.create(paths.pods("default"), pod)
+    cluster.api.create(api_paths.pods("default"), pod)
 
 
 def serve_kind(cluster: Cluster, api_version: str, kind: str, plural: str) -> None:

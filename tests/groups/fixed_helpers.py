@@ -7,7 +7,7 @@ import yaml
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.kube import paths
+from agent.kube import api_paths
 from tests.groups.commands_helpers import run_aws_calls
 from tests.preflight.needs.making import Cluster
 from tests.sim.server import CLUSTER, REGION, UBUNTU, ZONE_A
@@ -51,7 +51,9 @@ def add_worker(
     usual |= {"SecurityGroupIds": [world.group], "IamInstanceProfile": {"Name": world.seed["instanceProfile"]}}
     [instance] = world.session.client("ec2").run_instances(MaxCount=1, **usual | launch)["Instances"]
     own = {"kubernetes.io/hostname": name, "beta.kubernetes.io/os": "linux"} | (labels or {})
-    cluster.api.create(paths.nodes(), {"metadata": {"name": name, "labels": own}, "spec": {"taints": taints}})
+    cluster.api.create(api_paths.nodes(), {"metadata": {"name": name, "labels": own}, "spec": {"taints": taints}})
     status = {"addresses": [{"type": "InternalIP", "address": instance["PrivateIpAddress"]}]}
-    cluster.api.merge_patch(paths.status(paths.nodes(name)), {"status": status | {"nodeInfo": {"osImage": system}}})
+    cluster.api.merge_patch(
+        api_paths.status(api_paths.nodes(name)), {"status": status | {"nodeInfo": {"osImage": system}}}
+    )
     return str(instance["InstanceId"])

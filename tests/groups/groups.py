@@ -3,7 +3,7 @@
 import base64
 from typing import Any
 
-from agent.groups import Descriptions, Imported, import_group
+from agent.migration import Descriptions, Imported, import_group
 
 NAME = "lark"
 SUBNET = "subnet-0123456789abcdef0"

@@ -17,11 +17,11 @@ import boto3
 import msgspec
 import yaml
 
-from agent.join.facts import BEGIN, END
-from agent.kube import paths
+from agent.join.cluster_info import BEGIN, END
+from agent.kube import api_paths
 from agent.kube.errors import AlreadyExists, Conflict, KubeError, NotFound
-from agent.sim.daemon import JOINERY
-from agent.sim.embedded import CREDENTIALS, REGION
+from agent.sim.aws.process import CREDENTIALS, REGION
+from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import FIXED_TOKEN, IMAGE, FixedMachine, Sandbox
 
 ZONES = {"workers-a": f"{REGION}a", "workers-c": f"{REGION}c"}
@@ -123,7 +123,7 @@ class Migration:
                 "metadata": {"name": name},
                 "spec": budget,
             }
-            api.create(paths.pdbs("default"), body)
+            api.create(api_paths.pdbs("default"), body)
         self.wait("all pods", lambda: all(self.ready(name) == count for name, count in WANTED.items()))
         self.seen = dict(WANTED)
 
@@ -150,15 +150,15 @@ class Migration:
         claim = {**common, "resources": {"requests": {"storage": "10Gi"}}, "volumeName": name}
         api = self.sandbox.api
         api.create(
-            paths.volumes(),
+            api_paths.volumes(),
             {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": volume},
         )
         about = {"name": name, "annotations": {"pv.kubernetes.io/bind-completed": "yes"}}
         body = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": about, "spec": claim}
-        api.create(paths.volume_claims("default"), body)
+        api.create(api_paths.volume_claims("default"), body)
         status = {"status": {"phase": "Bound"}}
-        api.merge_patch(paths.status(paths.volume_claims("default", name)), status)
-        api.merge_patch(paths.status(paths.volumes(name)), status)
+        api.merge_patch(api_paths.status(api_paths.volume_claims("default", name)), status)
+        api.merge_patch(api_paths.status(api_paths.volumes(name)), status)
 
     def _bind(self) -> None:
         """What the sandbox's scheduler lacks: pods with volumes go where these can be attached."""
@@ -171,7 +171,7 @@ class Migration:
             if node := self._room(zone, pods):
                 target = {"apiVersion": "v1", "kind": "Node", "name": node}
                 body = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": name}, "target": target}
-                self.sandbox.api.create(f"{paths.pods('default', name)}/binding", body)
+                self.sandbox.api.create(f"{api_paths.pods('default', name)}/binding", body)
 
     def _room(self, zone: str, pods: Iterable[dict[str, Any]]) -> str:
         """A node in the volume's zone that takes one more pod."""
@@ -199,7 +199,7 @@ class Migration:
                     self.faults.append(error)
 
     def pods(self) -> list[dict[str, Any]]:
-        listed: list[dict[str, Any]] = json.loads(self.sandbox.api.get(paths.pods("default")))["items"]
+        listed: list[dict[str, Any]] = json.loads(self.sandbox.api.get(api_paths.pods("default")))["items"]
         return listed
 
     def ready(self, app: str) -> int:
@@ -211,7 +211,7 @@ class Migration:
         )
 
     def nodes(self) -> dict[str, dict[str, Any]]:
-        listed = json.loads(self.sandbox.api.get(paths.nodes()))["items"]
+        listed = json.loads(self.sandbox.api.get(api_paths.nodes()))["items"]
         return {node["metadata"]["name"]: node for node in listed if node["metadata"]["name"] != "control-plane"}
 
     def old_nodes(self, zone: str = "") -> list[str]:
@@ -228,19 +228,19 @@ class Migration:
 
     def apply(self, text: str) -> None:
         for manifest in yaml.safe_load_all(text):
-            path = paths.node_pools() if manifest["kind"] == "NodePool" else paths.node_classes()
+            path = api_paths.node_pools() if manifest["kind"] == "NodePool" else api_paths.node_classes()
             try:
                 self.sandbox.api.create(path, manifest)
             except AlreadyExists:
                 self.sandbox.api.merge_patch(f"{path}/{manifest['metadata']['name']}", manifest)
 
     def limit(self, pool: str, nodes: int) -> None:
-        self.sandbox.api.merge_patch(paths.node_pools(pool), {"spec": {"limits": {"nodes": nodes}}})
+        self.sandbox.api.merge_patch(api_paths.node_pools(pool), {"spec": {"limits": {"nodes": nodes}}})
 
     def delete_pools(self) -> None:
         """As `kubectl delete nodepools` does."""
         for name in ZONES:
-            self.sandbox.api.delete(paths.node_pools(name))
+            self.sandbox.api.delete(api_paths.node_pools(name))
 
     def joinery(self, *arguments: str) -> str:
         """A command as an administrator types it; what it prints. Its exit code must be 0."""
@@ -279,7 +279,7 @@ class Migration:
         program, *words = shlex.split(command, comments=True)
         if program == "kubectl":
             assert words[:2] == ["delete", "node"]
-            self.sandbox.api.delete(paths.nodes(words[2]))
+            self.sandbox.api.delete(api_paths.nodes(words[2]))
             return
         service, operation, *options = words
         listed = {"ScalingProcesses"}

@@ -10,13 +10,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.cli.cost_facts import read_known
-from agent.groups.cautions import deregistrations
-from agent.groups.region import named_region, searched_region
-from agent.groups.scaled_workloads import read_autoscaled
-from agent.kube import paths
-from agent.kube.approvals import BACKOFFS, allow
-from agent.kube.kinds import items
+from agent.cli.fixed_workers.cost_inputs import read_known
+from agent.kube import api_paths
+from agent.kube.approvals_configmap import BACKOFFS, allow
+from agent.kube.installation.object_kinds import items
+from agent.migration.autoscaled_workloads import read_autoscaled
+from agent.migration.region_detection import named_region, searched_region
+from agent.migration.worker_removal_warnings import deregistrations
 from agent.model import names
 from tests.build import claim, left_folder, snapshot
 from tests.groups.cost_preview_helpers import SMALL, run_pod, serve_kind
@@ -37,11 +37,11 @@ def cluster(world: World, tmp_path: Path) -> Iterator[Cluster]:
     """Two workers of 8 GiB, which tell neither their type nor their region."""
     world.server.ask("/_delays", {"pending": 0})
     with made({"machines": {"workers": 0, "by_address": True}}, world, tmp_path) as running:
-        running.api.delete(paths.node_pools("general"))
+        running.api.delete(api_paths.node_pools("general"))
         for name in ("a", "b"):
             running.instances[name] = add_worker(running, name, InstanceType="t3.large")
             status = {"capacity": SIZE, "allocatable": SIZE, "conditions": [{"type": "Ready", "status": "True"}]}
-            running.api.merge_patch(paths.status(paths.nodes(name)), {"status": status})
+            running.api.merge_patch(api_paths.status(api_paths.nodes(name)), {"status": status})
         yield running
 
 
@@ -131,7 +131,7 @@ def test_the_host_port_of_a_pod_network_is_no_way_in(cluster, tmp_path, priority
     container = {"name": "main", "image": "main", "ports": [{"containerPort": port}], "resources": {"requests": SMALL}}
     spec = {"nodeName": "a", "hostNetwork": True, "priorityClassName": priority, "containers": [container]}
     metadata = {"name": "network-1", "ownerReferences": [owner]}
-    cluster.api.create(paths.pods("kube-system"), {"metadata": metadata, "spec": spec})
+    cluster.api.create(api_paths.pods("kube-system"), {"metadata": metadata, "spec": spec})
 
     found = first_step(tmp_path)
 
@@ -154,7 +154,7 @@ def test_where_addresses_keep_all_workers_it_says_what_spot_saves_afterwards(clu
 
 
 def test_the_first_step_moves_no_application_beside_etcd(cluster: Cluster, tmp_path: Path) -> None:
-    cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.CONTROL_PLANE: ""}}})
+    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.CONTROL_PLANE: ""}}})
     run_pod(cluster, "api-1", "b")
 
     found = first_step(tmp_path)
@@ -170,10 +170,10 @@ def test_a_known_cache_keeps_no_machine_and_a_guess_names_its_remedy(cluster, tm
     run_pod(cluster, "one-1", "a", volumes=[{"name": "data", "emptyDir": {}}], volumeMounts=mounts, image=image)
     template = {"metadata": {"labels": {"app": "one"}}, "spec": {"containers": [{"name": "main", "image": image}]}}
     wanted = {"replicas": 1, "selector": {"matchLabels": {"app": "one"}}, "template": template}
-    sets = paths.path_of("apps/v1", "replicasets", "default")
+    sets = api_paths.path_of("apps/v1", "replicasets", "default")
     uid = json.loads(cluster.api.create(sets, {"metadata": {"name": "one"}, "spec": wanted}))["metadata"]["uid"]
     owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "one", "uid": uid, "controller": True}
-    cluster.api.merge_patch(paths.pods("default", "one-1"), {"metadata": {"ownerReferences": [owner]}})
+    cluster.api.merge_patch(api_paths.pods("default", "one-1"), {"metadata": {"ownerReferences": [owner]}})
 
     found = first_step(tmp_path)
 
@@ -182,8 +182,8 @@ def test_a_known_cache_keeps_no_machine_and_a_guess_names_its_remedy(cluster, tm
 
 
 def test_it_names_the_services_and_pods_that_depend_on_a_machines_address(cluster: Cluster, tmp_path: Path) -> None:
-    [address] = (one["address"] for one in json.loads(cluster.api.get(paths.nodes("a")))["status"]["addresses"])
-    services = paths.path_of("v1", "services", "default")
+    [address] = (one["address"] for one in json.loads(cluster.api.get(api_paths.nodes("a")))["status"]["addresses"])
+    services = api_paths.path_of("v1", "services", "default")
     for name, spec in {"ingress": {"externalIPs": [address]}, "web": {"type": "NodePort"}}.items():
         cluster.api.create(services, {"metadata": {"name": name}, "spec": spec | {"ports": [{"port": 80}]}})
     run_pod(cluster, "api-1", "b", env=[{"name": "DATABASE", "value": f"postgres://{address}:5432"}])
@@ -224,7 +224,7 @@ def test_it_names_the_last_targets_of_a_group_that_new_nodes_would_join(cluster:
     run_pod(cluster, "api-1", "a")
     run_pod(cluster, "kept-1", "b")
     kept = {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}}
-    cluster.api.merge_patch(paths.pods("default", "kept-1"), kept)
+    cluster.api.merge_patch(api_paths.pods("default", "kept-1"), kept)
 
     said = unwrapped(cost(tmp_path, "--region", REGION))
 
@@ -288,8 +288,8 @@ def test_the_bill_has_disks_and_addresses_and_a_database_keeps_its_machine(clust
     ec2: Any = cluster.world.session.client("ec2")
     ec2.associate_address(InstanceId=instance, AllocationId=ec2.allocate_address(Domain="vpc")["AllocationId"])
     spec = {"accessModes": ["ReadWriteOnce"], "csi": {"driver": "ebs.csi.aws.com", "volumeHandle": "vol-1"}}
-    cluster.api.create(paths.volumes(), {"metadata": {"name": "db"}, "spec": spec})
-    cluster.api.create(paths.volume_claims("default"), {"metadata": {"name": "db"}, "spec": {"volumeName": "db"}})
+    cluster.api.create(api_paths.volumes(), {"metadata": {"name": "db"}, "spec": spec})
+    cluster.api.create(api_paths.volume_claims("default"), {"metadata": {"name": "db"}, "spec": {"volumeName": "db"}})
     run_pod(cluster, "db-0", "db", volumes=[{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}])
 
     found = json.loads(cost(tmp_path, "--region", REGION, "-o", "json").stdout)
@@ -327,7 +327,7 @@ def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
 
     for name in ("a", "b"):
         labels = {names.INSTANCE_TYPE: "t3.large", names.ZONE: f"{REGION}a"}
-        cluster.api.merge_patch(paths.nodes(name), {"metadata": {"labels": labels}})
+        cluster.api.merge_patch(api_paths.nodes(name), {"metadata": {"labels": labels}})
     said = cost(tmp_path).stdout
     assert said.startswith(f"2 workers in {REGION} cost $121 a month, without disks and addresses, which are not known")
     assert "These are list prices of us-east-1." in said
@@ -337,7 +337,7 @@ def test_without_aws_it_goes_by_labels_or_says_what_it_lacks(
 
 def test_the_default_region_takes_no_right_to_list_the_others(cluster: Cluster) -> None:
     cluster.world.server.fault("DescribeRegions", code="UnauthorizedOperation", status=403, times=-1)
-    workers = [node for node in items(cluster.api, paths.nodes()) if node["metadata"]["name"] in {"a", "b"}]
+    workers = [node for node in items(cluster.api, api_paths.nodes()) if node["metadata"]["name"] in {"a", "b"}]
     assert searched_region(workers) == REGION
 
 
@@ -384,19 +384,19 @@ def test_replace_names_a_single_stateful_set_and_its_data_in_an_empty_dir(cluste
     template = {"metadata": {"labels": {"app": "queue"}}, "spec": {"containers": [{"name": "main", "image": "main"}]}}
     wanted = {"replicas": 1, "selector": {"matchLabels": {"app": "queue"}}, "template": template}
     made = cluster.api.create(
-        paths.path_of("apps/v1", "statefulsets", "default"), {"metadata": {"name": "queue"}, "spec": wanted}
+        api_paths.path_of("apps/v1", "statefulsets", "default"), {"metadata": {"name": "queue"}, "spec": wanted}
     )
     owner = {"kind": "StatefulSet", "name": "queue", "uid": json.loads(made)["metadata"]["uid"], "controller": True}
     spec = template["spec"] | {"nodeName": "a", "volumes": [{"name": "data", "emptyDir": {}}]}
     cluster.api.create(
-        paths.pods("default"), {"metadata": {"name": "queue-0", "ownerReferences": [owner]}, "spec": spec}
+        api_paths.pods("default"), {"metadata": {"name": "queue-0", "ownerReferences": [owner]}, "spec": spec}
     )
 
     assert "node a stays as it is" in dry_replace(tmp_path, "a")
-    cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: ""}}})
+    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: ""}}})
     assert "a move may lose the data of StatefulSet default/queue" in dry_replace(tmp_path, "a")
-    cluster.api.merge_patch(paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: None}}})
-    cluster.api.merge_patch(paths.pods("default", "queue-0"), GIVEN_UP)
+    cluster.api.merge_patch(api_paths.nodes("a"), {"metadata": {"labels": {names.REPLACE: None}}})
+    cluster.api.merge_patch(api_paths.pods("default", "queue-0"), GIVEN_UP)
     assert "a move would interrupt StatefulSet default/queue" in dry_replace(tmp_path, "a")
 
 
@@ -431,7 +431,7 @@ def test_a_machine_stays_for_the_files_that_a_pod_has_left_there(cluster: Cluste
     allow(cluster.api, {BACKOFFS: json.dumps(left_folder("a", "default/wiki"))})
     assert "default/wiki has left hostPath files" in first_step(tmp_path)["keptBy"]["a"]
     assert "default/wiki has left hostPath files" in dry_replace(tmp_path, "a")
-    cluster.api.merge_patch(paths.nodes("a"), GIVEN_UP)
+    cluster.api.merge_patch(api_paths.nodes("a"), GIVEN_UP)
     assert "stays as it is" not in dry_replace(tmp_path, "a")
 
 
@@ -448,7 +448,7 @@ def test_a_server_gets_its_probe_before_anything_is_installed(cluster: Cluster, 
         about["ownerReferences"] = [
             {"apiVersion": "apps/v1", "kind": kind, "name": "shop", "uid": uid, "controller": True}
         ]
-    cluster.api.create(paths.pods("default"), template | {"metadata": about})
+    cluster.api.create(api_paths.pods("default"), template | {"metadata": about})
     service = {"selector": labels, "ports": [{"port": 80, "targetPort": "http"}]}
     cluster.api.create("/api/v1/namespaces/default/services", {"metadata": {"name": "shop"}, "spec": service})
 

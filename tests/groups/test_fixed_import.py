@@ -11,10 +11,10 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from agent.cli import root
-from agent.groups.fixed_import import import_workers
-from agent.groups.fixed_machines import read_machines
-from agent.kube import paths
-from agent.kube.kinds import CRD
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import CRD
+from agent.migration.worker_import import import_workers
+from agent.migration.worker_inventory import read_machines
 from tests.groups.fixed_helpers import Json, add_worker, import_node, manifests
 from tests.groups.groups import group, template
 from tests.preflight.needs.making import Cluster, Running, made
@@ -67,7 +67,7 @@ def test_new_nodes_reserve_memory_unless_the_clusters_kubelets_do(cluster: Clust
     assert node_class["spec"]["kubelet"] == {"systemReserved": {"memory": "512Mi"}}
 
     settings = {"data": {"kubelet": "systemReserved: {memory: 1Gi}"}}
-    cluster.api.merge_patch(paths.config_maps("kube-system", "kubelet-config"), settings)
+    cluster.api.merge_patch(api_paths.config_maps("kube-system", "kubelet-config"), settings)
     [node_class] = manifests(import_node(tmp_path), "EC2NodeClass").values()
     assert "kubelet" not in node_class["spec"]
 
@@ -76,7 +76,7 @@ def test_a_class_that_was_imported_without_a_reserve_is_used_as_it_is(cluster: C
     add_worker(cluster, "a")
     [earlier] = manifests(import_node(tmp_path), "EC2NodeClass").values()
     del earlier["spec"]["kubelet"]
-    cluster.api.create(paths.node_classes(), earlier)
+    cluster.api.create(api_paths.node_classes(), earlier)
     assert not manifests(import_node(tmp_path), "EC2NodeClass")
 
 
@@ -117,7 +117,7 @@ def test_disks_are_copied_empty_and_end_with_their_instance(cluster: Cluster, tm
     of_a_pod = ec2.create_volume(AvailabilityZone=ZONE_A, Size=5)["VolumeId"]
     ec2.attach_volume(VolumeId=of_a_pod, InstanceId=instance, Device="/dev/xvdaa")
     attached = [{"name": f"kubernetes.io/csi/ebs.csi.aws.com^{of_a_pod}", "devicePath": ""}]
-    cluster.api.merge_patch(paths.status(paths.nodes("a")), {"status": {"volumesAttached": attached}})
+    cluster.api.merge_patch(api_paths.status(api_paths.nodes("a")), {"status": {"volumesAttached": attached}})
 
     done = import_node(tmp_path)
 
@@ -163,9 +163,9 @@ def test_a_plain_image_becomes_the_current_one_of_its_release_and_an_own_one_is_
 def with_claim(cluster: Cluster, name: str, volume: Json) -> Json:
     """Create a bound claim, and return the fields of a pod that uses it."""
     common = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
-    cluster.api.create(paths.volumes(), {"metadata": {"name": name}, "spec": common | volume})
+    cluster.api.create(api_paths.volumes(), {"metadata": {"name": name}, "spec": common | volume})
     claim = {"metadata": {"name": name}, "spec": common | {"volumeName": name}}
-    cluster.api.create(paths.volume_claims("kube-system"), claim)
+    cluster.api.create(api_paths.volume_claims("kube-system"), claim)
     return {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]}
 
 
@@ -266,7 +266,7 @@ def test_the_class_joins_the_target_groups_that_no_controller_fills(cluster: Clu
     ],
 )
 def test_what_cannot_be_imported_is_told(cluster: Cluster, tmp_path: Path, words: tuple[str, ...], said: str) -> None:
-    cluster.api.create(paths.nodes(), {"metadata": {"name": "metal"}})
+    cluster.api.create(api_paths.nodes(), {"metadata": {"name": "metal"}})
     done = import_node(tmp_path, *words)
     assert (done.exit_code, done.stdout) == (1, "")
     assert said in done.stderr.splitlines()[-1]
@@ -305,7 +305,7 @@ def apply(cluster: Cluster, done: Result) -> list[str]:
     assert done.exit_code == 0, done.stderr
     printed = list(yaml.safe_load_all(done.stdout))
     for one in printed:
-        cluster.api.create(paths.node_pools() if one["kind"] == "NodePool" else paths.node_classes(), one)
+        cluster.api.create(api_paths.node_pools() if one["kind"] == "NodePool" else api_paths.node_classes(), one)
     return [f"{one['kind']}/{one['metadata']['name']}" for one in printed]
 
 
@@ -319,7 +319,7 @@ def test_a_second_import_changes_no_pool_and_no_class(cluster: Cluster, tmp_path
     assert apply(cluster, one_more) == ["NodePool/db"]
     assert manifests(one_more, "NodePool")["db"]["spec"]["template"]["spec"]["nodeClassRef"]["name"] == "workers"
 
-    cluster.api.merge_patch(paths.node_classes("workers"), {"spec": {"userData": "#!/bin/sh\n"}})
+    cluster.api.merge_patch(api_paths.node_classes("workers"), {"spec": {"userData": "#!/bin/sh\n"}})
     add_worker(cluster, "queue", {"domain": "queue"})
     after_an_edit = import_node(tmp_path)
     assert apply(cluster, after_an_edit) == ["NodePool/queue", "EC2NodeClass/workers-2"]
@@ -357,11 +357,11 @@ def test_a_small_root_disk_grows_only_in_a_new_class(cluster: Cluster, tmp_path:
     assert "a, b: a new class gets a disk of 40 GiB" in done.stderr
 
     disks[0]["ebs"]["volumeSize"] = "20Gi"  # as 0.8.0 wrote it, with a pool for each worker
-    cluster.api.create(paths.node_classes(), node_class)
+    cluster.api.create(api_paths.node_classes(), node_class)
     for name, family in (("a", "t3"), ("b", "m5")):
         pool["spec"]["template"]["spec"]["requirements"][0]["values"] = [family]
         about = {"name": name, "annotations": {"kubernetes.io/description": f"like {name}"}}
-        cluster.api.create(paths.node_pools(), pool | {"metadata": about})
+        cluster.api.create(api_paths.node_pools(), pool | {"metadata": about})
     assert import_node(tmp_path).stdout == ""
     add("c", 20, role="queue")
     assert apply(cluster, import_node(tmp_path)) == ["NodePool/queue"]

@@ -12,26 +12,26 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from agent.cli import root
-from agent.cli.fixed_instances import has_metrics
-from agent.cli.install import crd_manifests
-from agent.cli.taint_facts import with_awaited_taints, with_taint_facts
-from agent.cli.undaemoned import read_cluster
-from agent.core.forecast.fixed_nodes import Facts
-from agent.core.forecast.outlook import outlook
-from agent.core.forecast.safe_places import Measured, crowded_pods
-from agent.core.forecast.savings import Edit, with_declared_needs
-from agent.groups.first_containers import read_first_containers
-from agent.kube import paths
+from agent.cli.commands.install import crd_manifests
+from agent.cli.fixed_workers.full_node_taint_status import with_awaited_taints, with_taint_facts
+from agent.cli.fixed_workers.instances_and_usage import has_metrics
+from agent.cli.planning.without_daemon import read_cluster
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, crowded_pods
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.saving_steps import Edit, with_declared_needs
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import CRD
-from agent.kube.times import utc_now
+from agent.kube.clock import utc_now
+from agent.kube.installation.object_kinds import CRD
+from agent.migration.containers_to_resize import read_first_containers
 from agent.model import names
 from agent.model.resources import Resources
 from agent.preflight import Site
 from agent.preflight.metrics_api import check_metrics_api
 from agent.settings import defaults
 from agent.sim.apiserver import ApiServer
-from agent.sim.apiserver.messages import Response
+from agent.sim.apiserver.http_messages import Response
 from tests import build
 from tests.core.forecast.fixed_nodes_helpers import fixed
 
@@ -57,10 +57,10 @@ class Team:
         vars(server.api)["handle"] = self._answer
 
     def worker(self, name, minutes_ago=60, **used_mib):
-        self.api.create(paths.nodes(), {"metadata": {"name": name, "labels": LABELS}})
+        self.api.create(api_paths.nodes(), {"metadata": {"name": name, "labels": LABELS}})
         ready = {"type": "Ready", "status": "True", "lastTransitionTime": stamp(minutes_ago)}
         status = {"capacity": SIZE, "allocatable": SIZE, "conditions": [ready]}
-        self.api.merge_patch(paths.status(paths.nodes(name)), {"status": status})
+        self.api.merge_patch(api_paths.status(api_paths.nodes(name)), {"status": status})
         for app, used in used_mib.items():
             self.deploy(app, name, used)
 
@@ -73,13 +73,13 @@ class Team:
         spec, owners = {"replicas": 1, "selector": {"matchLabels": {"app": app}}, "template": template}, []
         for kind in ("Deployment", "ReplicaSet"):
             about = {"metadata": {"name": app, "ownerReferences": owners}, "spec": spec}
-            made = json.loads(self.api.create(paths.path_of("apps/v1", f"{kind.lower()}s", "default"), about))
+            made = json.loads(self.api.create(api_paths.path_of("apps/v1", f"{kind.lower()}s", "default"), about))
             owner = {"apiVersion": "apps/v1", "kind": kind, "name": app, "uid": made["metadata"]["uid"]}
             owners = [owner | {"controller": True}]
         spec = {"nodeName": node, "containers": [main | {"resources": admitted or {}}], **more}
-        self.api.create(paths.pods("default"), {"metadata": {"name": app, "ownerReferences": owners}, "spec": spec})
+        self.api.create(api_paths.pods("default"), {"metadata": {"name": app, "ownerReferences": owners}, "spec": spec})
         running = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
-        self.api.merge_patch(paths.status(paths.pods("default", app)), {"status": running})
+        self.api.merge_patch(api_paths.status(api_paths.pods("default", app)), {"status": running})
         self.pods[app] = node, used_mib
 
     def _answer(self, request):
@@ -112,19 +112,19 @@ class Team:
         reference = {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": "none"}
         spec = {"template": {"spec": {"nodeClassRef": reference, "requirements": []}}}
         self.api.create(
-            paths.node_pools(),
+            api_paths.node_pools(),
             {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": {"name": "workers"}, "spec": spec},
         )
         if leads:
-            self.api.create(paths.namespaces(), {"metadata": {"name": names.NAMESPACE}})
+            self.api.create(api_paths.namespaces(), {"metadata": {"name": names.NAMESPACE}})
             lease = {"holderIdentity": "daemon", "leaseDurationSeconds": 3600, "renewTime": stamp()}
             self.api.create(
-                paths.path_of("coordination.k8s.io/v1", "leases", names.NAMESPACE),
+                api_paths.path_of("coordination.k8s.io/v1", "leases", names.NAMESPACE),
                 {"metadata": {"name": "joinery"}, "spec": lease},
             )
 
     def taint(self, node):
-        self.api.merge_patch(paths.nodes(node), {"spec": {"taints": [TAINT]}})
+        self.api.merge_patch(api_paths.nodes(node), {"spec": {"taints": [TAINT]}})
 
     def joinery(self, *words):
         """Return a command's exit code, and all that it prints as one line."""
@@ -157,7 +157,7 @@ def beside_full(team):
     team.worker("attic", gateway=50, prometheus=3000, keycloak=2800)
     team.worker("barn", loki=3000)
     team.worker("cellar")
-    team.api.merge_patch(paths.nodes("cellar"), {"metadata": {"labels": {names.INSTANCE_TYPE: None}}})
+    team.api.merge_patch(api_paths.nodes("cellar"), {"metadata": {"labels": {names.INSTANCE_TYPE: None}}})
     return team
 
 
@@ -275,7 +275,7 @@ def test_busy_cpus_keep_workers_and_replace_warns_of_them_and_of_jobs(team):
 
     default = {"type": "Container", "defaultRequest": {"memory": "1Gi"}}
     team.api.create(
-        paths.path_of("v1", "limitranges", "default"), {"metadata": {"name": "all"}, "spec": {"limits": [default]}}
+        api_paths.path_of("v1", "limitranges", "default"), {"metadata": {"name": "all"}, "spec": {"limits": [default]}}
     )
     assert "CronJob" not in team.joinery("replace", "--dry-run", "a")[1]
 

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.groups import Imported, to_yaml
+from agent.migration import Imported, to_yaml
 from tests.groups.groups import NAME, group, known, mixed, of, requirements, specs, tag, template
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.groups import Missing
+from agent.migration import Missing
 from tests.groups.groups import group, known, mixed, of, requirements, specs, tag, template
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model import names
 from tests.cli.prices_helpers import reserved, savings_plan, start
 from tests.groups.cost_preview_helpers import run_pod, serve_kind
@@ -43,7 +43,7 @@ class Team:
         disks = [{"DeviceName": "/dev/sda1", "Ebs": {"VolumeSize": self.gib, "VolumeType": "gp3"}}]
         for node in (f"w{number}" for number in range(workers)):
             add_worker(cluster, node, {names.INSTANCE_TYPE: kind}, InstanceType=kind, BlockDeviceMappings=disks)
-            cluster.api.merge_patch(paths.status(paths.nodes(node)), {"status": status})
+            cluster.api.merge_patch(api_paths.status(api_paths.nodes(node)), {"status": status})
             self.machines[node] = self.machine(kind)
             for name in (f"{node}x{number}" for number in range(pods)):
                 run_pod(cluster, name, node, {"cpu": cpu, "memory": "1Gi"})
@@ -57,7 +57,7 @@ class Team:
     def empty(self, node, labels):
         """Add an m5.xlarge that `joinery replace` has emptied, and return the ID of its instance."""
         instance = add_worker(self.cluster, node, labels | {names.REPLACE: names.DRAINED}, InstanceType="m5.xlarge")
-        self.cluster.api.merge_patch(paths.nodes(node), {"spec": {"unschedulable": True}})
+        self.cluster.api.merge_patch(api_paths.nodes(node), {"spec": {"unschedulable": True}})
         return instance
 
     def commit(self, instances=(), plans=()):
@@ -112,9 +112,9 @@ def team(world, tmp_path):
                 wanted = {names.INSTANCE_TYPE: list(types), names.CAPACITY_TYPE: ["on-demand"]}
                 requirements = [{"key": key, "operator": "In", "values": values} for key, values in wanted.items()]
                 spec = {"template": {"spec": {"requirements": requirements}}}
-                cluster.api.merge_patch(paths.node_pools("general"), {"spec": spec})
+                cluster.api.merge_patch(api_paths.node_pools("general"), {"spec": spec})
             else:
-                cluster.api.delete(paths.node_pools("general"))
+                cluster.api.delete(api_paths.node_pools("general"))
             return Team(cluster, tmp_path, kind, workers, pods, cpu, has_pool=bool(types))
 
         yield make

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.groups.memory_floor import memory_floor
+from agent.migration.minimum_node_memory import memory_floor
 from tests.build import pod
 
 pytestmark = pytest.mark.slow

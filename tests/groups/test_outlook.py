@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
-from agent.core.forecast.outlook import outlook
-from agent.groups.cautions import cautions
-from agent.groups.replacing import removal_commands
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.state.cluster import ClusterState
+from agent.migration.worker_removal_warnings import cautions
+from agent.migration.worker_replacement import removal_commands
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, PodDisruptionBudget, Service

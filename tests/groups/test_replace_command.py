@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model import names
+from agent.sim.aws.process import REGION
 from agent.sim.controllers.view import is_true
-from agent.sim.daemon import JOINERY
-from agent.sim.embedded import REGION
+from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed, apply
 from tests.real.cluster.processes import wait_until
 
@@ -29,7 +29,7 @@ OPERATORS = {
 
 
 def pods_on(sandbox, node):
-    listed = json.loads(sandbox.api.get(paths.pods("default")))["items"]
+    listed = json.loads(sandbox.api.get(api_paths.pods("default")))["items"]
     there = (pod for pod in listed if pod["spec"].get("nodeName") == node)
     return {pod["metadata"]["name"]: pod["status"].get("phase") for pod in there}
 
@@ -43,7 +43,7 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
             containers = [{"name": "main", "image": "main", "resources": {"requests": {"memory": "64Mi"}}}]
             about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "ownerReferences": [owner]}}
             sandbox.api.create(
-                paths.pods("default"), about | {"spec": spec | {"nodeName": OLD, "containers": containers}}
+                api_paths.pods("default"), about | {"spec": spec | {"nodeName": OLD, "containers": containers}}
             )
         wait_until("three pods", lambda: list(pods_on(sandbox, OLD).values()) == ["Running"] * 3)
         if has_daemon:
@@ -52,20 +52,20 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
 
         assert f"node {OLD} is empty" in sandbox.joinery("replace", OLD, "--settings", str(sandbox.settings))
         assert pods_on(sandbox, OLD).keys() == {"instance-manager"}
-        node = json.loads(sandbox.api.get(paths.nodes(OLD)))
+        node = json.loads(sandbox.api.get(api_paths.nodes(OLD)))
         assert (node["metadata"]["labels"][names.REPLACE], node["spec"]["unschedulable"]) == (names.DRAINED, True)
 
         # The status names the machine. Its advice prints the last step again, and changes nothing.
         status = ("status", "--settings", str(sandbox.settings))
         wait_until("a note", lambda: f"joinery replace {OLD}\n" in sandbox.joinery(*status))
-        sandbox.api.merge_patch(paths.nodes(OLD), {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
+        sandbox.api.merge_patch(api_paths.nodes(OLD), {"metadata": {"annotations": {names.DO_NOT_DISRUPT: "true"}}})
         assert f"kubectl delete node {OLD}" in sandbox.joinery("replace", OLD, "--settings", str(sandbox.settings))
-        annotations = json.loads(sandbox.api.get(paths.nodes(OLD)))["metadata"]["annotations"]
+        annotations = json.loads(sandbox.api.get(api_paths.nodes(OLD)))["metadata"]["annotations"]
         assert annotations[names.DRAINED_AT] == node["metadata"]["annotations"][names.DRAINED_AT]
 
         with pytest.raises(SandboxFailed, match=r"Error: there is no node given-back\. Keep"):
             sandbox.joinery("replace", "--undo", "given-back", OLD, "--settings", str(sandbox.settings))
-        node = json.loads(sandbox.api.get(paths.nodes(OLD)))
+        node = json.loads(sandbox.api.get(api_paths.nodes(OLD)))
         assert not node["spec"].get("unschedulable")
         assert not [
             key for key in (*node["metadata"]["labels"], *node["metadata"].get("annotations", ())) if "joinery" in key
@@ -76,17 +76,17 @@ def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path)
     with Sandbox(tmp_path, fixed=()) as sandbox:
         settings = ("--settings", str(sandbox.settings))
         about = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": OLD, "labels": {names.REPLACE: ""}}}
-        sandbox.api.create(paths.nodes(), about | {"spec": {"unschedulable": True}})
+        sandbox.api.create(api_paths.nodes(), about | {"spec": {"unschedulable": True}})
         owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
         about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "ownerReferences": [owner]}}
         spec = {"nodeName": OLD, "containers": [{"name": "main", "image": "main"}]}
-        sandbox.api.create(paths.pods("default"), about | {"spec": spec})
+        sandbox.api.create(api_paths.pods("default"), about | {"spec": spec})
 
         with pytest.raises(SandboxFailed, match=f"no place.* `joinery replace --undo {OLD}"):
             sandbox.joinery("replace", OLD, *settings)
         with pytest.raises(SandboxFailed, match=f"node {OLD} is uncordoned, but not ready"):
             sandbox.joinery("replace", "--undo", OLD, *settings)
-        assert not json.loads(sandbox.api.get(paths.nodes(OLD)))["spec"].get("unschedulable")
+        assert not json.loads(sandbox.api.get(api_paths.nodes(OLD)))["spec"].get("unschedulable")
 
 
 def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp_path):
@@ -94,20 +94,20 @@ def test_nothing_is_cordoned_while_a_pause_would_keep_room_from_being_bought(tmp
         wait_until("a node", lambda: sandbox.fixed_ready() == 1)
         settings = ("--settings", str(sandbox.settings))
         for document in yaml.safe_load_all(EXAMPLE.read_text()):
-            path = paths.node_pools() if document["kind"] == "NodePool" else paths.node_classes()
+            path = api_paths.node_pools() if document["kind"] == "NodePool" else api_paths.node_classes()
             sandbox.api.create(path, document)
         owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
         about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "ownerReferences": [owner]}}
         spec = {"nodeName": OLD, "containers": [{"name": "main", "image": "main"}]}
-        sandbox.api.create(paths.pods("default"), about | {"spec": spec})
+        sandbox.api.create(api_paths.pods("default"), about | {"spec": spec})
         sandbox.joinery("pause", *settings)
         daemon = sandbox.start_daemon()
         wait_until("a leader", lambda: daemon.events("lease.leading"))
-        wait_until("a ready class", lambda: '"Ready"' in sandbox.api.get(paths.node_classes()).decode())
+        wait_until("a ready class", lambda: '"Ready"' in sandbox.api.get(api_paths.node_classes()).decode())
 
         with pytest.raises(SandboxFailed, match="joinery resume"):
             sandbox.joinery("replace", OLD, *settings)
-        assert not json.loads(sandbox.api.get(paths.nodes(OLD)))["spec"].get("unschedulable")
+        assert not json.loads(sandbox.api.get(api_paths.nodes(OLD)))["spec"].get("unschedulable")
 
 
 def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(tmp_path):
@@ -115,7 +115,7 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
         wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
         settings = yaml.safe_load(sandbox.settings.read_text()) | {"handOverSeconds": 20}
         sandbox.settings.write_text(yaml.safe_dump(settings))
-        labels, sets = {"app": "web"}, paths.path_of("apps/v1", "replicasets", "default")
+        labels, sets = {"app": "web"}, api_paths.path_of("apps/v1", "replicasets", "default")
         template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "main", "image": "main"}]}}
         spec = {"replicas": 1, "selector": {"matchLabels": labels}, "template": template}
         sandbox.api.create(sets, {"metadata": {"name": "web"}, "spec": spec})
@@ -131,7 +131,7 @@ def test_a_node_is_not_called_empty_while_the_successor_of_its_pod_does_not_run(
         done = subprocess.run(command, env=sandbox.environment, capture_output=True, text=True, check=False)
         assert done.returncode == 1
         assert re.search(r"no more pods of ReplicaSet default/web are moved.* Keep the machines", done.stdout)
-        assert json.loads(sandbox.api.get(paths.nodes(node)))["metadata"]["labels"][names.REPLACE] != names.DRAINED
+        assert json.loads(sandbox.api.get(api_paths.nodes(node)))["metadata"]["labels"][names.REPLACE] != names.DRAINED
 
 
 def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path):
@@ -142,11 +142,11 @@ def test_the_command_says_that_the_quota_keeps_the_new_node_from_coming(tmp_path
         owner = {"apiVersion": "example.com/v1", "kind": "Site", "name": "web", "uid": "web", "controller": True}
         about = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "ownerReferences": [owner]}}
         spec = {"nodeName": OLD, "containers": [{"name": "main", "image": "main"}]}
-        sandbox.api.create(paths.pods("default"), about | {"spec": spec})
+        sandbox.api.create(api_paths.pods("default"), about | {"spec": spec})
         daemon = sandbox.start_daemon()
         wait_until("a leader", lambda: daemon.events("lease.leading"))
         wait_until(
-            "a ready pool", lambda: is_true(json.loads(sandbox.api.get(paths.node_pools()))["items"][0], "Ready")
+            "a ready pool", lambda: is_true(json.loads(sandbox.api.get(api_paths.node_pools()))["items"][0], "Ready")
         )
 
         where = ("--settings", str(sandbox.settings), "--kubeconfig", str(sandbox.kubeconfig))

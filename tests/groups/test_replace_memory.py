@@ -7,12 +7,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
+from agent.kube.installation.object_kinds import items
 from agent.model import names
 from agent.sim.apiserver import ApiServer
-from agent.sim.apiserver.messages import Request, Response
+from agent.sim.apiserver.http_messages import Request, Response
 
 pytestmark = pytest.mark.slow
 
@@ -26,13 +26,13 @@ def server(tmp_path: Path) -> Iterator[ApiServer]:
     with ApiServer(tmp_path) as server:
         with KubeApi.from_kubeconfig(str(server.write_kubeconfig(tmp_path / "admin.conf"))) as api:
             for node, name in PODS.items():
-                api.create(paths.nodes(), {"metadata": {"name": node}})
+                api.create(api_paths.nodes(), {"metadata": {"name": node}})
                 status = {"capacity": SIZE, "allocatable": SIZE, "conditions": [{"type": "Ready", "status": "True"}]}
-                api.merge_patch(paths.status(paths.nodes(node)), {"status": status})
+                api.merge_patch(api_paths.status(api_paths.nodes(node)), {"status": status})
                 owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": name, "controller": True}
                 spec = {"nodeName": node, "containers": [{"name": "main", "image": name}]}
                 api.create(
-                    paths.pods("default"), {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}
+                    api_paths.pods("default"), {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}
                 )
         yield server
 
@@ -66,7 +66,7 @@ def test_a_node_stays_if_its_pods_would_run_out_of_memory_elsewhere(server: ApiS
     assert "node a stays as it is" in said
     assert "default/prometheus: it counts for 2560Mi of memory by its measured use, and requests none" in said
     with KubeApi.from_kubeconfig(str(tmp_path / "admin.conf")) as api:
-        assert not items(api, paths.nodes(), {"labelSelector": names.REPLACE})
+        assert not items(api, api_paths.nodes(), {"labelSelector": names.REPLACE})
 
 
 def test_use_that_fits_or_cannot_be_read_is_a_warning(server: ApiServer, tmp_path: Path) -> None:

@@ -9,17 +9,17 @@ from click.testing import CliRunner
 
 from agent import wire
 from agent.cli import root
-from agent.groups.replacing import Replacing, removal_commands
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.kinds import raw_items
+from agent.kube.installation.object_kinds import raw_items
+from agent.migration.worker_replacement import Replacing, removal_commands
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceId
 from agent.model.plan import FixedInstance
 from agent.sim.apiserver import ApiServer
-from agent.sim.apiserver.messages import Response
+from agent.sim.apiserver.http_messages import Response
 from tests.build import meta, snapshot
 from tests.groups.fixed_helpers import add_worker
 from tests.preflight.needs.making import made
@@ -56,7 +56,7 @@ def cut(tmp_path):
 
 
 def nodes_of(api):
-    return [wire.node(raw) for raw in raw_items(api, paths.nodes())]
+    return [wire.node(raw) for raw in raw_items(api, api_paths.nodes())]
 
 
 def is_safe(nodes):
@@ -72,7 +72,7 @@ def replace_all(api):
 def test_no_worker_is_open_beside_a_labelled_one_wherever_the_writes_end(cut, patches):
     api, end_after = cut
     for name in WORKERS:
-        api.create(paths.nodes(), {"metadata": {"name": name}})
+        api.create(api_paths.nodes(), {"metadata": {"name": name}})
     end_after(patches)
     with pytest.raises(KubeError):
         replace_all(api)
@@ -86,7 +86,7 @@ def test_no_worker_is_open_beside_a_labelled_one_wherever_the_writes_end(cut, pa
 def test_the_cordon_does_not_revive_a_drain_that_a_person_has_undone(cut):
     api, end_after = cut
     for name in WORKERS:
-        api.create(paths.nodes(), {"metadata": {"name": name} | (DRAINING if name == "a" else {})})
+        api.create(api_paths.nodes(), {"metadata": {"name": name} | (DRAINING if name == "a" else {})})
     end_after(1)
     with suppress(KubeError):
         replace_all(api)
@@ -97,7 +97,7 @@ def test_the_cordon_does_not_revive_a_drain_that_a_person_has_undone(cut):
 def test_the_way_back_opens_no_worker_while_another_is_drained_and_can_be_repeated(cut, patches):
     api, end_after = cut
     for name in WORKERS:
-        api.create(paths.nodes(), {"metadata": {"name": name} | DRAINING, "spec": {"unschedulable": True}})
+        api.create(api_paths.nodes(), {"metadata": {"name": name} | DRAINING, "spec": {"unschedulable": True}})
     replacing = Replacing(api, snapshot(), print)
     end_after(patches)
     with pytest.raises(KubeError):
@@ -124,7 +124,7 @@ def last_step(folder, node):
 
 
 def report_instance(cluster, node, instance):
-    cluster.api.merge_patch(paths.nodes(node), {"spec": {"providerID": f"aws:///{ZONE_A}/{instance}"}})
+    cluster.api.merge_patch(api_paths.nodes(node), {"spec": {"providerID": f"aws:///{ZONE_A}/{instance}"}})
 
 
 def test_no_command_names_an_instance_that_is_not_the_nodes_machine(cluster, tmp_path):
@@ -132,10 +132,10 @@ def test_no_command_names_an_instance_that_is_not_the_nodes_machine(cluster, tmp
     report_instance(cluster, "honest", instances["honest"])
     report_instance(cluster, "cloned", instances["other"])
     report_instance(cluster, "stray", instances["gone"])
-    cluster.api.delete(paths.nodes("gone"))
-    addresses = json.loads(cluster.api.get(paths.nodes("twin")))["status"]["addresses"]
-    cluster.api.create(paths.nodes(), {"metadata": {"name": "earlier"}})
-    cluster.api.merge_patch(paths.status(paths.nodes("earlier")), {"status": {"addresses": addresses}})
+    cluster.api.delete(api_paths.nodes("gone"))
+    addresses = json.loads(cluster.api.get(api_paths.nodes("twin")))["status"]["addresses"]
+    cluster.api.create(api_paths.nodes(), {"metadata": {"name": "earlier"}})
+    cluster.api.merge_patch(api_paths.status(api_paths.nodes("earlier")), {"status": {"addresses": addresses}})
 
     assert f"terminate-instances --region {REGION} --instance-ids {instances['honest']}" in last_step(
         tmp_path, "honest"

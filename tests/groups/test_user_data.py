@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.groups.user_data import ImportedUserData, import_user_data
-from agent.manifests import cloud_init
-from agent.manifests.cloud_init import UserDataFault
-from agent.manifests.userdata import read_user_data, user_data_notes
+from agent.manifests.userdata_checks import cloud_init
+from agent.manifests.userdata_checks.cloud_init import UserDataFault
+from agent.manifests.userdata_checks.userdata import read_user_data, user_data_notes
+from agent.migration.userdata.conversion import ImportedUserData, import_user_data
 from tests.groups.groups import of, template
 
 pytestmark = pytest.mark.slow

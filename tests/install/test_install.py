@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.install import LEAST_USD
-from agent.join.fixed import control_plane
-from agent.kube.versions import OLDEST_MINOR
+from agent.cli.commands.install import LEAST_USD
+from agent.join.terraform_userdata import control_plane
+from agent.kube.api_server_versions import OLDEST_MINOR
 from tests.join.machine import Boot, Machine
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.aws.session import AwsSession
-from agent.join.caller import BODY, CONTENT_TYPE, Signature
-from agent.sim.sts import instance_keys
+from agent.join.sts_caller_identity import BODY, CONTENT_TYPE, Signature
+from agent.sim.aws.sts import instance_keys
 from tests.join.conftest import REGION
 from tests.loopback import Loopback
 

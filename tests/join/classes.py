@@ -10,11 +10,11 @@ from difflib import SequenceMatcher
 
 from msgspec.structs import replace
 
-from agent.join.builder import render_bake, render_builder
-from agent.join.facts import JoinFacts
-from agent.join.formats import script_in
+from agent.join.cluster_info import JoinFacts
+from agent.join.image_builder_script import render_bake, render_builder
 from agent.join.userdata import Proxies, RenderOptions, render
-from agent.manifests.nodeclass import EC2NodeClassSpec
+from agent.join.userdata_formats import script_in
+from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 
 # As kubeadm makes it, with a key of 2,048 bits; nobody reads what is inside.
 AUTHORITY = f"-----BEGIN CERTIFICATE-----\n{('M' * 64 + chr(10)) * 16}-----END CERTIFICATE-----\n"

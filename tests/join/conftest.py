@@ -17,12 +17,12 @@ from cryptography.x509.oid import NameOID
 
 from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
-from agent.join.facts import JoinFacts
-from agent.join.published import Surroundings, TokenPolicy
-from agent.join.rotation import LOCK_NAME, TokenRotation
+from agent.join.cluster_info import JoinFacts
+from agent.join.published_token import Surroundings, TokenPolicy
+from agent.join.token_rotation import LOCK_NAME, TokenRotation
 from agent.kube.api import KubeApi
+from agent.kube.clock import Clock
 from agent.kube.lease import LeaseLock
-from agent.kube.times import Clock
 from tests.join.cluster import Cluster, Time
 from tests.sim.server import Server
 

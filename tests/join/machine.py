@@ -14,7 +14,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.join.formats import script_in, unpacking
+from agent.join.userdata_formats import script_in, unpacking
 
 FOLDER = re.compile(r"(?<![\w./:~])/(etc|run|var|opt|usr/local|root|home)/")
 REAL = tuple(

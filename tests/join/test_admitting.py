@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from agent.aws.errors import Throttled
-from agent.core.lifecycle.admission import signer_fault
-from agent.daemon.admitting import Admission
-from agent.join.caller import NotAccepted, Signature
+from agent.core.admission.client_certificates import signer_fault
+from agent.daemon.csr_reviews import Admission
+from agent.join.sts_caller_identity import NotAccepted, Signature
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import CertificateRequest
 from tests.core.lifecycle.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agent.join.facts import parse_facts
+from agent.join.cluster_info import parse_facts
 from agent.join.userdata import render
 from tests.join.classes import FACTS, node_class
 

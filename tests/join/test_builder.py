@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.join.builder import MAX_IMAGES, full_image_name, render_bake, render_builder
 from agent.join.errors import TemplateFault
-from agent.join.formats import JOINS_EARLY
+from agent.join.image_builder_script import MAX_IMAGES, full_image_name, render_bake, render_builder
 from agent.join.userdata import RenderOptions, render
-from agent.report import joining
+from agent.join.userdata_formats import JOINS_EARLY
+from agent.report import join_progress
 from tests.join.classes import ATTESTED, FACTS, PROVING, SETTLING_SCRIPT, SURROUNDED, USER_SCRIPT, node_class
 from tests.join.machine import Boot, Machine
 
@@ -104,7 +104,7 @@ def test_a_builder_that_fails_stays_up_and_says_why(machine: Machine) -> None:
 
     assert not boot.called("poweroff")
     assert not (machine.root / "var/lib/joinery/baked").exists()
-    assert joining.read(boot.console).sentence.endswith("the package sources have no kubelet and kubeadm 1.36")
+    assert join_progress.read(boot.console).sentence.endswith("the package sources have no kubelet and kubeadm 1.36")
 
 
 def test_an_image_that_cannot_be_pulled_is_skipped(machine: Machine) -> None:

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import AwsError, Denied, Retryable, Throttled
 from agent.aws.session import AwsSession
-from agent.join.caller import Callers, NotAccepted, read_signature
-from agent.join.formats import script_in
+from agent.join.sts_caller_identity import Callers, NotAccepted, read_signature
 from agent.join.userdata import RenderOptions, render
+from agent.join.userdata_formats import script_in
 from agent.model.ec2 import Machine
-from agent.sim.sts import instance_keys
+from agent.sim.aws.sts import instance_keys
 from tests.join.caller_helpers import CLUSTER, KEY, OTHER_KEY, aws_session, signed, stand_in
 from tests.join.classes import FACTS, node_class
 from tests.join.conftest import REGION

@@ -19,9 +19,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from msgspec.structs import replace
 
-from agent.join.fixed import base_worker
-from agent.join.formats import script_in
+from agent.join.terraform_userdata import base_worker
 from agent.join.userdata import MACHINE, RenderOptions, render
+from agent.join.userdata_formats import script_in
 from agent.sim.apiserver.certificates import Authority
 from tests.join.classes import ATTESTED, node_class
 from tests.join.cluster import AwsAnswering

@@ -13,11 +13,11 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from agent.join import ecr
-from agent.join.builder import render_builder
-from agent.join.facts import parse_facts
-from agent.join.formats import script_in
+from agent.join import ecr_credential_provider
+from agent.join.cluster_info import parse_facts
+from agent.join.image_builder_script import render_builder
 from agent.join.userdata import render
+from agent.join.userdata_formats import script_in
 from tests.join.classes import ATTESTED, FACTS, KUBESPRAY, PROVING, node_class
 from tests.join.machine import Boot, Machine
 from tests.join.script_helpers import QUICK, USER, Make, make, metadata, store
@@ -59,7 +59,7 @@ def mirror() -> Iterator[Mirror]:
 
 def boot(machine: Machine, mirror: Mirror, script: str) -> Boot:
     """Boot with a curl that finds the provider's own source at the mirror, and reaches nothing else."""
-    local = f'exec {shutil.which("curl")} "${{@/{ecr.SOURCE.replace("/", "?")}/{mirror.url}}}"'
+    local = f'exec {shutil.which("curl")} "${{@/{ecr_credential_provider.SOURCE.replace("/", "?")}/{mirror.url}}}"'
     machine.behave("curl", f'case "$*" in *ecr-credential-provider*) {local} ;; esac; echo KEY')
     return machine.boot(script)
 
@@ -82,7 +82,7 @@ def test_the_provider_is_installed_where_the_cluster_uses_ecr_or_the_class_asks(
     if is_installed:
         assert mirror.asked[0].startswith("/binaries/cloud-provider-aws/v1.37.0/linux/")
         assert f"--image-credential-provider-bin-dir={machine.root}/opt/bin\n" in machine.text("etc/joinery/ecr.env")
-        assert json.loads(machine.text("etc/joinery/ecr-credentials.json")) == ecr.CONFIGURATION
+        assert json.loads(machine.text("etc/joinery/ecr-credentials.json")) == ecr_credential_provider.CONFIGURATION
 
 
 @pytest.mark.parametrize(("field", "joins"), [(None, True), (True, False)])

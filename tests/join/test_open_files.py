@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.join.builder import render_bake, render_builder
-from agent.join.fixed import base_worker, control_plane
-from agent.join.formats import script_in
+from agent.join.image_builder_script import render_bake, render_builder
+from agent.join.terraform_userdata import base_worker, control_plane
 from agent.join.userdata import Host, render, render_host
+from agent.join.userdata_formats import script_in
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import Machine
 from tests.join.script_helpers import QUICK, USER, make, metadata, store

@@ -12,8 +12,8 @@ import pytest
 
 from agent.aws.errors import Denied, Retryable
 from agent.aws.session import AwsSession
-from agent.daemon.admitting import AdmissionHealth
-from agent.join.caller import REFRESH, Callers, NotAccepted
+from agent.daemon.csr_reviews import AdmissionHealth
+from agent.join.sts_caller_identity import REFRESH, Callers, NotAccepted
 from agent.join.userdata import RenderOptions, render
 from agent.sim.apiserver.certificates import Authority
 from tests.core.lifecycle.admission_helpers import ID, machine

@@ -11,12 +11,12 @@ import tomllib
 import pytest
 import yaml
 
+from agent.join.cluster_info import facts_in
 from agent.join.errors import TemplateFault
-from agent.join.facts import facts_in
-from agent.join.formats import script_in, toml
 from agent.join.userdata import render
+from agent.join.userdata_formats import script_in, toml
 from agent.manifests import parse_node_class
-from agent.manifests.userdata import read_user_data, user_data_notes
+from agent.manifests.userdata_checks.userdata import read_user_data, user_data_notes
 from tests.docs.pages import ROOT, Page
 from tests.join.classes import FACTS, node_class
 

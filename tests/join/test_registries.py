@@ -8,8 +8,8 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from agent.join.formats import script_in
 from agent.join.userdata import render
+from agent.join.userdata_formats import script_in
 from tests.join.classes import FACTS, node_class
 
 

@@ -19,7 +19,7 @@ from agent.join.tokens import (
     parse_secrets,
     secret_manifest,
 )
-from agent.kube.rbac import bootstrap_objects
+from agent.kube.installation.rbac import bootstrap_objects
 from agent.model.names import BOOTSTRAP_GROUP
 from agent.model.times import rfc3339
 

@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from agent.cli import root
 from agent.join.errors import TemplateFault
-from agent.join.unready import node_class_faults
+from agent.join.nodeclass_readiness import node_class_faults
 from agent.join.userdata import render
-from agent.manifests.ami_families import SUPPORTED, cgroup_v1_fault
-from agent.manifests.documents import load_documents
-from agent.manifests.userdata import PLAIN_BYTES
+from agent.manifests.userdata_checks.ami_families import SUPPORTED, cgroup_v1_fault
+from agent.manifests.userdata_checks.userdata import PLAIN_BYTES
+from agent.manifests.yaml_documents import load_documents
 from tests.join.classes import ATTESTED, KUBESPRAY, PROVING, node_class
 from tests.manifests.cases import CLASS
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.join.builder import render_bake
-from agent.join.fixed import control_plane
+from agent.join.image_builder_script import render_bake
+from agent.join.terraform_userdata import control_plane
 from agent.join.userdata import MACHINE, Host, render, render_host
 from tests.join.classes import FACTS, node_class
 from tests.join.script_helpers import QUICK, make, metadata, store

@@ -17,12 +17,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from agent.join.cluster_info import facts_in, parse_facts
 from agent.join.errors import TemplateFault
-from agent.join.facts import facts_in, parse_facts
-from agent.join.formats import script_in, unpacking
 from agent.join.userdata import RenderOptions, render
-from agent.manifests.ami_families import SUPPORTED
-from agent.manifests.cloud_init import MAX_USER_DATA_BYTES
+from agent.join.userdata_formats import script_in, unpacking
+from agent.manifests.userdata_checks.ami_families import SUPPORTED
+from agent.manifests.userdata_checks.cloud_init import MAX_USER_DATA_BYTES
 from tests.join.classes import (
     ATTESTED,
     AUTHORITY,

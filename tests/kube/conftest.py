@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
+from agent.kube.watch_cache import Cache
 from tests.kube.apiserver import ApiServer
 from tests.kube.observed import NODES, PODS, Owner, Wait
 
@@ -54,8 +54,8 @@ def cache(api: KubeApi, owner: Owner) -> Iterator[Cache]:
 @pytest.fixture
 def synced(cache: Cache, server: ApiServer, eventually: Wait) -> Cache:
     """Two nodes listed and both kinds watched."""
-    server.put(paths.nodes("a"), {})
-    server.put(paths.nodes("b"), {})
+    server.put(api_paths.nodes("a"), {})
+    server.put(api_paths.nodes("b"), {})
     cache.start()
     eventually(lambda: cache.synced() and server.count("GET", "/", watch="true") >= 2)
     return cache

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent import wire
-from agent.kube import paths
-from agent.kube.cache import Cache, ReadFailure, Watched
+from agent.kube import api_paths
+from agent.kube.watch_cache import Cache, ReadFailure, Watched
 from tests.kube.apiserver import ApiServer
 
-NODES = Watched("nodes", paths.nodes(), wire.node)
-PODS = Watched("pods", paths.pods(), wire.pod)
+NODES = Watched("nodes", api_paths.nodes(), wire.node)
+PODS = Watched("pods", api_paths.pods(), wire.pod)
 Wait = Callable[[Callable[[], bool]], None]
 """Waits until something holds."""
 

@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.kube import errors, paths
+from agent.kube import api_paths, errors
 from agent.kube.api import KubeApi
 from tests.kube.apiserver import ApiServer, status
 from tests.kube.watching import stopped_from_another_thread
 
-NODE = paths.nodes("a")
+NODE = api_paths.nodes("a")
 
 
 def decoded(body: bytes) -> dict[str, Any]:
@@ -24,7 +24,7 @@ def decoded(body: bytes) -> dict[str, Any]:
 
 
 def test_an_object_is_created_read_changed_and_deleted(api: KubeApi) -> None:
-    made = decoded(api.create(paths.nodes(), {"metadata": {"name": "a", "labels": {"x": "1"}}}))
+    made = decoded(api.create(api_paths.nodes(), {"metadata": {"name": "a", "labels": {"x": "1"}}}))
     assert decoded(api.get(NODE)) == made
     patched = decoded(api.merge_patch(NODE, {"metadata": {"labels": {"x": None, "y": "2"}}}))
     assert patched["metadata"]["labels"] == {"y": "2"}
@@ -36,7 +36,7 @@ def test_an_object_is_created_read_changed_and_deleted(api: KubeApi) -> None:
 
 
 def test_writes_name_their_field_manager(api: KubeApi, server: ApiServer) -> None:
-    api.create(paths.nodes(), {"metadata": {"name": "a"}})
+    api.create(api_paths.nodes(), {"metadata": {"name": "a"}})
     assert server.calls[-1].query == {"fieldManager": "joinery"}
 
 
@@ -58,7 +58,7 @@ def test_a_stale_version_is_a_conflict_and_a_taken_name_is_not(api: KubeApi, ser
     with pytest.raises(errors.Conflict, match="Precondition failed"):
         api.delete(NODE, uid="another")
     with pytest.raises(errors.AlreadyExists, match="already exists"):
-        api.create(paths.nodes(), {"metadata": {"name": "a"}})
+        api.create(api_paths.nodes(), {"metadata": {"name": "a"}})
 
 
 def test_a_deletion_says_what_it_expects_and_how(api: KubeApi, server: ApiServer) -> None:
@@ -98,7 +98,7 @@ def test_the_type_says_what_to_do_and_the_status_what_happened(
 ) -> None:
     server.fail("POST", "/nodes", code, status(code, reason, "it was so"))
     with pytest.raises(errors.KubeError) as raised:
-        api.create(paths.nodes(), {"metadata": {"name": "a"}})
+        api.create(api_paths.nodes(), {"metadata": {"name": "a"}})
     assert type(raised.value) is kind
     assert (raised.value.status, raised.value.reason, str(raised.value)) == (code, reason, "it was so")
 
@@ -133,7 +133,7 @@ def test_a_resource_that_the_server_does_not_have_is_told_from_a_missing_object(
 ) -> None:
     server.fail("GET", "/nodeclaims", 404, "404 page not found")
     with pytest.raises(errors.NotFound, match=r"GET /apis/karpenter.sh/v1/nodeclaims of http.* is its CRD installed\?"):
-        api.get(paths.node_claims())
+        api.get(api_paths.node_claims())
 
 
 @pytest.mark.parametrize("page", ["<html>Bad Gateway</html>", "upstream failed", "", "{", "null", '{"code": "x"}'])
@@ -156,7 +156,7 @@ def test_nobody_there_is_a_clear_sentence(tmp_path: Path) -> None:
         }
         (tmp_path / "config").write_text(json.dumps(config))
         with KubeApi.from_kubeconfig(str(tmp_path / "config")) as api, pytest.raises(errors.Retryable) as raised:
-            api.create(paths.nodes(), {})
+            api.create(api_paths.nodes(), {})
     assert str(raised.value) == f"the API server at {url} does not answer: connection refused"
     assert not raised.value.maybe_done
 
@@ -164,7 +164,7 @@ def test_nobody_there_is_a_clear_sentence(tmp_path: Path) -> None:
 def test_a_write_whose_answer_is_lost_says_that_it_may_have_happened(api: KubeApi, server: ApiServer) -> None:
     server.hang_up("POST", "/nodes", after=True)
     with pytest.raises(errors.Retryable, match="broke during POST /api/v1/nodes") as raised:
-        api.create(paths.nodes(), {"metadata": {"name": "a"}})
+        api.create(api_paths.nodes(), {"metadata": {"name": "a"}})
     assert raised.value.maybe_done
     assert server.count("POST", "/nodes") == 1, "a write is never repeated by itself"
     assert server.stored(NODE) is not None
@@ -176,7 +176,7 @@ def test_a_slow_answer_is_not_waited_for(server: ApiServer, tmp_path: Path) -> N
         KubeApi.from_kubeconfig(server.kubeconfig(tmp_path), timeout_seconds=0.1) as api,
         pytest.raises(errors.Retryable, match="did not answer POST /api/v1/nodes in time") as raised,
     ):
-        api.create(paths.nodes(), {"metadata": {"name": "a"}})
+        api.create(api_paths.nodes(), {"metadata": {"name": "a"}})
     assert raised.value.maybe_done
 
 
@@ -189,18 +189,18 @@ def test_reading_survives_a_connection_that_was_closed_meanwhile(api: KubeApi, s
 
 def test_a_list_comes_in_pages_of_one_version(api: KubeApi, server: ApiServer) -> None:
     for n in range(7):
-        server.put(paths.nodes(f"n{n}"), {})
-    pages = [decoded(p) for p in api.pages(paths.nodes(), limit=3)]
+        server.put(api_paths.nodes(f"n{n}"), {})
+    pages = [decoded(p) for p in api.pages(api_paths.nodes(), limit=3)]
     assert [len(p["items"]) for p in pages] == [3, 3, 1]
     assert len({p["metadata"]["resourceVersion"] for p in pages}) == 1
 
 
 def test_a_continue_token_that_is_too_old_is_expired(api: KubeApi, server: ApiServer) -> None:
     for n in range(4):
-        server.put(paths.nodes(f"n{n}"), {})
-    pages = api.pages(paths.nodes(), limit=2)
+        server.put(api_paths.nodes(f"n{n}"), {})
+    pages = api.pages(api_paths.nodes(), limit=2)
     next(pages)
-    server.put(paths.nodes("late"), {})
+    server.put(api_paths.nodes("late"), {})
     server.compact()
     with pytest.raises(errors.Expired):
         next(pages)
@@ -209,13 +209,13 @@ def test_a_continue_token_that_is_too_old_is_expired(api: KubeApi, server: ApiSe
 def test_a_list_that_is_cut_off_is_an_error_and_not_a_short_list(api: KubeApi, server: ApiServer) -> None:
     server.fail("GET", "/nodes?list", 200, '{"items": [')
     with pytest.raises(errors.Retryable, match="is not JSON"):
-        list(api.pages(paths.nodes()))
+        list(api.pages(api_paths.nodes()))
 
 
 def test_a_watch_yields_whole_lines_and_ends_when_the_server_ends_it(api: KubeApi, server: ApiServer) -> None:
     server.put(NODE, {})
     server.put(NODE, {"spec": {"unschedulable": True}})
-    watch = api.watch(paths.nodes(), {"resourceVersion": "100"}, 1, 5.0)
+    watch = api.watch(api_paths.nodes(), {"resourceVersion": "100"}, 1, 5.0)
     events = [decoded(line) for line in watch]
     watch.close()
     assert [e["type"] for e in events] == ["ADDED", "MODIFIED"]
@@ -224,11 +224,11 @@ def test_a_watch_yields_whole_lines_and_ends_when_the_server_ends_it(api: KubeAp
 def test_a_watch_of_lost_history_is_expired(api: KubeApi, server: ApiServer) -> None:
     server.fail("GET", "/nodes?watch", 410, status(410, "Expired", "too old resource version"))
     with pytest.raises(errors.Expired, match="too old"):
-        api.watch(paths.nodes(), {"resourceVersion": "1"}, 1, 5.0)
+        api.watch(api_paths.nodes(), {"resourceVersion": "1"}, 1, 5.0)
 
 
 def test_silence_on_a_watch_is_noticed(api: KubeApi) -> None:
-    watch = api.watch(paths.nodes(), {"resourceVersion": "100"}, 60, 0.2)
+    watch = api.watch(api_paths.nodes(), {"resourceVersion": "100"}, 60, 0.2)
     with pytest.raises(errors.Retryable, match="in time"):
         next(watch)
     watch.close()
@@ -240,11 +240,11 @@ def test_a_watch_can_be_stopped_from_another_thread(api: KubeApi) -> None:
 
 def test_one_api_serves_many_threads(api: KubeApi, server: ApiServer) -> None:
     threads = [
-        threading.Thread(target=lambda n=n: api.create(paths.nodes(), {"metadata": {"name": f"n{n}"}}))
+        threading.Thread(target=lambda n=n: api.create(api_paths.nodes(), {"metadata": {"name": f"n{n}"}}))
         for n in range(12)
     ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert all(server.stored(paths.nodes(f"n{n}")) for n in range(12))
+    assert all(server.stored(api_paths.nodes(f"n{n}")) for n in range(12))

@@ -9,16 +9,16 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from agent.core.decide import decide
-from agent.kube import events, paths
+from agent.kube import api_paths, events
 from agent.kube.api import KubeApi
 from agent.kube.events import EventRecorder
 from agent.model.reasons import Reason
-from agent.report.journal import Journal
+from agent.report.records.log_and_events import Journal
 from tests.build import pod, snapshot
 from tests.kube.apihttp import Json
 from tests.kube.apiserver import ApiServer
 
-EVENTS = paths.core_events("default")
+EVENTS = api_paths.core_events("default")
 Wait = Callable[[Callable[[], bool]], None]
 
 

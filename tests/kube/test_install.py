@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from agent.kube import rbac
 from agent.kube.api import KubeApi
 from agent.kube.errors import Denied, KubeError
-from agent.kube.install import InstallError, install, karpenter_running
-from agent.kube.kinds import MANAGED_BY, kind_of, path_of
-from agent.kube.uninstall import uninstall
+from agent.kube.installation import rbac
+from agent.kube.installation.install import InstallError, install, karpenter_running
+from agent.kube.installation.object_kinds import MANAGED_BY, kind_of, path_of
+from agent.kube.installation.uninstall import uninstall
 from agent.model import names
 from tests.kube.install_helpers import api, server
 from tests.kube.install_server import InstallServer

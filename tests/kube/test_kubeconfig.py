@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import errors, kubeconfig, paths
+from agent.kube import api_paths, errors
 from agent.kube.api import KubeApi
+from agent.kube.kubeconfigs import connection as kubeconfig
 from tests.kube.apiserver import ApiServer
 from tests.kube.authority import Authority
 from tests.kube.watching import stopped_from_another_thread
 
-NODE = paths.nodes("a")
+NODE = api_paths.nodes("a")
 
 
 def test_a_token_file_is_read_anew_when_it_changes(server: ApiServer, tmp_path: Path) -> None:

@@ -6,15 +6,15 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
+from agent.kube.clock import Clock
 from agent.kube.errors import Denied
 from agent.kube.lease import LeaseLock
-from agent.kube.times import Clock
 from tests.kube.apihttp import Json
 from tests.kube.apiserver import ApiServer, status
 
-NAME = paths.leases("kube-system", "joinery")
+NAME = api_paths.leases("kube-system", "joinery")
 BEGIN = datetime(2026, 11, 25, 12, 0, 0, tzinfo=UTC)
 
 

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import kubeconfig, paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.context import PathWithContext
-from agent.kube.endpoint import EndpointError, read_endpoint
 from agent.kube.errors import KubeError
+from agent.kube.kubeconfigs import connection
+from agent.kube.kubeconfigs.context import PathWithContext
+from agent.kube.kubeconfigs.server_and_ca import EndpointError, read_endpoint
 from tests.kube.apiserver import ApiServer
 from tests.kube.authority import Authority
 
@@ -85,13 +86,13 @@ REFUSED = {
 
 @pytest.mark.parametrize("case", ACCEPTED)
 def test_the_token_is_the_one_that_kubectl_would_send(case: str, tmp_path: Path) -> None:
-    assert kubeconfig.load(written(tmp_path, *ACCEPTED[case])).authorization() == f"Bearer {TOKEN}"
+    assert connection.load(written(tmp_path, *ACCEPTED[case])).authorization() == f"Bearer {TOKEN}"
 
 
 @pytest.mark.parametrize("cause", REFUSED)
 def test_a_refusal_has_the_cause_and_not_the_token(cause: str, tmp_path: Path) -> None:
     with pytest.raises(KubeError, match=cause) as raised:
-        kubeconfig.load(written(tmp_path, REFUSED[cause]))
+        connection.load(written(tmp_path, REFUSED[cause]))
     assert TOKEN not in "".join(traceback.format_exception(raised.value))
 
 
@@ -106,19 +107,19 @@ def test_a_chosen_context_has_the_token_file_of_its_own_user(tmp_path: Path) -> 
     for name in "ab":
         (tmp_path / name).write_text(f"of-{name}\n")
     path = written(tmp_path, config("tokenFile: a"), other)
-    assert kubeconfig.load(PathWithContext(path, "b")).authorization() == "Bearer of-b"
+    assert connection.load(PathWithContext(path, "b")).authorization() == "Bearer of-b"
 
 
 def test_an_auth_provider_gives_its_id_token(tmp_path: Path) -> None:
     token = id_token(2**32)
     path = written(tmp_path, config(f"auth-provider: {{name: oidc, config: {{id-token: {token}}}}}"))
-    assert kubeconfig.load(path).authorization() == f"Bearer {token}"
+    assert connection.load(path).authorization() == f"Bearer {token}"
 
 
 def test_a_plugin_beside_the_kubeconfig_is_heard_and_told_of_the_cluster(tmp_path: Path, capfd) -> None:
     (tmp_path / "login").write_text(f'#!/bin/sh\necho "$KUBERNETES_EXEC_INFO" >&2\n{answer(token=TOKEN)}')
     (tmp_path / "login").chmod(0o755)
-    kubeconfig.load(written(tmp_path, plugin("", command="./login", provideClusterInfo=True, interactiveMode="Never")))
+    connection.load(written(tmp_path, plugin("", command="./login", provideClusterInfo=True, interactiveMode="Never")))
     spec = json.loads(capfd.readouterr().err)["spec"]
     assert (spec["interactive"], spec["cluster"]["server"]) == (False, "https://cluster.invalid")
 
@@ -126,7 +127,7 @@ def test_a_plugin_beside_the_kubeconfig_is_heard_and_told_of_the_cluster(tmp_pat
 def test_a_plugin_runs_again_for_an_expired_token_and_its_failure_stops_the_request(tmp_path: Path) -> None:
     script = tmp_path / "script"
     script.write_text(answer(token="old", expirationTimestamp="2020-01-01T00:00:00Z"))
-    access = kubeconfig.load(written(tmp_path, plugin(f". '{script}'")))
+    access = connection.load(written(tmp_path, plugin(f". '{script}'")))
     script.write_text("exit 1")
     with pytest.raises(KubeError, match="has failed"):
         access.authorization()
@@ -145,8 +146,8 @@ def test_a_plugin_may_give_a_certificate(tmp_path: Path) -> None:
     tls.verify_mode = ssl.CERT_REQUIRED
     server = ApiServer(tls)
     try:
-        server.put(paths.nodes("a"), {})
+        server.put(api_paths.nodes("a"), {})
         with KubeApi.from_kubeconfig(server.kubeconfig(tmp_path, user, authority.cluster_entry())) as api:
-            assert b'"name": "a"' in api.get(paths.nodes("a"))
+            assert b'"name": "a"' in api.get(api_paths.nodes("a"))
     finally:
         server.close()

@@ -11,7 +11,7 @@ import pytest
 
 from agent import wire
 from agent.kube import csr
-from agent.wire.objects import WireFault
+from agent.wire.common_fields import WireFault
 from tests.kube.apihttp import Json
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache, Pace
+from agent.kube.watch_cache import Cache, Pace
 from tests.kube.apiserver import ApiServer
 from tests.kube.observed import NODES, Owner, Wait, lists, names
 
@@ -14,10 +14,10 @@ from tests.kube.observed import NODES, Owner, Wait, lists, names
 def test_an_own_write_is_seen_before_the_watch_brings_it(synced: Cache, server: ApiServer) -> None:
     with server.changed:
         # Watches wait for this lock, so that nothing but the overlay can be seen.
-        stored = server.put(paths.nodes("c"), {})
+        stored = server.put(api_paths.nodes("c"), {})
         synced.wrote("nodes", msgspec.json.encode(stored))
         assert names(synced) == ["a", "b", "c"]
-        server.remove(paths.nodes("c"))
+        server.remove(api_paths.nodes("c"))
         synced.deleted("nodes", "c", stored["metadata"]["uid"])
         assert names(synced) == ["a", "b"]
     assert synced.synced()
@@ -26,7 +26,7 @@ def test_an_own_write_is_seen_before_the_watch_brings_it(synced: Cache, server: 
 def test_a_write_that_the_watch_never_brings_is_listed(
     api: KubeApi, server: ApiServer, owner: Owner, eventually: Wait
 ) -> None:
-    stored = server.put(paths.nodes("a"), {})
+    stored = server.put(api_paths.nodes("a"), {})
     cache = Cache(api, (NODES,), wake=owner.wake, pace=Pace(believed_seconds=0.05))
     cache.start()
     try:
@@ -45,7 +45,7 @@ def test_after_a_lost_answer_nothing_is_synced_until_listed_anew(
 ) -> None:
     server.silent = True
     server.delay("GET", "/nodes?list", 0.3)
-    server.put(paths.nodes("c"), {})
+    server.put(api_paths.nodes("c"), {})
     synced.unknown("nodes")
     assert not synced.synced()
     eventually(synced.synced)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.kube.store import BELIEVED_SECONDS, Entry, OlderHistory, Store
+from agent.kube.object_store import BELIEVED_SECONDS, Entry, OlderHistory, Store
 from agent.model.kubernetes import Meta, Node
 
 

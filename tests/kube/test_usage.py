@@ -8,7 +8,7 @@ import pytest
 
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
-from agent.kube.usage import KUBELETS_AT_ONCE, NODE_METRICS, Use, measure_pods, read_node_memory
+from agent.kube.metrics_api import KUBELETS_AT_ONCE, NODE_METRICS, Use, measure_pods, read_node_memory
 from agent.model.kubernetes import Meta, Node
 from tests.loopback import Loopback
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from agent.kube import errors, paths
+from agent.kube import api_paths, errors
 from agent.kube.api import KubeApi
-from agent.kube.versions import control_plane_versions
+from agent.kube.api_server_versions import control_plane_versions
 from tests.kube.apiserver import ApiServer, status
 
 
 def api_server(server: ApiServer, name: str, image: str) -> None:
     containers = [{"name": "kube-apiserver", "image": image}]
-    server.put(paths.pods("kube-system", f"kube-apiserver-{name}"), {"spec": {"containers": containers}})
+    server.put(api_paths.pods("kube-system", f"kube-apiserver-{name}"), {"spec": {"containers": containers}})
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from agent.model.constraints import PodCount, Requirement
 from agent.model.kubernetes import Condition, Taint
 from agent.model.names import ClaimName, ClassName, PoolName
 from agent.model.resources import Resources
-from agent.wire.objects import WireFault
+from agent.wire.common_fields import WireFault
 from tests.kube.apihttp import Json
 
 BEGIN = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 import time
 
-from agent.kube import errors, paths
+from agent.kube import api_paths, errors
 from agent.kube.api import KubeApi
 
 
 def stopped_from_another_thread(api: KubeApi) -> list[BaseException]:
     raised: list[BaseException] = []
-    watch = api.watch(paths.nodes(), {"resourceVersion": "100"}, 60, 60.0)
+    watch = api.watch(api_paths.nodes(), {"resourceVersion": "100"}, 60, 60.0)
 
     def follow() -> None:
         try:

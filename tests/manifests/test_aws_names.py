@@ -6,7 +6,8 @@ import re
 import botocore.session
 import pytest
 
-from agent.manifests import aws_names, check_documents, load_documents, parse_node_class
+from agent.manifests import check_documents, load_documents, parse_node_class
+from agent.manifests.validation import aws_names
 from tests.manifests.cases import CLASS
 
 

@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from agent.manifests import load_documents
-from agent.manifests.cluster.objects import objects
-from agent.model.buffers import CapacityBuffer
+from agent.model.capacity_buffers import CapacityBuffer
+from agent.snapshot.from_files.conversion import objects
 
 Manifest = dict[str, Any]
 REQUESTS = {"cpu": "500m", "memory": "1Gi", "nvidia.com/gpu": "1"}

@@ -4,7 +4,7 @@ import pytest
 
 from agent import settings
 from agent.manifests import check_documents, load_documents, parse_node_class
-from agent.manifests.disks import root_volume_bytes
+from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes
 from tests.manifests.cases import MISTAKEN
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

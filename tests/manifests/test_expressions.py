@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from agent.aws.offline import shipped_types
+from agent.aws.offline_catalog import shipped_types
 from agent.manifests import kubelet_configuration, parse_node_class
-from agent.manifests.cluster.readers import assumed_class
 from agent.model.ec2 import InstanceType
+from agent.snapshot.from_files.kind_readers import assumed_class
 from tests.manifests.cases import CLASS
 
 DOCUMENTED = {

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.manifests.schema import CRDS, Crd, crd
+from agent.manifests.generators.crds import CRDS, Crd, crd
 
 ROOT = Path(__file__).parents[2]
 ALLOWED = {

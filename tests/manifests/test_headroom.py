@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.manifests.headroom import parse_headroom
+from agent.manifests.kinds.headroom_annotation import parse_headroom
 from agent.model.kubernetes import Headroom
 from agent.model.quantity import parse_resources
 

@@ -1,5 +1,5 @@
-from agent.aws.shipped import shipped_catalog
-from agent.manifests.label_reference import SECTIONS
+from agent.aws.bundled_instance_types import shipped_catalog
+from agent.manifests.generators.label_reference import SECTIONS
 from agent.model.labels import AWS_LABELS, DECIDED, is_possible
 
 EXAMPLES = {key: value for labels in SECTIONS.values() for key, (value, _) in labels.items()}

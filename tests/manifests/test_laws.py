@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.manifests import load_documents, parse_node_class, parse_node_pool
-from agent.manifests.documents import KINDS
-from agent.manifests.examine import read
-from agent.manifests.written import Written
+from agent.manifests.validation.base_models import Written
+from agent.manifests.validation.validator import read
+from agent.manifests.yaml_documents import KINDS
 from tests.manifests.cases import CASES, CLAIM, CLASS, POOL, Case, Json
 
 Place = tuple[str | int, ...]

@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 from agent.manifests import check_documents, load_documents
-from agent.manifests.cluster.kinds import NAMESPACES
-from agent.manifests.cluster.objects import Objects, objects
 from agent.model.constraints import PodAffinityTerm, Requirement
+from agent.snapshot.from_files.conversion import Objects, objects
+from agent.snapshot.watched_kinds import NAMESPACES
 
 
 def read(*manifests: dict[str, object]) -> Objects:

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from agent.manifests import Document, load_documents
-from agent.manifests.cluster.edits import simulate_edits
-from agent.manifests.cluster.objects import objects
-from agent.manifests.cluster.workloads import scale_workloads
 from agent.model import names
+from agent.snapshot.from_files.conversion import objects
+from agent.snapshot.from_files.kubectl_apply import simulate_edits
+from agent.snapshot.pod_templates import scale_workloads
 from tests.core.devices.device_plans import actions, plan
 from tests.kube.apihttp import Json
 from tests.report.plans import pod

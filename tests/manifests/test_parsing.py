@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 import pytest
 
 from agent.manifests import EC2NodeClassSpec, kubelet_configuration, kubelet_settings, parse_node_class, parse_node_pool
-from agent.manifests.disks import root_volume_bytes, volumes
-from agent.manifests.hardware import one_to
+from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes, volumes
+from agent.manifests.kinds.ec2nodeclass_hardware import one_to
 from agent.model.constraints import Requirement
 from agent.model.durations import DurationError, parse_duration, parse_duration_or_never
 from agent.model.ec2 import KubeletSettings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.manifests.cluster.slips import slips
+from agent.snapshot.from_files.misspelt_fields import slips
 from tests.kube.apihttp import Json
 
 PODS = "spec.template.spec"

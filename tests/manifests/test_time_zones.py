@@ -3,7 +3,7 @@
 import os
 import subprocess
 
-from agent.sim.daemon import JOINERY
+from agent.sim.daemon_process import JOINERY
 from tests.docs.pages import ROOT
 
 

@@ -6,9 +6,9 @@ import gzip
 import pytest
 
 from agent.manifests import EC2NodeClassSpec, is_surely_valid_class, planned_kubelet
-from agent.manifests.bottlerocket import kubelet_fields
-from agent.manifests.cloud_init import CLOUD_CONFIG, SCRIPT, Part, UserDataFault, archive
-from agent.manifests.userdata import read_user_data, user_data_notes
+from agent.manifests.userdata_checks.bottlerocket import kubelet_fields
+from agent.manifests.userdata_checks.cloud_init import CLOUD_CONFIG, SCRIPT, Part, UserDataFault, archive
+from agent.manifests.userdata_checks.userdata import read_user_data, user_data_notes
 from tests.manifests.cases import CLASS, changed
 from tests.manifests.faults_helpers import lines
 

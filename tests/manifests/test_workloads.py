@@ -7,8 +7,8 @@ import json
 import pytest
 
 from agent.manifests import load_documents
-from agent.manifests.cluster.objects import Objects, objects
-from agent.manifests.cluster.workloads import scale_workloads
+from agent.snapshot.from_files.conversion import Objects, objects
+from agent.snapshot.pod_templates import scale_workloads
 from tests.kube.apihttp import Json
 
 TEMPLATE = {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"resources": {"requests": {"cpu": "1"}}}]}}

@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 
 from agent.kube.errors import AlreadyExists
-from agent.sim.apiserver.messages import User
+from agent.sim.apiserver.http_messages import User
 from agent.sim.sandbox import Sandbox
 
 READER = "reader"

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.manifests.cluster.kinds import KINDS, VOLUMES
-from agent.sim.daemon import JOINERY
+from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import Sandbox, fixed_machines
+from agent.snapshot.watched_kinds import KINDS, VOLUMES
 from tests.groups.migration import Migration, containers
 from tests.migration.reader_helpers import reader
 

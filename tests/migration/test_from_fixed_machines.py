@@ -14,15 +14,15 @@ from typing import Any
 
 import pytest
 
-from agent.kube import paths
-from agent.kube.kinds import items
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
 from agent.model import names
 from agent.model.times import HOURS_PER_MONTH
-from agent.sim.apiserver.messages import Request
+from agent.sim.apiserver.http_messages import Request
+from agent.sim.aws.prices import price
+from agent.sim.aws.process import REGION
 from agent.sim.controllers.view import is_true
-from agent.sim.daemon import JOINERY
-from agent.sim.embedded import REGION
-from agent.sim.market import price
+from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import Sandbox, is_ours
 from tests.docs.pages import ROOT, Page
 from tests.groups.commands_helpers import run_aws_calls
@@ -89,23 +89,23 @@ class Team(Migration):
         api = self.sandbox.api
         match words:
             case ["label", "--overwrite", "node", name, label]:
-                api.merge_patch(paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
+                api.merge_patch(api_paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
             case ["patch", "deployment", name, "-n", "team", "--type", "strategic" | "merge", "-p", patch]:
                 api.merge_patch(f"{DEPLOYMENTS}/{name}", json.loads(patch))
             case ["taint", "node", name, removal, "||", "true"]:
                 taints = [one for one in self.nodes()[name]["spec"]["taints"] if f"{one['key']}-" != removal]
-                api.merge_patch(paths.nodes(name), {"spec": {"taints": taints}})
+                api.merge_patch(api_paths.nodes(name), {"spec": {"taints": taints}})
             case ["rollout", "status", "deployment", name, "-n", "team"]:
                 self.wait("the rollout", lambda: is_rolled_out(json.loads(api.get(f"{DEPLOYMENTS}/{name}"))))
             case ["wait", "--for=condition=Ready", _, "nodepool", *pools]:
-                for path in map(paths.node_pools, pools):
+                for path in map(api_paths.node_pools, pools):
                     self.wait("the pool", lambda path=path: is_true(json.loads(api.get(path)), "Ready"))
             case ["delete", "node", name]:
-                api.delete(paths.nodes(name))
+                api.delete(api_paths.nodes(name))
             case ["delete", "nodepools.karpenter.sh", "--all"]:
-                for pool in items(api, paths.node_pools()):
-                    api.delete(paths.node_pools(pool["metadata"]["name"]))
-                self.wait("the end of the pools", lambda: not items(api, paths.node_pools()))
+                for pool in items(api, api_paths.node_pools()):
+                    api.delete(api_paths.node_pools(pool["metadata"]["name"]))
+                self.wait("the end of the pools", lambda: not items(api, api_paths.node_pools()))
             case _:
                 pytest.fail(f"nobody knows how to type: kubectl {words}")
 
@@ -172,7 +172,7 @@ class Team(Migration):
 
     def ready_pods(self) -> Counter[str]:
         """Return how many pods of each of the team's workloads are ready."""
-        ready = (pod["metadata"] for pod in items(self.sandbox.api, paths.pods("team")) if is_true(pod, "Ready"))
+        ready = (pod["metadata"] for pod in items(self.sandbox.api, api_paths.pods("team")) if is_true(pod, "Ready"))
         return Counter(meta["labels"]["app"] for meta in ready if "deletionTimestamp" not in meta)
 
     @contextmanager
@@ -195,7 +195,7 @@ class Team(Migration):
     def is_at_rest(self, claims: int) -> bool:
         """Return whether Joinery has this many nodes, and every pod runs."""
         launched = [one for one in self.sandbox.ec2.listed() if one.alive and is_ours(one.tags)]
-        counts = {len(launched), len(items(self.sandbox.api, paths.node_claims()))}
+        counts = {len(launched), len(items(self.sandbox.api, api_paths.node_claims()))}
         return counts == {claims} and self.sandbox.services_ready()
 
 
@@ -245,9 +245,9 @@ def test_the_page_and_a_second_step_each_lower_the_bill_of_the_readmes_example_a
     container = {"name": "db", "image": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
     about = {"name": "db", "annotations": {names.SAFE_TO_EVICT: "true"}}
     spec = {"nodeName": OLD[0], "containers": [container], "volumes": [folder]}
-    api.create(paths.pods("team"), {"apiVersion": "v1", "kind": "Pod", "metadata": about, "spec": spec})
+    api.create(api_paths.pods("team"), {"apiVersion": "v1", "kind": "Pod", "metadata": about, "spec": spec})
     assert team.cost()["fixedNodes"]["keptBy"][OLD[0]] == "pod team/db writes to /srv/db on its disk"
-    api.delete(paths.pods("team", "db"), grace_seconds=0)
+    api.delete(api_paths.pods("team", "db"), grace_seconds=0)
 
     *reading, script = REPLACE
     ahead, _ = team.play(reading)

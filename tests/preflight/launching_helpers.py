@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.aws.classes import Resolver
-from agent.join.facts import JoinFacts
+from agent.aws.nodeclass_resolution import Resolver
+from agent.join.cluster_info import JoinFacts
 from agent.kube.api import KubeApi
 from agent.manifests import ParsedNodeClass
 from agent.model.kubernetes import Meta
-from agent.preflight.site import Site
+from agent.preflight.check_context import Site
 from agent.settings import Settings
 from tests.kube.install_server import InstallServer
 from tests.sim.server import CLUSTER, REGION, World, class_spec

@@ -7,10 +7,10 @@ import json
 
 from agent.manifests import ParsedNodeClass
 from agent.model.kubernetes import Condition, Meta
-from agent.preflight import launching
+from agent.preflight import nodepool_readiness
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site
-from agent.sim.policies import several
+from agent.sim.aws.iam_policy_evaluation import several
 from tests.preflight.launching_helpers import site
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World, class_spec
@@ -21,12 +21,12 @@ __all__ = ["server", "session", "site", "world"]
 def checked(site: Site, *conditions: Condition) -> list[Finding]:
     baking = dataclasses.replace(site, settings=site.settings.model_copy(update={"bake_images": True}))
     vars(baking).update(classes=(ParsedNodeClass(Meta("default"), class_spec(), conditions),), node_roles={})
-    return list(launching.check_baking_rights(baking))
+    return list(nodepool_readiness.check_baking_rights(baking))
 
 
 def test_without_the_rights_it_warns_and_prints_all_that_baking_needs(site: Site, world: World) -> None:
     world.server.fault("DescribeSnapshots", code="UnauthorizedOperation", status=403, times=-1)
-    assert list(launching.check_baking_rights(site)) == []
+    assert list(nodepool_readiness.check_baking_rights(site)) == []
     [found] = checked(site)
     statements = json.loads(found.fix.split("`")[1])
     actions = {action.removeprefix("ec2:") for statement in statements for action in several(statement["Action"])}

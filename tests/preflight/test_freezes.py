@@ -7,7 +7,7 @@ import pytest
 
 from agent.manifests import check_documents, load_documents
 from agent.model.kubernetes import Budget
-from agent.preflight.launching import check_node_pools
+from agent.preflight.nodepool_readiness import check_node_pools
 from agent.settings import defaults
 from tests.build import pool
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.times import utc_now
-from agent.preflight import Site, admission, isolation
+from agent.kube.clock import utc_now
+from agent.preflight import Site, node_admission, node_security
 from agent.settings import Settings
 from tests.kube.apiserver import ApiServer
 from tests.preflight.launching_helpers import FACTS, with_class
@@ -44,7 +44,7 @@ def site(world: World, cluster: ApiServer, tmp_path: Path) -> Iterator[Site]:
 
 def api_server(cluster: ApiServer, name: str, flags: list[str]) -> None:
     pod = {"spec": {"containers": [{"name": "c", "command": ["kube-apiserver", *flags]}]}}
-    cluster.put(paths.pods("kube-system", name), pod | {"metadata": {"labels": {"component": "kube-apiserver"}}})
+    cluster.put(api_paths.pods("kube-system", name), pod | {"metadata": {"labels": {"component": "kube-apiserver"}}})
 
 
 def test_every_api_server_is_judged_by_its_own_flags(site: Site, cluster: ApiServer) -> None:
@@ -59,7 +59,7 @@ def test_every_api_server_is_judged_by_its_own_flags(site: Site, cluster: ApiSer
     for name, (flags, _) in servers.items():
         api_server(cluster, name, flags)
 
-    assert [f.level for f in isolation.check_node_restriction(site)] == [level for _, level in servers.values()]
+    assert [f.level for f in node_security.check_node_restriction(site)] == [level for _, level in servers.values()]
 
 
 @pytest.mark.parametrize(
@@ -76,9 +76,9 @@ def test_without_pods_of_api_servers_kubeadms_configuration_counts(
     extra: object, level: str, site: Site, cluster: ApiServer
 ) -> None:
     text = yaml.safe_dump({"apiServer": {"extraArgs": extra}})
-    cluster.put(paths.config_maps("kube-system", "kubeadm-config"), {"data": {"ClusterConfiguration": text}})
+    cluster.put(api_paths.config_maps("kube-system", "kubeadm-config"), {"data": {"ClusterConfiguration": text}})
 
-    assert [f.level for f in isolation.check_node_restriction(site)] == [level]
+    assert [f.level for f in node_security.check_node_restriction(site)] == [level]
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_without_pods_of_api_servers_kubeadms_configuration_counts(
     ],
 )
 def test_whoever_else_may_assume_a_role_is_found(statement: dict[str, Any], others: list[str]) -> None:
-    assert isolation.other_principals({"Statement": statement}) == others
+    assert node_security.other_principals({"Statement": statement}) == others
 
 
 @pytest.mark.parametrize(("more", "level"), [([], "ok"), ([EC2 | {"Principal": {"AWS": ACCOUNT}}], "warn")])
@@ -101,7 +101,7 @@ def test_the_trust_policy_of_a_classs_role_is_read_from_iam(more: list[object], 
     policy = json.dumps({"Version": "2012-10-17", "Statement": [EC2, *more]})
     site.session.client("iam").update_assume_role_policy(RoleName="joinery-node", PolicyDocument=policy)
 
-    [found] = isolation.check_trust_policies(with_class(site))
+    [found] = node_security.check_trust_policies(with_class(site))
 
     assert (found.level, "joinery-node" in found.message, ACCOUNT in found.message) == (level, True, bool(more))
 
@@ -112,15 +112,15 @@ def test_without_iam_the_trust_policy_is_unknown_and_the_way_to_admit_machines_i
     with_class(site)
     world.server.fault("GetInstanceProfile", code="Unavailable", status=400, times=-1)
 
-    assert [f.level for f in isolation.check_trust_policies(site)] == ["unknown"]
-    assert "profileRoles: {karpenter-node-profile: ROLE}" in next(admission.check_admission(site)).fix
+    assert [f.level for f in node_security.check_trust_policies(site)] == ["unknown"]
+    assert "profileRoles: {karpenter-node-profile: ROLE}" in next(node_admission.check_admission(site)).fix
 
 
 @pytest.mark.parametrize(
     ("options", "level"), [({}, "ok"), ({"httpPutResponseHopLimit": 2}, "warn"), ({"httpTokens": "optional"}, "warn")]
 )
 def test_a_class_whose_pods_reach_the_node_role_is_named(options: dict[str, object], level: str, site: Site) -> None:
-    assert [f.level for f in isolation.check_hop_limits(with_class(site, metadataOptions=options))] == [level]
+    assert [f.level for f in node_security.check_hop_limits(with_class(site, metadataOptions=options))] == [level]
 
 
 @pytest.mark.parametrize("by_terraform", [True, False])
@@ -140,7 +140,7 @@ def test_a_control_plane_whose_pods_have_the_daemons_rights_is_named(
     )["Instances"][0]["InstanceId"]
     vars(site).update(caller={"Arn": f"arn:aws:sts::1:assumed-role/cp/{'somebody' if by_terraform else name}"})
 
-    [found] = isolation.check_hop_limits(with_class(site))
+    [found] = node_security.check_hop_limits(with_class(site))
 
     assert found.message == f"instance {name} has the hop limit 2: every pod there has the daemon's AWS rights"
     assert f"--instance-id {name}" in found.fix

@@ -11,9 +11,9 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
-from agent.preflight import launching
+from agent.preflight import nodepool_readiness
+from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site
 from tests.preflight.launching_helpers import FACTS, site, with_class
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World
@@ -30,7 +30,7 @@ def with_pool(site: Site, instance_type: str, capacity_type: str = "on-demand") 
 
 
 def tried(site: Site, world: World) -> tuple[list[Finding], dict[str, Any]]:
-    found = list(launching.check_launch_rights(site))
+    found = list(nodepool_readiness.check_launch_rights(site))
     calls = world.server.calls("RunInstances")
     return found, calls[0]["form"] if calls else {}
 
@@ -119,7 +119,7 @@ def test_subnets_without_ipv6_are_named_where_nodes_need_it(site: Site, world: W
 
 
 def test_a_class_is_told_with_what_its_terms_found(site: Site) -> None:
-    [described] = launching.check_node_classes(site)
+    [described] = nodepool_readiness.check_node_classes(site)
     free = sum(subnet.free_addresses for _, resolved in site.resolved for subnet in resolved.subnets)
     assert described.message.startswith(f"default: 2 subnets with {free} free addresses, 1 security group, images ami-")
 

@@ -9,8 +9,8 @@ import pytest
 
 from agent.aws.session import AwsSession
 from agent.kube.api import KubeApi
+from agent.preflight.check_context import Site
 from agent.preflight.cluster import check_daemon
-from agent.preflight.site import Site
 from agent.settings import Settings
 from tests.kube.install_server import InstallServer
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.preflight.messages import check_messages, send_test
+from agent.preflight.alerting import check_messages, send_test
 from agent.settings import defaults, override
 
 CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127.0.0.1:1/secret"

@@ -3,10 +3,10 @@
 import pytest
 
 from agent.kube.api import KubeApi
-from agent.kube.times import utc_now
+from agent.kube.clock import utc_now
 from agent.preflight import Site
 from agent.preflight.metrics_api import check_metrics_api
-from agent.preflight.pods import RunningPod
+from agent.preflight.pod_inspection import RunningPod
 from agent.settings import defaults
 from tests.kube.install_server import InstallServer
 

@@ -15,7 +15,7 @@ from agent.model import names
 from agent.model.kubernetes import Meta
 from agent.model.target_groups import TargetGroup
 from agent.preflight.finding import Remark
-from agent.preflight.moves import check_single_replicas, check_target_groups
+from agent.preflight.graceful_draining import check_single_replicas, check_target_groups
 from tests.aws.iam.policies_helpers import NODE_ROLE, VALUES
 from tests.aws.iam.policy import needs, place, refused, rendered
 from tests.cli.clusters import Shop, workload

@@ -12,7 +12,7 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
-from agent.preflight.quotas import STANDARD, check_quotas, compare_quota, in_use, vcpus
+from agent.preflight.vcpu_quotas import STANDARD, check_quotas, compare_quota, in_use, vcpus
 from tests.loopback import Loopback
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World

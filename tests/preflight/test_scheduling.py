@@ -8,12 +8,12 @@ import pytest
 
 from agent.aws.session import AwsSession
 from agent.core.decide import decide
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.approvals import BACKOFFS, CONFIG_MAP
+from agent.kube.approvals_configmap import BACKOFFS, CONFIG_MAP
 from agent.model import names
+from agent.preflight.check_context import Site
 from agent.preflight.scheduling import check_default_spread, check_taints
-from agent.preflight.site import Site
 from agent.settings import Settings
 from tests.build import NOW
 from tests.core.provisioning.runaway_helpers import world
@@ -36,9 +36,9 @@ def looked(tmp_path: Path) -> Iterator[Looked]:
 @pytest.mark.parametrize(("nodes", "level"), [(1, "ok"), (2, "warn")])
 def test_a_taint_that_several_new_nodes_had_is_named(looked: Looked, nodes: int, level: str) -> None:
     cluster, site = looked
-    cluster.store(paths.node_pools("workers"), pool() | {"metadata": {"name": "workers", "generation": 1}})
+    cluster.store(api_paths.node_pools("workers"), pool() | {"metadata": {"name": "workers", "generation": 1}})
     data = {BACKOFFS: msgspec.json.encode(decide(world(nodes)).holds.backoffs).decode()}
-    cluster.store(paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
+    cluster.store(api_paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
     [found] = check_taints(site)
     assert found.level == level
     assert ("startupTaints" in found.message) == (level == "warn")
@@ -49,5 +49,5 @@ def test_a_configuration_of_the_scheduler_that_nobody_has_read_is_named(looked: 
     cluster, site = looked
     about = {"name": "kube-scheduler-a", "namespace": "kube-system", "labels": {"component": "kube-scheduler"}}
     pod = {"metadata": about, "spec": {"containers": [{"command": ["kube-scheduler", flag]}]}}
-    cluster.store(paths.pods("kube-system", "kube-scheduler-a"), pod)
+    cluster.store(api_paths.pods("kube-system", "kube-scheduler-a"), pod)
     assert [found.level for found in check_default_spread(site)] == [level]

@@ -11,17 +11,17 @@ from urllib.parse import parse_qs
 import pytest
 import urllib3
 
-from agent.aws.classes import ResolvedClass
 from agent.aws.errors import Denied, NoCredentials, from_code
+from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.aws.session import AwsSession
 from agent.kube.api import KubeApi
-from agent.kube.kubeconfig import Access, Identity
+from agent.kube.kubeconfigs.connection import Access, Identity
 from agent.manifests import parse_node_class
-from agent.preflight import simulated
-from agent.preflight.site import Site
-from agent.preflight.statements import QUOTA, SIMULATE, fix_for, statements_for
+from agent.preflight import iam_simulation
+from agent.preflight.check_context import Site
+from agent.preflight.iam_statements import QUOTA, SIMULATE, fix_for, statements_for
 from agent.settings import Settings
-from agent.sim.policies import Request, allows, several
+from agent.sim.aws.iam_policy_evaluation import Request, allows, several
 from tests.aws.iam.policies_helpers import ACCOUNT, AGENT, FORBIDDEN, NODE, NODE_ROLE, VALUES
 from tests.aws.iam.policy import MODULES, ROOT, rendered
 from tests.loopback import Loopback
@@ -150,7 +150,7 @@ def test_an_explicit_deny_and_missing_credentials_are_not_mended_by_a_statement(
 
 
 def test_roles_that_have_the_modules_policies_may_read_and_write_what_they_must(site: Site, iam: Iam) -> None:
-    found = [*simulated.check_token_rights(site), *simulated.check_node_roles(site)]
+    found = [*iam_simulation.check_token_rights(site), *iam_simulation.check_node_roles(site)]
     assert [(f.check, f.level) for f in found] == [("token-rights", "ok"), ("node-role", "ok")]
     asked = {(f["PolicySourceArn"], f["ActionNames.member.1"]) for f in iam.asked if "PolicySourceArn" in f}
     assert asked == {
@@ -164,7 +164,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
 ) -> None:
     [statement] = NODE[0]["Statement"]
     iam.documents["node"] = [{"Statement": [{**statement, "Resource": statement["Resource"][0]}]}]
-    [found] = simulated.check_node_roles(site)
+    [found] = iam_simulation.check_node_roles(site)
     assert found.level == "fail"
     assert found.message.endswith(f"ssm:GetParameter is not allowed on {FACTS}")
     [missing] = json.loads(found.fix.split("`")[1])
@@ -173,7 +173,7 @@ def test_a_node_role_that_may_read_only_the_token_is_told_with_the_statement_tha
 
 def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: Site, iam: Iam) -> None:
     iam.denies = True
-    for found in (*simulated.check_token_rights(site), *simulated.check_node_roles(site)):
+    for found in (*iam_simulation.check_token_rights(site), *iam_simulation.check_node_roles(site)):
         assert found.level == "unknown"
         assert "could not be checked" in found.message
         assert SIMULATE in found.fix
@@ -181,5 +181,5 @@ def test_whoever_may_not_ask_iam_is_told_that_nobody_looked(site: Site, iam: Iam
 
 def test_a_class_whose_role_is_not_known_is_told(site: Site) -> None:
     vars(site)["node_roles"] = {}
-    [found] = simulated.check_node_roles(site)
+    [found] = iam_simulation.check_node_roles(site)
     assert (found.level, found.check) == ("unknown", "node-role")

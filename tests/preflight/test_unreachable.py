@@ -12,11 +12,11 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from agent.aws.session import AwsSession
-from agent.cli.check import check
-from agent.join.workers import Worker
-from agent.kube import paths
+from agent.cli.commands.check import check
+from agent.join.existing_workers import Worker
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.times import utc_now
+from agent.kube.clock import utc_now
 from agent.preflight import Site, cluster, joining
 from agent.settings import defaults, load
 from tests.join.classes import FACTS
@@ -26,7 +26,7 @@ from tests.loopback import Loopback
 from tests.manifests.cases import CLASS
 
 SETTINGS = "clusterName: team\nregion: eu-west-1\n"
-INFO = paths.config_maps("kube-public", "cluster-info")
+INFO = api_paths.config_maps("kube-public", "cluster-info")
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_api_servers_of_several_versions_are_named_and_the_lowest_must_be_new_en
 ) -> None:
     for name, version in (("a", "v1.36.0"), ("b", "v1.27.4")):
         containers = [{"name": "c", "image": f"registry.k8s.io/kube-apiserver:{version}"}]
-        server.put(paths.pods("kube-system", name), {"spec": {"containers": containers}})
+        server.put(api_paths.pods("kube-system", name), {"spec": {"containers": containers}})
     server.fail("GET", "/version", 200, '{"gitVersion": "v1.36.0"}')
     [found] = cluster.check_api_server(site)
     assert (found.level, "v1.27.4, v1.36.0" in found.message) == ("fail", True)
@@ -97,7 +97,7 @@ def test_only_a_script_that_runs_kubeadm_itself_needs_anonymous_access(
 
     for name, script in (("leaves-it", "#!/bin/sh\napt-get install kubeadm"), ("joins", "#!/bin/sh\nkubeadm join")):
         spec = CLASS["spec"] | {"userData": script}
-        server.put(paths.node_classes(name), CLASS | {"metadata": {}, "spec": spec})
+        server.put(api_paths.node_classes(name), CLASS | {"metadata": {}, "spec": spec})
     server.fail("GET", "/cluster-info", code, status(code, "", "no"))
     [found] = joining.check_discovery(Site(site.settings, site.api, "", site.session, utc_now))
     assert found.level == "fail"
@@ -106,11 +106,11 @@ def test_only_a_script_that_runs_kubeadm_itself_needs_anonymous_access(
 
 
 def test_the_configmaps_of_kubeadm_are_missed(server: ApiServer, site: Site) -> None:
-    server.put(paths.config_maps("kube-system", "kubelet-config"), {})
+    server.put(api_paths.config_maps("kube-system", "kubelet-config"), {})
     [found] = joining.check_kubeadm_config(site)
     assert found.level == "fail"
     assert found.message.startswith("kube-system has no ConfigMap kubeadm-config,")
-    server.put(paths.config_maps("kube-system", "kubeadm-config"), {})
+    server.put(api_paths.config_maps("kube-system", "kubeadm-config"), {})
     assert [f.level for f in joining.check_kubeadm_config(site)] == ["ok"]
 
 

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.core import backoffs
 from agent.core.decide import decide
-from agent.core.devices.counting import with_devices
-from agent.kube.approvals import approvals
+from agent.core.devices.snapshot_rewriting import with_devices
+from agent.core.state import backoffs
+from agent.kube.approvals_configmap import approvals
 from agent.manifests.device_selectors import matches
 from agent.model.actions import DisruptNode
 from agent.model.devices import DeviceObjects
 from agent.model.kubernetes import PodResourceClaim
-from agent.report import saved
+from agent.report.plans import snapshot_file
 from tests.build import pod, pool, snapshot
 
 FOLDER = Path(__file__).parent / "13fb79b"
@@ -50,7 +50,7 @@ def test_a_stored_backoff_is_known_as_its_kind(kind):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_stored_backoff_changes_the_plan_as_it_did(kind):
     file, read = stored(kind)
-    without = saved.decode(json.dumps(file["saved"]).encode())
+    without = snapshot_file.decode(json.dumps(file["saved"]).encode())
     assert summary(decide(replace(without, approvals=read))) == file["plan"] != summary(decide(without))
 
 

@@ -2,18 +2,18 @@
 
 from msgspec.structs import replace
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
-from agent.core.forecast.fixed_nodes import Facts
-from agent.core.forecast.savings import FirstContainer
+from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.saving_steps import FirstContainer
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import Node, Taint, Toleration, Workload
 from agent.model.resources import Resources
-from agent.report import advice_text
-from agent.report.advice import advice
-from agent.report.summary import summary
+from agent.report.costs import advice_text
+from agent.report.costs.advice import advice
+from agent.report.status.document_builder import summary
 from tests.build import ZONE_A, ZONE_C, amounts, instance_type, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 

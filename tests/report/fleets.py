@@ -5,15 +5,15 @@ from typing import Any
 
 import msgspec
 
-from agent.aws.shipped import PriceTable
+from agent.aws.bundled_instance_types import PriceTable
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.ec2 import Machine, Offering
 from agent.model.kubernetes import Condition, Node, NodeClaim
 from agent.model.names import ClassName, InstanceId
 from agent.model.plan import Plan, Snapshot
-from agent.report.fleet import Fleet
-from agent.report.summary import summary
+from agent.report.status.document_builder import summary
+from agent.report.status_document import Fleet
 from tests.build import NOW, TYPES, ZONE_A, claim, conditions, machine, meta, node, pod, pool, snapshot
 
 LABELS = {

@@ -4,8 +4,8 @@ import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
 from agent.model.plan import Plan, Snapshot
-from agent.report.fleet import Fleet, Running
-from agent.report.metrics import Metrics
+from agent.report.serving.metrics import Metrics
+from agent.report.status_document import Fleet, Running
 from tests.report.fleets import drawn
 
 

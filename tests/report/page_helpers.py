@@ -2,10 +2,10 @@
 
 from html.parser import HTMLParser
 
-from agent.report.fleet import Fleet, verdict
-from agent.report.page import page
-from agent.report.replayed import Replayed
-from agent.report.weeks import Hours
+from agent.report.records.daily_costs import Hours
+from agent.report.records.replay_comparison import Replayed
+from agent.report.serving.status_page import page
+from agent.report.status_document import Fleet, verdict
 
 VOID = {"meta", "br", "link", "img", "polyline", "polygon", "rect", "path"}
 

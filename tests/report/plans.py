@@ -6,7 +6,7 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 
-from agent.cli.plan import plan
+from agent.cli.commands.plan import plan
 from tests.manifests.cases import MISTAKEN
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -5,11 +5,11 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.report.fleet import Fleet, Money, Share, verdict
-from agent.report.history import History
-from agent.report.journal import Journal
-from agent.report.page import page
-from agent.report.weeks_picture import picture
+from agent.report.records.cost_history import History
+from agent.report.records.log_and_events import Journal
+from agent.report.serving.cost_chart import picture
+from agent.report.serving.status_page import page
+from agent.report.status_document import Fleet, Money, Share, verdict
 from tests.build import NOW, snapshot
 from tests.report.page_helpers import Document
 

@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from agent.report.client import Unanswered, ask
-from agent.report.server import Answer, Server
+from agent.report.serving.status_client import Unanswered, ask
+from agent.report.serving.status_server import Answer, Server
 
 PAGES = {"/long": lambda: Answer(b"0123456789" * 300_000), "/later": lambda: Answer(b"no cycle yet\n", status=503)}
 

@@ -6,10 +6,10 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.model.kubernetes import Closed
-from agent.report import status_text
-from agent.report.fleet import Fleet, PendingPod, Running, Trouble, verdict
-from agent.report.journal import Journal
-from agent.report.reporting import Reporting
+from agent.report.records.log_and_events import Journal
+from agent.report.serving.reporter import Reporting
+from agent.report.status import status_text
+from agent.report.status_document import Fleet, PendingPod, Running, Trouble, verdict
 from agent.settings import defaults, override
 from tests.build import NOW, meta, pod, pool, snapshot
 

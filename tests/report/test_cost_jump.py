@@ -5,10 +5,10 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.report.cost_jump import cost_jump
-from agent.report.fleet import Money, Running, Share, verdict
-from agent.report.history import Entry
-from agent.report.weeks import Hour
+from agent.report.records.cost_history import Entry
+from agent.report.records.daily_costs import Hour
+from agent.report.serving.cost_jump import cost_jump
+from agent.report.status_document import Money, Running, Share, verdict
 from tests.build import NOW, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
 

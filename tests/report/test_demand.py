@@ -7,7 +7,7 @@ from agent.model import names
 from agent.model.constraints import PodAffinityTerm, Requirement
 from agent.model.kubernetes import Pod, Service
 from agent.model.plan import Snapshot
-from agent.report.demand import Demand, read_demand
+from agent.report.records.pod_history import Demand, read_demand
 from tests.build import NOW, meta, pod, snapshot
 
 MINUTE = timedelta(minutes=1)

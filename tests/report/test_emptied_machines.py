@@ -4,14 +4,14 @@ from datetime import timedelta
 
 import pytest
 
-from agent.aws.shipped import PriceTable
+from agent.aws.bundled_instance_types import PriceTable
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.plan import FixedInstance, Plan
-from agent.report import status_text
-from agent.report.fleet import EMPTIED, needs_attention, verdict
-from agent.report.page import page
-from agent.report.summary import summary
+from agent.report.serving.status_page import page
+from agent.report.status import status_text
+from agent.report.status.document_builder import summary
+from agent.report.status_document import EMPTIED, needs_attention, verdict
 from tests.build import NOW, ZONE_A, meta, snapshot
 
 KEPT = {names.DO_NOT_DISRUPT: "true"}

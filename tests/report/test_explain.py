@@ -1,10 +1,10 @@
 """Explanations in words, of what manifests are not let through with but a cluster may hold."""
 
 from agent.core.decide import decide
-from agent.core.explain import explain_pool
+from agent.core.explanations.pods_and_nodepools import explain_pool
 from agent.model import names
 from agent.model.kubernetes import Budget, NodePool
-from agent.report.explain import pool_json, pool_text
+from agent.report.plans.explain import pool_json, pool_text
 from tests.build import meta, pool, snapshot
 from tests.report.fleets import joined
 

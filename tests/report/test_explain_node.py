@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.explain_node import NodeExplained, explain_node
+from agent.core.explanations.nodes import NodeExplained, explain_node
 from agent.model import names
 from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import Approvals, Snapshot
-from agent.report.explain import node_json, node_text
+from agent.report.plans.explain import node_json, node_text
 from tests.build import NOW, conditions, machine, meta, node, pod, pool
 from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, own, running, small, world
 

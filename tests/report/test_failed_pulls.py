@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.report.unstarted import unstarted_troubles
+from agent.core.state.cluster import ClusterState
+from agent.report.problems.pods_not_starting import unstarted_troubles
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import own, small, world
 

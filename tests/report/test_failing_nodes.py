@@ -4,10 +4,10 @@ from datetime import timedelta
 
 import pytest
 
-from agent.core.cluster import ClusterState
+from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Node
 from agent.model.plan import Plan
-from agent.report.failing_nodes import node_troubles
+from agent.report.problems.failing_nodes import node_troubles
 from tests.build import NOW, meta, pod, snapshot
 
 

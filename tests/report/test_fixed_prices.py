@@ -2,13 +2,13 @@
 
 import msgspec
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceId
 from agent.model.plan import FixedInstance, Snapshot
-from agent.report.observed import Fixed, record_line
-from agent.report.summary import summary
+from agent.report.records.dry_run_totals import Fixed, record_line
+from agent.report.status.document_builder import summary
 from tests.build import meta, snapshot
 
 ZONE = "ap-northeast-2a"

@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.report import cost_text
-from agent.report.fleet import Share
-from agent.report.fresh import Packing, fresh_packing, without_launched_nodes
+from agent.report.costs import cost_text
+from agent.report.costs.repacking_price import Packing, fresh_packing, without_launched_nodes
+from agent.report.status_document import Share
 from tests.build import pod, snapshot
 from tests.report.fleets import drawn, joined
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model.plan import Approvals, Snapshot
-from agent.report.status_text import Screen, status
+from agent.report.status.status_text import Screen, status
 from tests.core.disruption.half_gangs_helpers import half
 from tests.core.provisioning.gangs_helpers import gang, limited
 from tests.report.fleets import drawn

@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.constraints import TopologySpread
 from agent.model.kubernetes import Taint, Toleration
-from agent.report.fleet import needs_attention
-from agent.report.status_text import Screen, status
-from agent.report.summary import summary
+from agent.report.status.document_builder import summary
+from agent.report.status.status_text import Screen, status
+from agent.report.status_document import needs_attention
 from tests.core.full_workers_helpers import WEB, Workers, web
 from tests.core.used_memory_helpers import replica
 

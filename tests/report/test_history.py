@@ -8,15 +8,15 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from agent.cli.history import history as command
+from agent.cli.commands.history import history as command
 from agent.model import names
 from agent.model.kubernetes import Condition, Node
 from agent.model.plan import Snapshot
-from agent.report import cost_text
-from agent.report.fleet import Change, Share
-from agent.report.history import Entry, History, spent
-from agent.report.journal import Journal
-from agent.report.record import Record, read_lines
+from agent.report.costs import cost_text
+from agent.report.records.cost_history import Entry, History, spent
+from agent.report.records.jsonl_file import Record, read_lines
+from agent.report.records.log_and_events import Journal
+from agent.report.status_document import Change, Share
 from tests.build import NOW, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
 

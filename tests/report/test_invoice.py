@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
-from agent.core.forecast.safe_places import Measured
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
 from agent.model import names
 from agent.model.resources import Resources
-from agent.report import advice_text
-from agent.report.commitment_usage import apply_commitments
-from agent.report.cpu_credits import Basis, Credits
-from agent.report.invoice import Account
+from agent.report.costs import advice_text
+from agent.report.costs.commitment_usage import apply_commitments
+from agent.report.costs.invoice import Account
+from agent.report.plans.cpu_credits import Basis, Credits
 from tests.build import ZONE_A
 from tests.report.advice_helpers import MEDIUM, Team, own_report, replica, steps
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.report.joining import PHASES, read
+from agent.report.join_progress import PHASES, read
 
 TOKEN = "abcdef.0123456789abcdef"
 BOOTED = (

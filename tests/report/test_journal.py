@@ -9,14 +9,14 @@ import pytest
 from structlog.testing import capture_logs
 
 from agent.core.decide import decide
-from agent.core.disruption.holds import HoldKind
+from agent.core.disruption_blockers.node_holds import HoldKind
 from agent.model import names
 from agent.model.actions import Target, UndisruptNode
 from agent.model.names import ClaimName, PodKey
 from agent.model.plan import Approvals, Cluster, Memory, Notice, Placement, Plan, Snapshot
 from agent.model.reasons import Blocked, Reason, Refusal
-from agent.report.journal import Journal
-from agent.report.pending_pods import refused_because
+from agent.report.records.log_and_events import Journal
+from agent.report.status.pending_pods import refused_because
 from tests.build import meta, pod, pool, snapshot
 from tests.report.fleets import joined
 

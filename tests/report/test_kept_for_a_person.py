@@ -12,9 +12,9 @@ from agent.model.constraints import PodCount
 from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import Approvals, Memory, StoredState
 from agent.model.times import HOURS_PER_MONTH
-from agent.report.fleet import Fleet, needs_attention
-from agent.report.only_replicas import kept_by_only_replicas
-from agent.report.webhook import Webhook
+from agent.report.costs.single_replica_cost import kept_by_only_replicas
+from agent.report.serving.webhook import Webhook
+from agent.report.status_document import Fleet, needs_attention
 from tests.build import NOW, meta
 from tests.chat import Chat
 from tests.core.disruption.rules_disruption_helpers import ANY, guard, own, running, small, world

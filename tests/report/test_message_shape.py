@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.model.messages import Message, Step, in_order, quoted
+from agent.model.user_messages import Message, Step, in_order, quoted
 
 
 def test_a_line_becomes_a_title_sentences_and_commands() -> None:

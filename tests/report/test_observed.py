@@ -15,9 +15,9 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
-from agent.report import observed_text
-from agent.report.observed import Account, Fixed, Line, Unwanted, Wanted, account, record_line
-from agent.report.observing import MOST_BYTES, Observing, read
+from agent.report.records import dry_run_text
+from agent.report.records.dry_run_recorder import MOST_BYTES, Observing, read
+from agent.report.records.dry_run_totals import Account, Fixed, Line, Unwanted, Wanted, account, record_line
 from tests.build import machine, meta, node, pod, pool, snapshot
 
 START = datetime(2026, 3, 2, 8, 0, tzinfo=UTC)
@@ -92,7 +92,7 @@ def test_a_node_that_would_have_gone_costs_from_then_on() -> None:
 
 
 def test_the_text_says_hours_and_dollars_and_what_they_are_compared_with() -> None:
-    text = observed_text.text(added(said(0, LARGE), said(10, LARGE, unwanted=(EMPTY,), refused=3), until=20))
+    text = dry_run_text.text(added(said(0, LARGE), said(10, LARGE, unwanted=(EMPTY,), refused=3), until=20))
     assert "It would have bought 1 node for 20 minutes in total, at a cost of $0.0333:" in text
     assert "1 x t3.large on-demand of pool workers at $0.1000/h: 20 minutes, $0.0333; 1 still wanted" in text
     assert "would cost $73.00 a month" in text

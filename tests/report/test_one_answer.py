@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
-from agent.core.forecast.replay import replay
-from agent.core.forecast.workloads import answers
+from agent.core.explanations.nodes import explain_node
+from agent.core.forecast.effects_on_workloads import answers
+from agent.core.forecast.history_replay.replay import replay
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Toleration
-from agent.report.demand import Demand, read_demand
+from agent.report.records.pod_history import Demand, read_demand
 from tests.build import NOW
 from tests.core.disruption.one_workload import FILES, STAGING, STORE, oversized
 from tests.core.disruption.rules_disruption_helpers import going, guard, running

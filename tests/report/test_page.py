@@ -5,11 +5,11 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.report.fleet import Change, FleetPool, Running, Share, Trouble
-from agent.report.history import DAY, Entry
-from agent.report.page import curve
-from agent.report.replayed import Day, Replayed
-from agent.report.weeks import with_cost_added
+from agent.report.records.cost_history import DAY, Entry
+from agent.report.records.daily_costs import with_cost_added
+from agent.report.records.replay_comparison import Day, Replayed
+from agent.report.serving.status_page import curve
+from agent.report.status_document import Change, FleetPool, Running, Share, Trouble
 from tests.build import NOW, snapshot
 from tests.report.fleets import drawn
 from tests.report.page_helpers import draw

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.report.plan_text import NAMED, money, render
+from agent.report.plans.plan_text import NAMED, money, render
 from tests.core.disruption.rules_disruption_helpers import own, running
 from tests.core.disruption.rules_disruption_helpers import world as fleet
 from tests.report.plans import claim, node, pod, pool, run, world

@@ -15,7 +15,7 @@ import pytest
 
 import agent
 from agent.cli import root
-from agent.model.messages import Message, shell
+from agent.model.user_messages import Message, shell
 
 PROGRAM = r"(?:kubectl|joinery|systemctl|journalctl|aws|terraform) [a-z-]"
 QUOTED, UNQUOTED = "name", "unquoted-value"

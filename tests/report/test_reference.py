@@ -7,20 +7,20 @@ import sys
 from prometheus_client.parser import text_string_to_metric_families
 
 from agent.core.decide import decide
-from agent.manifests.generated_files import ROOT
-from agent.report import saved
-from agent.report.fleet import Fleet
-from agent.report.metrics import Metrics
+from agent.manifests.generators.generated_files import ROOT
+from agent.report.plans import snapshot_file
+from agent.report.serving.metrics import Metrics
+from agent.report.status_document import Fleet
 
 
 def test_the_pages_are_what_the_code_says():
-    command = [sys.executable, "-m", "agent.report.reference", "--check"]
+    command = [sys.executable, "-m", "agent.report.reference_pages", "--check"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_the_page_has_the_metrics_of_a_scrape_and_no_others():
-    snapshot = saved.decode((ROOT / "tests/released/9b29a002/snapshot.json").read_bytes())
+    snapshot = snapshot_file.decode((ROOT / "tests/released/9b29a002/snapshot.json").read_bytes())
     scraped = Metrics("karpenter", lambda: (snapshot, decide(snapshot), Fleet(snapshot.now))).text().decode()
     served = {
         (one.name + "_total" * (one.type == "counter"), one.type) for one in text_string_to_metric_families(scraped)

@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
+from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Taint
-from agent.report.pending_pods import pending_pods
+from agent.report.status.pending_pods import pending_pods
 from tests.build import pod, pool, snapshot
 
 DOMAINS = ("auth", "chat", "image")

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 from agent.kube.api import KubeApi
-from agent.report.fleet import Running, verdict
-from agent.report.journal import Journal
-from agent.report.reporting import Reporting
+from agent.report.records.log_and_events import Journal
+from agent.report.serving.reporter import Reporting
+from agent.report.status_document import Running, verdict
 from agent.settings import defaults, override
 from tests.build import pod, snapshot
 from tests.kube.install_server import InstallServer

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from agent.cli import root
 from agent.core.decide import decide
 from agent.model.plan import Snapshot
-from agent.report.saved import Unreadable, decode, encode
+from agent.report.plans.snapshot_file import Unreadable, decode, encode
 from tests.build import claim, conditions, machine, meta, node, pod, pool, snapshot
 from tests.report.plans import T0, examples, planned
 

@@ -11,7 +11,7 @@ from http import HTTPStatus
 import pytest
 from structlog.testing import capture_logs
 
-from agent.report.server import MOST_CONNECTIONS, Answer, Server
+from agent.report.serving.status_server import MOST_CONNECTIONS, Answer, Server
 
 
 def _broken() -> Answer:

@@ -4,9 +4,9 @@ import re
 
 import msgspec
 
-from agent.report import status_text
-from agent.report.fleet import Running, Trouble
-from agent.report.status_text import Screen
+from agent.report.status import status_text
+from agent.report.status.status_text import Screen
+from agent.report.status_document import Running, Trouble
 from tests.report.fleets import drawn
 
 TERMINAL = Screen(80, 24)

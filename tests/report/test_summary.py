@@ -5,17 +5,18 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.aws.shipped import PriceTable
+from agent.aws.bundled_instance_types import PriceTable
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
 from agent.model.names import InstanceTypeName, PoolName
 from agent.model.plan import Approvals, DecisionSettings, Memory
-from agent.report import cost_text, status_text
-from agent.report.fleet import Fleet, FleetNode, verdict
-from agent.report.fresh import Packing
-from agent.report.status_text import Screen
-from agent.report.summary import summary
+from agent.report.costs import cost_text
+from agent.report.costs.repacking_price import Packing
+from agent.report.status import status_text
+from agent.report.status.document_builder import summary
+from agent.report.status.status_text import Screen
+from agent.report.status_document import Fleet, FleetNode, verdict
 from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard, own, running, small, world
 from tests.report.fleets import drawn, joined

@@ -5,21 +5,21 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from agent.aws.shipped import PriceTable, price_table
-from agent.kube.holders import LeaseSpec
+from agent.aws.bundled_instance_types import PriceTable, price_table
+from agent.kube.lease_holders import LeaseSpec
 from agent.model.constraints import PodCount
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
 from agent.model.names import ClaimUid, PodKey, PoolName
 from agent.model.plan import Backoff, DecisionSettings, LastAnswer, Memory, Notice, Plan, Snapshot, StoredState
 from agent.model.reasons import Reason
-from agent.report import status_text
-from agent.report.fleet import Fleet, Running, needs_attention, verdict
-from agent.report.leading import no_leader_clause
-from agent.report.page import page
-from agent.report.status_text import Screen
-from agent.report.summary import summary
-from agent.report.trouble import no_leader, token_expires, worst_first
+from agent.report.problems.detection import no_leader, token_expires, worst_first
+from agent.report.problems.missing_leader import no_leader_clause
+from agent.report.serving.status_page import page
+from agent.report.status import status_text
+from agent.report.status.document_builder import summary
+from agent.report.status.status_text import Screen
+from agent.report.status_document import Fleet, Running, needs_attention, verdict
 from tests.build import NOW, claim, conditions, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard
 from tests.core.lifecycle.termination_helpers import after, marked

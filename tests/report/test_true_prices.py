@@ -5,7 +5,7 @@ import pytest
 from agent.core.decide import decide
 from agent.model.names import ClassName
 from agent.model.plan import DecisionSettings
-from agent.report.plan_notes import notes
+from agent.report.plans.plan_notes import notes
 from tests import build
 from tests.report.plans import EXAMPLES, pod, run, written
 

@@ -7,13 +7,13 @@ import pytest
 
 from agent.aws.errors import from_code
 from agent.core.decide import decide
-from agent.core.explain import explain_pool
+from agent.core.explanations.pods_and_nodepools import explain_pool
 from agent.model.actions import DisruptNode
 from agent.model.names import PoolName
-from agent.report import cost_text
-from agent.report.explain import pool_text
-from agent.report.fresh import fresh_packing
-from agent.trial import steps
+from agent.report.costs import cost_text
+from agent.report.costs.repacking_price import fresh_packing
+from agent.report.plans.explain import pool_text
+from agent.try_node import step_verdicts
 from tests.build import NOW, claim, machine, pod, snapshot
 from tests.report.fleets import drawn, joined
 
@@ -31,13 +31,13 @@ CERTIFICATE = "joinery: phase=certificate\njoinery: waiting for certificate: "
     ],
 )
 def test_try_blames_the_token_and_not_the_approval_when_the_node_may_not_read_it(answer: str, end: str) -> None:
-    failure = steps.failure("join", steps.Seen(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}"))
+    failure = step_verdicts.failure("join", step_verdicts.Seen(LAUNCHED, console=f"{CERTIFICATE}{answer}\n{end}"))
     assert failure.cause.endswith(f"from Parameter Store, so it has asked for nothing: {answer}")
     assert failure.advice.startswith("check that the nodes' role may read the token")
 
 
 def test_try_does_not_blame_the_token_when_the_api_server_is_silent() -> None:
-    failure = steps.failure("join", steps.Seen(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n"))
+    failure = step_verdicts.failure("join", step_verdicts.Seen(LAUNCHED, console=f"{CERTIFICATE}URLError timed out\n"))
     assert failure.advice.startswith("check that nodes resolve the API server's name and may reach its port")
 
 
@@ -46,15 +46,15 @@ def test_try_does_not_blame_the_token_when_the_api_server_is_silent() -> None:
 )
 def test_try_tells_a_quota_from_a_shortage(code: str, advice: str) -> None:
     event = {"involvedObject": {"kind": "NodeClaim"}, "type": "Warning", "reason": "InsufficientCapacityError"}
-    seen = steps.Seen(events=[event | {"message": str(from_code(code, "no", "ec2:CreateFleet"))}])
-    assert steps.failure("request", seen).advice.startswith(advice)
+    seen = step_verdicts.Seen(events=[event | {"message": str(from_code(code, "no", "ec2:CreateFleet"))}])
+    assert step_verdicts.failure("request", seen).advice.startswith(advice)
 
 
 def test_try_blames_neither_image_nor_kubelet_for_what_they_never_got() -> None:
-    assert "still pending" in steps.failure("boot", steps.Seen(LAUNCHED, instance_pending=True)).cause
-    deleted = steps.Seen(LAUNCHED, pod={"metadata": {}}, pod_gone=True)
-    assert steps.is_hopeless(deleted)
-    assert {steps.failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {"the pod was deleted"}
+    assert "still pending" in step_verdicts.failure("boot", step_verdicts.Seen(LAUNCHED, instance_pending=True)).cause
+    deleted = step_verdicts.Seen(LAUNCHED, pod={"metadata": {}}, pod_gone=True)
+    assert step_verdicts.is_hopeless(deleted)
+    assert {step_verdicts.failure(step, deleted).cause[:19] for step in ("pod", "dns")} == {"the pod was deleted"}
 
 
 @pytest.mark.parametrize(
@@ -93,12 +93,15 @@ def test_a_pool_says_once_what_its_budget_allows_and_nothing_of_that_without_nod
     [("", "is stopping"), ("", ""), ("Linux version 6.8", "is stopped"), ("joinery: phase=system", "is terminated")],
 )
 def test_try_points_to_logs_while_the_console_is_late(console: str, end: str) -> None:
-    seen = steps.Seen(LAUNCHED, console=console, instance_end=end)
-    advice = steps.failure("boot", seen).advice
+    seen = step_verdicts.Seen(LAUNCHED, console=console, instance_end=end)
+    advice = step_verdicts.failure("boot", seen).advice
     assert advice.endswith(f"`joinery logs {seen.instance}`")
     assert "amiFamily" not in advice
 
 
 @pytest.mark.parametrize(("console", "end"), [("login:", ""), ("login:\nreboot: Power down", "is stopped")])
 def test_try_suspects_the_image_if_the_whole_console_lacks_the_script(console: str, end: str) -> None:
-    assert "amiFamily" in steps.failure("boot", steps.Seen(LAUNCHED, console=console, instance_end=end)).advice
+    assert (
+        "amiFamily"
+        in step_verdicts.failure("boot", step_verdicts.Seen(LAUNCHED, console=console, instance_end=end)).advice
+    )

@@ -5,14 +5,15 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.cli.history import history_table
-from agent.core.forecast.replay import Replay
-from agent.report import cost_text, status_text
-from agent.report.fleet import Change, Running, Share, needs_attention, verdict
-from agent.report.history import Entry, spent
-from agent.report.page import curve
-from agent.report.replayed import comparison_table
-from agent.report.trouble import token_not_renewed
+from agent.cli.commands.history import history_table
+from agent.core.forecast.history_replay.replay import Replay
+from agent.report.costs import cost_text
+from agent.report.problems.detection import token_not_renewed
+from agent.report.records.cost_history import Entry, spent
+from agent.report.records.replay_comparison import comparison_table
+from agent.report.serving.status_page import curve
+from agent.report.status import status_text
+from agent.report.status_document import Change, Running, Share, needs_attention, verdict
 from tests.build import NOW, snapshot
 from tests.report.fleets import drawn, world
 from tests.report.metrics_helpers import of, samples

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from agent import wire
-from agent.core.failing_pods import is_crash_looping
+from agent.core.state.failing_pods import is_crash_looping
 from agent.model.kubernetes import Pod
-from agent.report.fleet import Trouble
+from agent.report.status_document import Trouble
 from tests.build import NOW, claim, conditions, machine, node, pod, snapshot
 from tests.report.fleets import drawn
 

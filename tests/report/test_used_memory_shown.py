@@ -6,9 +6,9 @@ import re
 import msgspec
 
 from agent.model.kubernetes import Node
-from agent.report import status_text
-from agent.report.fleet import verdict
-from agent.report.page import page
+from agent.report.serving.status_page import page
+from agent.report.status import status_text
+from agent.report.status_document import verdict
 from tests.build import amounts, meta, pod, snapshot
 from tests.report.fleets import drawn
 

@@ -7,15 +7,15 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from agent.cli import root
-from agent.model.waits import Waits
-from agent.report import cost_text
-from agent.report.fleet import Running
-from agent.report.history import Entry, History, spent
-from agent.report.journal import Journal
-from agent.report.record import read_lines
-from agent.report.reporting import Reporting
-from agent.report.server import Server
-from agent.report.waits import WaitCounter
+from agent.model.pod_wait_times import Waits
+from agent.report.costs import cost_text
+from agent.report.records.cost_history import Entry, History, spent
+from agent.report.records.jsonl_file import read_lines
+from agent.report.records.log_and_events import Journal
+from agent.report.records.pod_wait_times import WaitCounter
+from agent.report.serving.reporter import Reporting
+from agent.report.serving.status_server import Server
+from agent.report.status_document import Running
 from agent.settings import defaults, override
 from tests.build import NOW, meta, pod, snapshot
 from tests.report.fleets import drawn, world

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.report.fleet import Fleet, Trouble
-from agent.report.webhook import Webhook, message
+from agent.report.serving.webhook import Webhook, message
+from agent.report.status_document import Fleet, Trouble
 from tests.build import NOW
 from tests.chat import Chat
 

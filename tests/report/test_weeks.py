@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.core.forecast.replay import Replay
-from agent.report.fleet import Share
-from agent.report.history import Entry, History
-from agent.report.replayed import DAY, Published, publish, summarize_replays
-from agent.report.weeks import Hours, busiest, days, with_cost_added
-from agent.report.weeks_picture import Part, picture
+from agent.core.forecast.history_replay.replay import Replay
+from agent.report.records.cost_history import Entry, History
+from agent.report.records.daily_costs import Hours, busiest, days, with_cost_added
+from agent.report.records.replay_comparison import DAY, Published, publish, summarize_replays
+from agent.report.serving.cost_chart import Part, picture
+from agent.report.status_document import Share
 from tests.build import NOW
 
 HOUR = timedelta(hours=1)

@@ -7,19 +7,19 @@ import msgspec
 import pytest
 import structlog
 
-from agent.core.explain import explain_pod
-from agent.core.explain_node import explain_node
-from agent.daemon.chores import Chores, token_rotation
-from agent.daemon.leadership import Leadership
+from agent.core.explanations.nodes import explain_node
+from agent.core.explanations.pods_and_nodepools import explain_pod
+from agent.daemon.housekeeping import Chores, token_rotation
+from agent.daemon.leader_election import Leadership
 from agent.kube.api import KubeApi
 from agent.kube.lease import LeaseLock
 from agent.model.plan import LastAnswer, Memory
-from agent.report.explain import pod_text
-from agent.report.fleet import Running, verdict
-from agent.report.history import Entry
-from agent.report.journal import Journal
-from agent.report.record import read_lines
-from agent.report.reporting import Reporting
+from agent.report.plans.explain import pod_text
+from agent.report.records.cost_history import Entry
+from agent.report.records.jsonl_file import read_lines
+from agent.report.records.log_and_events import Journal
+from agent.report.serving.reporter import Reporting
+from agent.report.status_document import Running, verdict
 from agent.settings import defaults, override
 from tests.build import NOW, amounts, claim, pod, snapshot
 from tests.kube.install_server import InstallServer, jwt

@@ -16,13 +16,13 @@ from pathlib import Path
 import msgspec
 import yaml
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.errors import KubeError
 from agent.model import names
-from agent.sim.apiserver import watching
-from agent.sim.daemon import DaemonProcess
-from agent.sim.iam import CONTROL_PLANE
-from agent.sim.machines.world import Pace
+from agent.sim.apiserver import watches
+from agent.sim.aws.iam import CONTROL_PLANE
+from agent.sim.daemon_process import DaemonProcess
+from agent.sim.machines.environment import Pace
 from agent.sim.sandbox import Sandbox
 from tests.chat import Chat
 
@@ -31,7 +31,7 @@ AT_ONCE, MINUTE = 9, 60
 DAEMON = """
 import datetime, os, runpy, sys
 from agent.core import decide
-from agent.kube import times
+from agent.kube import clock as times
 
 flags, plan_disruption = sys.argv.pop(1), decide.plan_disruption
 
@@ -61,8 +61,8 @@ class Cluster:
         small = {"key": "karpenter.k8s.aws/instance-cpu", "operator": "In", "values": ["2"]}
         pool["spec"]["template"]["spec"]["requirements"].append(small)
         pool["spec"]["disruption"] = {"consolidateAfter": "10s"}
-        self.api.create(paths.node_classes(), node_class)
-        self.api.create(paths.node_pools(), pool)
+        self.api.create(api_paths.node_classes(), node_class)
+        self.api.create(api_paths.node_pools(), pool)
         self.daemons = [self.start()]
 
     def start(self):
@@ -101,15 +101,19 @@ class Cluster:
         main = {"name": "main", "image": "nginx", "resources": {"requests": {"cpu": "1500m"}}} | container
         template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [main]}}
         spec = {"replicas": replicas, "selector": {"matchLabels": {"app": name}}, "template": template}
-        self.api.create(paths.path_of("apps/v1", "deployments", "default"), {"metadata": {"name": name}, "spec": spec})
+        self.api.create(
+            api_paths.path_of("apps/v1", "deployments", "default"), {"metadata": {"name": name}, "spec": spec}
+        )
 
     def scale(self, name, replicas):
-        self.api.merge_patch(paths.path_of("apps/v1", "deployments", "default", name), {"spec": {"replicas": replicas}})
+        self.api.merge_patch(
+            api_paths.path_of("apps/v1", "deployments", "default", name), {"spec": {"replicas": replicas}}
+        )
 
     def served(self, pods):
         def is_so():
-            phases = [pod["status"]["phase"] for pod in self.items(paths.pods("default"))]
-            return phases == ["Running"] * pods and len(self.ec2.alive()) == pods == len(self.items(paths.nodes()))
+            phases = [pod["status"]["phase"] for pod in self.items(api_paths.pods("default"))]
+            return phases == ["Running"] * pods and len(self.ec2.alive()) == pods == len(self.items(api_paths.nodes()))
 
         self.wait(8, is_so)
 
@@ -121,16 +125,16 @@ class Cluster:
         self.served(1)
 
     def template(self, **spec):
-        self.api.merge_patch(paths.node_pools("general"), {"spec": {"template": {"spec": spec}}})
+        self.api.merge_patch(api_paths.node_pools("general"), {"spec": {"template": {"spec": spec}}})
 
     def remove_taint(self, key):
-        for node in self.items(paths.nodes()):
+        for node in self.items(api_paths.nodes()):
             taints = [taint for taint in node["spec"].get("taints", ()) if taint["key"] != key]
-            self.api.merge_patch(paths.nodes(node["metadata"]["name"]), {"spec": {"taints": taints}})
+            self.api.merge_patch(api_paths.nodes(node["metadata"]["name"]), {"spec": {"taints": taints}})
 
     def delete_tokens(self):
-        for secret in self.items(paths.secrets("kube-system")):
-            self.api.delete(paths.secrets("kube-system", secret["metadata"]["name"]))
+        for secret in self.items(api_paths.secrets("kube-system")):
+            self.api.delete(api_paths.secrets("kube-system", secret["metadata"]["name"]))
 
     @contextmanager
     def refusing(self, action, code="UnauthorizedOperation", **rule):
@@ -163,7 +167,7 @@ def machines_fail(it):
     it.replaced(old)
     broken = {"type": "KernelReady", "status": "False", "reason": "Bug", "lastTransitionTime": "2020-01-01T00:00:00Z"}
     added = [{"op": "add", "path": "/status/conditions/-", "value": broken}]
-    it.api.json_patch(paths.status(paths.nodes(old := it.instance())), added)
+    it.api.json_patch(api_paths.status(api_paths.nodes(old := it.instance())), added)
     it.replaced(old)
 
 
@@ -172,7 +176,7 @@ def calls_fail(it):
     it.ec2.fault("CreateFleet", moment="after")
     it.scale("web", 2)
     it.served(2)
-    it.ec2.capacity(**{f"{it.items(paths.nodes())[0]['metadata']['labels'][names.INSTANCE_TYPE]}/*/*": 0})
+    it.ec2.capacity(**{f"{it.items(api_paths.nodes())[0]['metadata']['labels'][names.INSTANCE_TYPE]}/*/*": 0})
     it.scale("web", 3)
     it.served(3)
     with it.refusing("CreateFleet", "RequestLimitExceeded"):
@@ -195,9 +199,9 @@ def daemons_fail(it):
     it.daemons.pop(0).stop(signal.SIGKILL)
     it.scale("web", 3)
     it.served(3)
-    poll, watching.WatchStream.poll = watching.WatchStream.poll, lambda _: []
+    poll, watches.WatchStream.poll = watches.WatchStream.poll, lambda _: []
     it.wait(2)
-    watching.WatchStream.poll = poll
+    watches.WatchStream.poll = poll
     it.wait(3)
     with it.flag("jump"):
         it.wait(2)
@@ -250,7 +254,7 @@ def _nothing_joins(it, cause):
     """Keep machines from joining: the API server takes no certificate requests."""
 
     def lost(request):
-        is_request = request.method == "POST" and request.path == paths.csrs()
+        is_request = request.method == "POST" and request.path == api_paths.csrs()
         return msgspec.structs.replace(request, path="/lost") if is_request else request
 
     with it.intercepting(lost):
@@ -279,7 +283,7 @@ def the_decision_has_a_bug(it):
 
 def an_unknown_taint(it):
     def tainted(request):
-        if (request.method, request.path) != ("POST", paths.nodes()):
+        if (request.method, request.path) != ("POST", api_paths.nodes()):
             return request
         node = json.loads(request.body)
         node["spec"].setdefault("taints", []).append({"key": "example.com/unknown", "effect": "NoSchedule"})
@@ -307,8 +311,8 @@ def all_claims_are_gone(it):
     it.scale("web", 4)
     it.served(4)
     it.stop()
-    for claim in it.items(paths.node_claims()):
-        it.api.merge_patch(path := paths.node_claims(claim["metadata"]["name"]), {"metadata": {"finalizers": []}})
+    for claim in it.items(api_paths.node_claims()):
+        it.api.merge_patch(path := api_paths.node_claims(claim["metadata"]["name"]), {"metadata": {"finalizers": []}})
         with suppress(KubeError):
             it.api.delete(path)
     it.told()

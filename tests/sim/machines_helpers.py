@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from agent.kube.api import KubeApi
-from agent.kube.rbac import bootstrap_objects
+from agent.kube.installation.rbac import bootstrap_objects
 from agent.sim.apiserver import ApiServer
-from agent.sim.machines.world import Pace
+from agent.sim.machines.environment import Pace
 from tests.real.cluster.processes import wait_until
 from tests.sim.rig import QUICK, Rig
 from tests.sim.server import World

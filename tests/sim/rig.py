@@ -8,18 +8,18 @@ from typing import Any
 
 import msgspec
 
-from agent.join.facts import JoinFacts, read_facts
+from agent.join.cluster_info import JoinFacts, read_facts
 from agent.join.tokens import BootstrapToken, secret_manifest
 from agent.join.userdata import render
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
-from agent.kube.kinds import items
-from agent.kube.times import utc_now
-from agent.sim.embedded import AdminClient, ListedInstance
-from agent.sim.machines.room import Machine, MachineRoom
-from agent.sim.machines.world import Pace, machine_kinds
-from agent.sim.machines.world import World as Surroundings
+from agent.kube.clock import utc_now
+from agent.kube.installation.object_kinds import items
+from agent.kube.watch_cache import Cache
+from agent.sim.aws.process import AdminClient, ListedInstance
+from agent.sim.machines.environment import Pace, machine_kinds
+from agent.sim.machines.environment import World as Surroundings
+from agent.sim.machines.runner import Machine, MachineRoom
 from agent.sim.sandbox import FixedMachine, Sandbox, fixed_machines
 from tests.join.classes import node_class
 from tests.real.cluster.processes import wait_until
@@ -60,7 +60,7 @@ class Rig:
         """A token that is published, and that the cluster knows unless said otherwise."""
         token = BootstrapToken.generate(SystemRandom())
         if known:
-            self.api.create(paths.secrets("kube-system"), secret_manifest(token, utc_now() + lives, ""))
+            self.api.create(api_paths.secrets("kube-system"), secret_manifest(token, utc_now() + lives, ""))
         self.publish(token.text)
         return token
 
@@ -100,10 +100,10 @@ class Rig:
         return machine.boot.console if machine is not None else ""
 
     def nodes(self) -> list[Manifest]:
-        return items(self.api, paths.nodes())
+        return items(self.api, api_paths.nodes())
 
     def requests(self) -> list[Manifest]:
-        return items(self.api, paths.csrs())
+        return items(self.api, api_paths.csrs())
 
     def decide(self, decision: str) -> None:
         """Approve or deny every request that nobody has decided."""
@@ -111,7 +111,7 @@ class Rig:
             if not (request.get("status") or {}).get("conditions"):
                 condition = {"type": decision, "status": "True", "reason": "Test", "message": "said by a test"}
                 body = request | {"status": {"conditions": [condition]}}
-                self.api.replace(paths.approval(paths.csrs(request["metadata"]["name"])), body)
+                self.api.replace(api_paths.approval(api_paths.csrs(request["metadata"]["name"])), body)
 
     def join(self) -> str:
         """A machine that has joined; its name."""

@@ -15,16 +15,16 @@ from typing import Any
 
 import msgspec
 
-from agent.aws.classes import ResolvedClass
 from agent.aws.ec2 import Ec2
+from agent.aws.launch_templates import Templates, template_content
+from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.aws.session import AwsSession
-from agent.aws.templates import Templates, template_content
 from agent.manifests import EC2NodeClassSpec
 from agent.model import names
 from agent.model.ec2 import CapacityType, Image, LaunchRequest, Override, Subnet
 from agent.model.names import ClaimUid, ClassName, InstanceTypeName, Zone
-from agent.sim.embedded import EmbeddedEc2
-from agent.sim.isolation import isolated
+from agent.sim.aws.process import EmbeddedEc2
+from agent.sim.credential_isolation import isolated
 
 REGION = "ap-northeast-2"
 CLUSTER, CLUSTER_UID = "team", "6f1ad1f5-0000-4000-8000-000000000001"
@@ -38,7 +38,17 @@ class Server:
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory()
         self.state = Path(self._folder.name) / "state.json"
-        command = [sys.executable, "-m", "agent.sim.ec2", "--port", "0", "--region", REGION, "--state", str(self.state)]
+        command = [
+            sys.executable,
+            "-m",
+            "agent.sim.aws.server",
+            "--port",
+            "0",
+            "--region",
+            REGION,
+            "--state",
+            str(self.state),
+        ]
         root = Path(__file__).parents[2]
         self.process = subprocess.Popen(command, cwd=root, env=isolated(os.environ), stdout=subprocess.DEVNULL)
         deadline = time.monotonic() + 300

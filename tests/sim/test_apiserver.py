@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 
-from agent.cli.install import installation
-from agent.daemon.kinds import kinds
-from agent.kube import paths
+from agent.cli.commands.install import installation
+from agent.daemon.watches import kinds
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
 from agent.kube.errors import Denied, Retryable
-from agent.kube.identity import CredentialFiles, ensure, renew
-from agent.kube.install import install
+from agent.kube.installation.install import install
+from agent.kube.service_account_token import CredentialFiles, ensure, renew
+from agent.kube.watch_cache import Cache
 from agent.sim.apiserver import ADMIN, Api, ApiServer, Request, Response, User, WatchStream
 from agent.sim.apiserver.store import HistoryGone, Store
 
@@ -77,14 +77,14 @@ def server(tmp_path: Path) -> Iterator[ApiServer]:
 
 
 def test_in_process_a_watch_is_read_without_waiting(api: Api, clock: Time) -> None:
-    stream = watch(api, paths.nodes(), timeoutSeconds="90", allowWatchBookmarks="true")
+    stream = watch(api, api_paths.nodes(), timeoutSeconds="90", allowWatchBookmarks="true")
     assert lines(stream) == []
-    ask(api, "POST", paths.nodes(), {"metadata": {"name": "a"}})
+    ask(api, "POST", api_paths.nodes(), {"metadata": {"name": "a"}})
     assert lines(stream) == [("ADDED", "a")]
-    ask(api, "POST", paths.config_maps("default"), {"metadata": {"name": "another-kind"}})
+    ask(api, "POST", api_paths.config_maps("default"), {"metadata": {"name": "another-kind"}})
     clock.pass_(seconds=61)
     assert lines(stream) == [], "nothing to tell that was not told"
-    ask(api, "DELETE", paths.nodes("a"))
+    ask(api, "DELETE", api_paths.nodes("a"))
     clock.pass_(seconds=28)
     assert lines(stream) == [("DELETED", "a")]
     clock.pass_(seconds=5)
@@ -93,17 +93,18 @@ def test_in_process_a_watch_is_read_without_waiting(api: Api, clock: Time) -> No
 
 
 def test_a_bookmark_comes_after_a_minute_and_before_the_end(api: Api, clock: Time) -> None:
-    stream = watch(api, paths.nodes(), timeoutSeconds="100", allowWatchBookmarks="true", labelSelector="x=y")
+    stream = watch(api, api_paths.nodes(), timeoutSeconds="100", allowWatchBookmarks="true", labelSelector="x=y")
     assert lines(stream) == []
     for seconds, marks in ((59, 0), (2, 1), (36, 0), (2, 1)):
-        ask(api, "POST", paths.nodes(), {"metadata": {"generateName": "not-selected-"}})
+        ask(api, "POST", api_paths.nodes(), {"metadata": {"generateName": "not-selected-"}})
         clock.pass_(seconds=seconds)
         assert lines(stream) == [("BOOKMARK", "")] * marks
 
 
 def test_the_same_seed_gives_the_same_names(clock: Time) -> None:
     made = [
-        ask(Api(clock=clock, seed=7), "POST", paths.nodes(), {"metadata": {"generateName": "n-"}})[1] for _ in range(2)
+        ask(Api(clock=clock, seed=7), "POST", api_paths.nodes(), {"metadata": {"generateName": "n-"}})[1]
+        for _ in range(2)
     ]
     assert made[0]["metadata"] == made[1]["metadata"]
     assert made[0]["metadata"]["creationTimestamp"] == "2026-01-01T00:00:00Z"
@@ -123,7 +124,7 @@ def test_history_is_a_ring() -> None:
 
 def test_tokens_end_in_time(api: Api, clock: Time) -> None:
     body = {"spec": {"expirationSeconds": 600}}
-    code, answer = ask(api, "POST", paths.service_account_token("default", "default"), body)
+    code, answer = ask(api, "POST", api_paths.service_account_token("default", "default"), body)
     assert (code, answer["status"]["expirationTimestamp"]) == (201, "2026-01-01T00:10:00Z")
     holder = f"Bearer {answer['status']['token']}"
     data = {
@@ -137,7 +138,7 @@ def test_tokens_end_in_time(api: Api, clock: Time) -> None:
         "type": "bootstrap.kubernetes.io/token",
         "stringData": data,
     }
-    ask(api, "POST", paths.secrets("kube-system"), secret)
+    ask(api, "POST", api_paths.secrets("kube-system"), secret)
     bootstrap = "Bearer abcdef.0123456789abcdef"
     review = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
     for seconds, code in ((599, 201), (1, 401)):
@@ -147,30 +148,30 @@ def test_tokens_end_in_time(api: Api, clock: Time) -> None:
 
 @pytest.mark.parametrize("token", ["x", "a.b.c", "abcdef.0123456789abcdef", "..", "Basic abc", "Bearer \u00e9"])
 def test_nonsense_is_nobodys_token(token: str, api: Api) -> None:
-    assert ask(api, "GET", paths.nodes(), authorization=f"Bearer {token}")[0] == 401
+    assert ask(api, "GET", api_paths.nodes(), authorization=f"Bearer {token}")[0] == 401
 
 
 def test_a_node_writes_its_own_pods_and_no_others(api: Api) -> None:
     node = User("system:node:i-1", ("system:nodes", "system:authenticated"))
     for name, at in (("mine", "i-1"), ("other", "i-2")):
         spec = {"nodeName": at, "containers": []}
-        ask(api, "POST", paths.pods("default"), {"metadata": {"name": name}, "spec": spec})
+        ask(api, "POST", api_paths.pods("default"), {"metadata": {"name": name}, "spec": spec})
     running = {"status": {"phase": "Running"}}
     merge = "application/merge-patch+json"
     codes = [
-        ask(api, "PATCH", f"{paths.pods('default', name)}/status", running, user=node, content_type=merge)[0]
+        ask(api, "PATCH", f"{api_paths.pods('default', name)}/status", running, user=node, content_type=merge)[0]
         for name in ("mine", "other")
     ]
     assert codes == [200, 403]
-    assert ask(api, "DELETE", paths.pods("default", "other"), {}, user=node)[0] == 403
-    assert ask(api, "DELETE", paths.pods("default", "mine"), {"gracePeriodSeconds": 0}, user=node)[0] == 200
-    assert ask(api, "POST", paths.pods("default"), {"metadata": {"name": "p"}}, user=node)[0] == 403
-    assert ask(api, "GET", paths.nodes(), user=node)[0] == 200
+    assert ask(api, "DELETE", api_paths.pods("default", "other"), {}, user=node)[0] == 403
+    assert ask(api, "DELETE", api_paths.pods("default", "mine"), {"gracePeriodSeconds": 0}, user=node)[0] == 200
+    assert ask(api, "POST", api_paths.pods("default"), {"metadata": {"name": "p"}}, user=node)[0] == 403
+    assert ask(api, "GET", api_paths.nodes(), user=node)[0] == 200
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b'"x"', b"\xff\xfe", b"[" * 100_000, b'{"metadata": []}'])
 def test_a_body_that_is_no_object_is_a_bad_request(body: bytes, api: Api) -> None:
-    found = api.handle(Request("POST", paths.nodes(), body=body, user=ADMIN))
+    found = api.handle(Request("POST", api_paths.nodes(), body=body, user=ADMIN))
     assert isinstance(found, Response)
     assert found.code in {400, 422}
     assert json.loads(found.body)["kind"] == "Status"
@@ -189,32 +190,32 @@ def test_a_body_that_is_no_object_is_a_bad_request(body: bytes, api: Api) -> Non
     ],
 )
 def test_a_field_of_another_type_is_a_bad_request(wrong: Json, api: Api) -> None:
-    code, status = ask(api, "POST", paths.nodes(), wrong)
+    code, status = ask(api, "POST", api_paths.nodes(), wrong)
     assert (code, status["reason"]) == (400, "BadRequest")
     assert "cannot be handled as a Node" in status["message"]
 
 
 @pytest.mark.parametrize("name", ["X", "a b", "-a", "a/b", "a" * 254, "a_b"])
 def test_a_name_that_is_none_is_invalid(name: str, api: Api) -> None:
-    code, status = ask(api, "POST", paths.nodes(), {"metadata": {"name": name}})
+    code, status = ask(api, "POST", api_paths.nodes(), {"metadata": {"name": name}})
     assert (code, status["reason"]) == (422, "Invalid")
     assert "metadata.name: Invalid value" in status["message"]
 
 
 def test_what_one_owner_owned_goes_with_it_at_once(api: Api) -> None:
-    _, owner = ask(api, "POST", paths.config_maps("default"), {"metadata": {"name": "owner"}})
+    _, owner = ask(api, "POST", api_paths.config_maps("default"), {"metadata": {"name": "owner"}})
     reference = {"apiVersion": "v1", "kind": "ConfigMap", "name": "owner", "uid": owner["metadata"]["uid"]}
     for name in ("a", "b"):
         meta = {"name": name, "ownerReferences": [reference], "finalizers": ["x.y/z"] if name == "b" else []}
-        ask(api, "POST", paths.config_maps("default"), {"metadata": meta})
+        ask(api, "POST", api_paths.config_maps("default"), {"metadata": meta})
     options = {"propagationPolicy": "Foreground"}
-    assert ask(api, "DELETE", paths.config_maps("default", "owner"), options)[0] == 200
-    assert ask(api, "GET", paths.config_maps("default", "a"))[0] == 404
-    _, held = ask(api, "GET", paths.config_maps("default", "owner"))
+    assert ask(api, "DELETE", api_paths.config_maps("default", "owner"), options)[0] == 200
+    assert ask(api, "GET", api_paths.config_maps("default", "a"))[0] == 404
+    _, held = ask(api, "GET", api_paths.config_maps("default", "owner"))
     assert held["metadata"]["finalizers"] == ["foregroundDeletion"], "it waits for what it owns"
     merge = "application/merge-patch+json"
-    ask(api, "PATCH", paths.config_maps("default", "b"), {"metadata": {"finalizers": None}}, content_type=merge)
-    assert ask(api, "GET", paths.config_maps("default", "owner"))[0] == 404
+    ask(api, "PATCH", api_paths.config_maps("default", "b"), {"metadata": {"finalizers": None}}, content_type=merge)
+    assert ask(api, "GET", api_paths.config_maps("default", "owner"))[0] == 404
 
 
 def test_the_server_goes_on_whatever_a_client_sends(server: ApiServer, tmp_path: Path) -> None:
@@ -223,7 +224,7 @@ def test_the_server_goes_on_whatever_a_client_sends(server: ApiServer, tmp_path:
     with socket.create_connection(address) as silent, socket.create_connection(address) as plain:
         plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
         with KubeApi.from_kubeconfig(str(server.write_kubeconfig(tmp_path / "admin.conf"))) as api:
-            assert b"default" in api.get(paths.namespaces())
+            assert b"default" in api.get(api_paths.namespaces())
         assert silent.fileno() > 0
 
 
@@ -251,11 +252,11 @@ def test_a_certificate_of_another_authority_is_not_let_in(server: ApiServer, tmp
 def test_an_end_of_the_server_ends_its_watches(tmp_path: Path) -> None:
     with ApiServer(tmp_path) as server:
         api = KubeApi.from_kubeconfig(str(server.write_kubeconfig(tmp_path / "admin.conf")))
-        stream = api.watch(paths.nodes(), {}, 600, 600)
+        stream = api.watch(api_paths.nodes(), {}, 600, 600)
     assert list(stream) == []
     stream.close()
     with pytest.raises(Retryable):
-        api.get(paths.nodes())
+        api.get(api_paths.nodes())
     api.close()
 
 
@@ -281,33 +282,37 @@ def test_the_agent_installs_itself_and_sees_all_with_the_rights_it_was_given(ser
                 time.sleep(0.02)
         finally:
             cache.stop()
-        for path in (paths.secrets("default"), paths.config_maps("kube-system"), paths.service_accounts("default")):
+        for path in (
+            api_paths.secrets("default"),
+            api_paths.config_maps("kube-system"),
+            api_paths.service_accounts("default"),
+        ):
             with pytest.raises(Denied):
                 daemon.get(path)
         with pytest.raises(Denied):
-            daemon.create(paths.nodes(), {"metadata": {"name": "x"}})
+            daemon.create(api_paths.nodes(), {"metadata": {"name": "x"}})
 
 
 def test_nodes_and_pods_are_printed_as_kubectl_has_them(api: Api, clock: Time) -> None:
     status = {"conditions": [{"type": "Ready", "status": "True"}], "nodeInfo": {"kubeletVersion": "v1.36.3"}}
     labels = {"node-role.kubernetes.io/control-plane": ""}
-    ask(api, "POST", paths.nodes(), {"metadata": {"name": "n", "labels": labels}, "status": status})
+    ask(api, "POST", api_paths.nodes(), {"metadata": {"name": "n", "labels": labels}, "status": status})
     spec = {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}
-    ask(api, "POST", paths.pods("default"), {"metadata": {"name": "p"}, "spec": spec})
+    ask(api, "POST", api_paths.pods("default"), {"metadata": {"name": "p"}, "spec": spec})
     clock.pass_(minutes=5, seconds=3)
     table = "application/json;as=Table;v=v1;g=meta.k8s.io"
-    _, nodes = ask(api, "GET", paths.nodes(), accept=table)
+    _, nodes = ask(api, "GET", api_paths.nodes(), accept=table)
     assert nodes["rows"][0]["cells"] == ["n", "Ready", "control-plane", "v1.36.3", "<none>", "5m3s"]
     # Without them `kubectl get events --sort-by=.lastTimestamp` finds nothing.
-    _, whole = ask(api, "GET", paths.nodes(), accept=table, query={"includeObject": "Object"})
+    _, whole = ask(api, "GET", api_paths.nodes(), accept=table, query={"includeObject": "Object"})
     assert whole["rows"][0]["object"]["status"]["nodeInfo"]["kubeletVersion"] == "v1.36.3"
-    ask(api, "DELETE", paths.pods("default", "p"), {})
-    _, pods = ask(api, "GET", paths.pods("default"), accept=table)
+    ask(api, "DELETE", api_paths.pods("default", "p"), {})
+    _, pods = ask(api, "GET", api_paths.pods("default"), accept=table)
     assert pods["rows"][0]["cells"] == ["p", "0/1", "Terminating", "0", "<none>", "n", "5m3s"]
 
 
 def test_cluster_info_names_the_server_and_its_authority(api: Api) -> None:
-    _, info = ask(api, "GET", paths.config_maps("kube-public", "cluster-info"), user=User("system:anonymous"))
+    _, info = ask(api, "GET", api_paths.config_maps("kube-public", "cluster-info"), user=User("system:anonymous"))
     assert api.server in info["data"]["kubeconfig"]
     assert base64.b64encode(api.authority.pem.encode()).decode() in info["data"]["kubeconfig"].replace(
         "\n", ""
@@ -316,5 +321,5 @@ def test_cluster_info_names_the_server_and_its_authority(api: Api) -> None:
 
 def test_a_stateful_set_gets_the_update_strategy_that_kubectl_rollout_status_needs(api: Api) -> None:
     body = {"metadata": {"name": "db"}, "spec": {"selector": {"matchLabels": {"app": "db"}}}}
-    _, made = ask(api, "POST", paths.path_of("apps/v1", "statefulsets", "default"), body)
+    _, made = ask(api, "POST", api_paths.path_of("apps/v1", "statefulsets", "default"), body)
     assert made["spec"]["updateStrategy"] == {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}

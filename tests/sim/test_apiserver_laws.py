@@ -8,13 +8,13 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.sim.apiserver import ADMIN, Api, Request, Response, WatchStream
 from agent.sim.apiserver.patching import json_patch, merge, strategic
 
 Json = dict[str, Any]
 NAMES = ("a", "b", "c")
-COLLECTION = paths.config_maps("default")
+COLLECTION = api_paths.config_maps("default")
 Step = tuple[str, str, str]
 steps = st.lists(
     st.tuples(st.sampled_from(("create", "label", "delete")), st.sampled_from(NAMES), st.sampled_from(("yes", "no"))),

@@ -4,9 +4,9 @@ import pytest
 
 from agent.join.errors import FactsUnavailable
 from agent.model.kubernetes import Taint
-from agent.sim.embedded import ListedInstance
+from agent.sim.aws.process import ListedInstance
 from agent.sim.machines.hardware import capacity_of, node_manifest
-from agent.sim.machines.script import read_script
+from agent.sim.machines.userdata_reader import read_script
 from agent.sim.sandbox import FIXED_TOKEN, fixed_machines, user_data
 from tests.join.classes import FACTS, variants
 

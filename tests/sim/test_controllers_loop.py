@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists
-from agent.kube.kinds import items
+from agent.kube.installation.object_kinds import items
 from agent.sim.apiserver import ApiServer, User
 from agent.sim.controllers.loop import Controllers
 from agent.sim.controllers.view import DEPLOYMENTS, REPLICA_SETS, collection
@@ -19,7 +19,7 @@ from tests.sim.manifests import Manifest, workload
 
 DEPLOYED = collection(DEPLOYMENTS, "default")
 SETS = collection(REPLICA_SETS, "default")
-BUDGETS = paths.pdbs("default")
+BUDGETS = api_paths.pdbs("default")
 
 
 @pytest.fixture
@@ -40,15 +40,15 @@ def deployment(replicas: int) -> Manifest:
 
 
 def add_node(api: KubeApi, name: str, cpu: str) -> None:
-    api.create(paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
+    api.create(api_paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
     amounts = {"cpu": cpu, "memory": "16Gi", "pods": "110"}
     ready = [{"type": "Ready", "status": "True"}]
     status = {"capacity": amounts, "allocatable": amounts, "conditions": ready}
-    api.merge_patch(paths.status(paths.nodes(name)), {"status": status})
+    api.merge_patch(api_paths.status(api_paths.nodes(name)), {"status": status})
 
 
 def bound(api: KubeApi) -> list[str]:
-    return sorted(p["spec"].get("nodeName", "") for p in items(api, paths.pods("default")))
+    return sorted(p["spec"].get("nodeName", "") for p in items(api, api_paths.pods("default")))
 
 
 def status(api: KubeApi) -> dict[str, Any]:
@@ -58,9 +58,9 @@ def status(api: KubeApi) -> dict[str, Any]:
 
 def run_all(api: KubeApi) -> None:
     """Say of every bound pod that it runs, as its kubelet would."""
-    for pod in items(api, paths.pods("default")):
+    for pod in items(api, api_paths.pods("default")):
         conditions = [{"type": "Ready", "status": "True"}]
-        path = paths.status(paths.pods("default", pod["metadata"]["name"]))
+        path = api_paths.status(api_paths.pods("default", pod["metadata"]["name"]))
         api.merge_patch(path, {"status": {"phase": "Running", "conditions": conditions}})
 
 
@@ -77,7 +77,7 @@ def test_a_deployment_becomes_pods_on_nodes_and_goes_without_a_trace(api: KubeAp
         wait_until("pods being deleted", lambda: all("deletionTimestamp" in p["metadata"] for p in pods(api)))
         api.delete(f"{DEPLOYED}/web")
         for pod in pods(api):
-            api.delete(paths.pods("default", pod["metadata"]["name"]), grace_seconds=0)
+            api.delete(api_paths.pods("default", pod["metadata"]["name"]), grace_seconds=0)
         wait_until("an empty namespace", lambda: not pods(api))
     assert controllers.failed is None
 
@@ -91,7 +91,7 @@ def test_a_deleted_deployment_takes_its_pods_along_and_can_be_made_again(api: Ku
         api.delete(f"{DEPLOYED}/web")
         # A controller that has not yet seen the deletion makes both anew, for an owner that is no more.
         wait_until("an empty namespace", lambda: not (pods(api) or items(api, SETS)))
-        for collected, found in zip((SETS, paths.pods("default")), late, strict=True):
+        for collected, found in zip((SETS, api_paths.pods("default")), late, strict=True):
             with suppress(AlreadyExists):  # The running controller was that late itself.
                 api.create(collected, found)
         wait_until("an empty namespace again", lambda: not (pods(api) or items(api, SETS)))
@@ -107,7 +107,7 @@ def as_made(found: Manifest) -> Manifest:
 
 
 def pods(api: KubeApi) -> list[Manifest]:
-    return items(api, paths.pods("default"))
+    return items(api, api_paths.pods("default"))
 
 
 def test_a_budget_stands_in_the_way_of_an_eviction_as_soon_as_it_is_counted(api: KubeApi) -> None:

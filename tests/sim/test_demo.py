@@ -9,15 +9,15 @@ from xml.etree import ElementTree as ET
 import msgspec
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model import names
+from agent.sim.aws.process import ListedInstance
 from agent.sim.demo.bill import Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
 from agent.sim.demo.picture import svg
 from agent.sim.demo.story import Script, Story
 from agent.sim.demo.terminal import Terminal
-from agent.sim.embedded import ListedInstance
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 from tests.sim.rig import FEW, brisk_sandbox
 from tests.sim.server import Server
 
@@ -76,7 +76,7 @@ class LargeNodeFirst(Story):
         patch = {"metadata": {"annotations": {names.DO_NOT_DISRUPT: do_not_disrupt}}}
         for launched in self._launched_instances():
             if launched.type != "t3.xlarge":
-                self._sandbox.api.merge_patch(paths.nodes(launched.id), patch)
+                self._sandbox.api.merge_patch(api_paths.nodes(launched.id), patch)
 
 
 def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:

@@ -6,11 +6,11 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.kube import paths
-from agent.kube.kinds import items
-from agent.sim import examples
-from agent.sim.embedded import REGION
-from agent.sim.market import price
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
+from agent.sim import example_manifests
+from agent.sim.aws.prices import price
+from agent.sim.aws.process import REGION
 from agent.sim.sandbox import apply, claims
 from tests.real.cluster.processes import wait_until
 from tests.sim.first_pool_helpers import WEB
@@ -29,7 +29,7 @@ def test_it_is_planned_at_the_regions_prices_and_then_runs_a_pod(server, tmp_pat
 
         apply(sandbox.api, [WEB])
         sandbox.start_daemon()
-        pool, node_class = examples.example("general.yaml")
+        pool, node_class = example_manifests.example("general.yaml")
         wait_until("the daemon knows the prices", lambda: "come with Joinery" not in planned(pool, node_class)[1])
         for capacity_type in ("spot", "on-demand"):
             pool["spec"]["template"]["spec"]["requirements"][0]["values"] = [capacity_type]
@@ -37,8 +37,10 @@ def test_it_is_planned_at_the_regions_prices_and_then_runs_a_pod(server, tmp_pat
             assert launch["price"] == price(REGION, launch["instanceType"], launch["zone"], capacity_type) / 1e9
             assert "the subnets of EC2NodeClass general were not looked up" in notes
 
-        apply(sandbox.api, examples.example("general.yaml"))
-        wait_until("the pod runs", lambda: items(sandbox.api, paths.pods("default"))[0]["status"]["phase"] == "Running")
+        apply(sandbox.api, example_manifests.example("general.yaml"))
+        wait_until(
+            "the pod runs", lambda: items(sandbox.api, api_paths.pods("default"))[0]["status"]["phase"] == "Running"
+        )
         [claim] = claims(sandbox.api)
         assert claim["metadata"]["labels"]["node.kubernetes.io/instance-type"] == launch["instanceType"]
         assert not launch["instanceType"].startswith("t")

@@ -11,9 +11,9 @@ import yaml
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.sim.apiserver import ADMIN, ApiServer, Request
-from agent.sim.embedded import AdminClient
+from agent.sim.aws.process import AdminClient
 from tests.sim.server import REGION, UBUNTU, ZONE_A, World
 
 FAILED = "joinery: phase=begin\njoinery: phase=failed at=identity status=1 reason=no instance metadata\n"
@@ -47,7 +47,7 @@ def bench(tmp_path: Path, world: World) -> Iterator[Bench]:
 
 def node(bench: Bench, name: str, provider: str) -> None:
     body = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {"providerID": provider}}
-    bench.server.api.handle(Request("POST", paths.nodes(), body=msgspec.json.encode(body), user=ADMIN))
+    bench.server.api.handle(Request("POST", api_paths.nodes(), body=msgspec.json.encode(body), user=ADMIN))
 
 
 def test_the_console_of_an_instance_is_read(bench: Bench) -> None:

@@ -7,12 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.join.builder import render_builder
-from agent.join.caller import read_signature
+from agent.join.image_builder_script import render_builder
+from agent.join.sts_caller_identity import read_signature
 from agent.join.userdata import RenderOptions, render
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
+from agent.kube.installation.object_kinds import items
 from agent.model.names import BAKED, CALLER_IDENTITY, JOIN_STARTED, USER_DATA_STARTED
 from tests.join.classes import PROVING, USER_SCRIPT, node_class
 from tests.real.cluster.processes import wait_until
@@ -206,28 +206,28 @@ def bound_pod(name: str, node: str) -> Manifest:
 
 def test_pods_that_are_bound_to_it_run_and_end_when_they_are_deleted(rig: Rig) -> None:
     name = rig.join()
-    rig.api.create(paths.pods("default"), bound_pod("mine", name))
-    rig.api.create(paths.pods("default"), bound_pod("others", "elsewhere"))
+    rig.api.create(api_paths.pods("default"), bound_pod("mine", name))
+    rig.api.create(api_paths.pods("default"), bound_pod("others", "elsewhere"))
     pods = {"mine": "Running", "others": "Pending"}
     rig.until("a running pod", lambda: phases(rig) == pods)
-    [status] = [p["status"] for p in items(rig.api, paths.pods()) if p["metadata"]["name"] == "mine"]
+    [status] = [p["status"] for p in items(rig.api, api_paths.pods()) if p["metadata"]["name"] == "mine"]
     assert {c["type"]: c["status"] for c in status["conditions"]}["Ready"] == "True"
     assert status["containerStatuses"][0]["state"]["running"]["startedAt"]
-    rig.api.delete(paths.pods("default", "mine"))
+    rig.api.delete(api_paths.pods("default", "mine"))
     rig.until("its end", lambda: phases(rig) == {"others": "Pending"})
 
 
 def phases(rig: Rig) -> dict[str, str]:
-    return {p["metadata"]["name"]: p["status"]["phase"] for p in items(rig.api, paths.pods())}
+    return {p["metadata"]["name"]: p["status"]["phase"] for p in items(rig.api, api_paths.pods())}
 
 
 def test_it_renews_its_lease_and_takes_back_that_it_is_silent(rig: Rig) -> None:
     name = rig.join()
-    rig.until("a lease", lambda: items(rig.api, paths.leases("kube-node-lease")))
-    [lease] = items(rig.api, paths.leases("kube-node-lease"))
+    rig.until("a lease", lambda: items(rig.api, api_paths.leases("kube-node-lease")))
+    [lease] = items(rig.api, api_paths.leases("kube-node-lease"))
     assert lease["spec"]["holderIdentity"] == name
     unknown = {"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
-    rig.api.merge_patch(paths.status(paths.nodes(name)), unknown)
+    rig.api.merge_patch(api_paths.status(api_paths.nodes(name)), unknown)
     rig.until("it speaks up", lambda: all(ready(n) for n in rig.nodes()))
 
 
@@ -235,7 +235,7 @@ def test_it_dies_with_its_instance(rig: Rig) -> None:
     name = rig.join()
     rig.steering.by_hand("terminate", name)
     rig.until("it is off", lambda: not rig.room.machines)
-    rig.api.create(paths.pods("default"), bound_pod("late", name))
+    rig.api.create(api_paths.pods("default"), bound_pod("late", name))
     wait_until("the pod is seen", lambda: bool(rig.cache.items("pods")))
     for _ in range(5):
         rig.room.turn()

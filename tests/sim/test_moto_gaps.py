@@ -7,8 +7,8 @@ from urllib.error import HTTPError
 import pytest
 from botocore.exceptions import ClientError
 
-from agent.sim.faults import Faults
-from agent.sim.query import Call
+from agent.sim.aws.fault_injection import Faults
+from agent.sim.aws.query_protocol import Call
 from tests.sim.server import CLUSTER, REGION, UBUNTU, UBUNTU_ARM, ZONE_A, ZONE_C, World
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.kube import paths
-from agent.kube.kinds import items
-from agent.report.history import history_path
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
+from agent.report.records.cost_history import history_path
 from agent.settings import load
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 from agent.sim.sandbox import Sandbox, apply, claims
 from tests.real.cluster.processes import wait_until
 from tests.sim.rig import brisk_sandbox
@@ -47,14 +47,14 @@ class Night:
         self.api.merge_patch(WORKERS, {"spec": {"replicas": replicas}})
 
     def running(self) -> int:
-        return sum(p["status"]["phase"] == "Running" for p in items(self.api, paths.pods("default")))
+        return sum(p["status"]["phase"] == "Running" for p in items(self.api, api_paths.pods("default")))
 
     def instances(self) -> set[str]:
         """Of the NodeClaims."""
         return {c.get("status", {}).get("providerID", "").rpartition("/")[2] for c in claims(self.api)}
 
     def nodes_in_use(self) -> set[str]:
-        return {pod["spec"].get("nodeName") for pod in items(self.api, paths.pods("default"))}
+        return {pod["spec"].get("nodeName") for pod in items(self.api, api_paths.pods("default"))}
 
     def is_well(self, workers: int) -> None:
         wait_until(f"{workers} workers run", lambda: self.running() == workers)
@@ -125,7 +125,7 @@ def a_node_is_not_drained(night: Night) -> None:
     spec = {"maxUnavailable": 0, "selector": {"matchLabels": {"app": "scan-worker"}}}
     night.api.create(BUDGETS, {"apiVersion": "policy/v1", "metadata": {"name": "scan"}, "spec": spec})
     [going, *_] = claims(night.api)
-    night.api.delete(paths.node_claims(going["metadata"]["name"]))
+    night.api.delete(api_paths.node_claims(going["metadata"]["name"]))
     told = _until(lambda: night.asks("a node is not drained"), "cannot be drained")
     assert "kubectl edit pdb -n default scan" in told
     night.api.merge_patch(f"{BUDGETS}/scan", {"spec": {"maxUnavailable": 1}})
@@ -138,7 +138,7 @@ def a_backup(night: Night) -> None:
     before = night.instances()
     night.sandbox.daemon.stop()
     for lost in claims(night.api):
-        path = paths.node_claims(lost["metadata"]["name"])
+        path = api_paths.node_claims(lost["metadata"]["name"])
         night.api.merge_patch(path, {"metadata": {"finalizers": None}})
         night.api.delete(path)
     night.sandbox.start_daemon()

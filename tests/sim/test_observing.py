@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
-from agent.report.observing import read
-from agent.sim.daemon import DaemonProcess
-from agent.sim.examples import example
+from agent.kube.installation.object_kinds import items
+from agent.report.records.dry_run_recorder import read
+from agent.sim.daemon_process import DaemonProcess
+from agent.sim.example_manifests import example
 from agent.sim.sandbox import apply
 from tests.real.cluster.processes import wait_until
 from tests.sim.rig import FEW, brisk_sandbox
@@ -20,11 +20,11 @@ from tests.sim.server import Server
 pytestmark = pytest.mark.slow
 
 WRITTEN = {
-    "claims": paths.node_claims(),
-    "leases": paths.leases("joinery-system"),
-    "pools": paths.node_pools(),
-    "classes": paths.node_classes(),
-    "secrets": paths.secrets("kube-system"),
+    "claims": api_paths.node_claims(),
+    "leases": api_paths.leases("joinery-system"),
+    "pools": api_paths.node_pools(),
+    "classes": api_paths.node_classes(),
+    "secrets": api_paths.secrets("kube-system"),
 }
 """Whatever a daemon writes that no other part of the sandbox does."""
 

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from agent.aws import errors
 from agent.aws.ec2 import Ec2
+from agent.aws.launch_templates import Templates, template_content
 from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
-from agent.aws.templates import Templates, template_content
 from agent.model.names import ClassName
-from agent.sim.iam import CONTROL_PLANE, NODE
+from agent.sim.aws.iam import CONTROL_PLANE, NODE
 from agent.sim.machines.identity import JoinFailed, read_parameter
 from tests.join.classes import FACTS
 from tests.sim.server import CLUSTER, CLUSTER_UID, REGION, UBUNTU, ZONE_A, World, class_spec

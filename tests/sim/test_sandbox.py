@@ -14,11 +14,11 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.cli.sandbox import temporary_folder
-from agent.kube import paths
+from agent.cli.commands.sandbox import temporary_folder
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
-from agent.sim.embedded import AdminClient
+from agent.kube.installation.object_kinds import items
+from agent.sim.aws.process import AdminClient
 from tests.docs.pages import ROOT
 from tests.real.cluster.processes import wait_until
 
@@ -107,10 +107,10 @@ def test_it_serves_until_ctrl_c_survives_its_daemon_and_leaves_nothing(
     started = start("--no-fixed-nodes")
     environment = started.environment
     with KubeApi.from_kubeconfig(environment["KUBECONFIG"]) as api:
-        crds = {o["metadata"]["name"] for o in items(api, paths.crds())}
-        wait_until("the daemon leads", lambda: bool(items(api, paths.leases("joinery-system"))))
+        crds = {o["metadata"]["name"] for o in items(api, api_paths.crds())}
+        wait_until("the daemon leads", lambda: bool(items(api, api_paths.leases("joinery-system"))))
         secrets = {"labelSelector": "app.kubernetes.io/managed-by=joinery"}
-        wait_until("a token", lambda: bool(items(api, paths.secrets("kube-system"), secrets)))
+        wait_until("a token", lambda: bool(items(api, api_paths.secrets("kube-system"), secrets)))
     ours = {f"{kind}.karpenter.sh" for kind in ("nodepools", "nodeclaims", "nodeoverlays")}
     shared = {"capacitybuffers.autoscaling.x-k8s.io", "provisioningrequests.autoscaling.x-k8s.io"}
     assert crds == ours | shared | {"ec2nodeclasses.karpenter.k8s.aws"}

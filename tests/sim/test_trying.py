@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import paths
-from agent.kube.kinds import items
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
 from agent.model import names
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 from agent.sim.machines.boot import Boot, BootFailed, Pauses
 from agent.sim.sandbox import Sandbox, apply, claims
 from tests.real.cluster.processes import wait_until
@@ -43,8 +43,8 @@ def sandbox(running: Sandbox) -> Iterator[Sandbox]:
 def assert_nothing_is_left(sandbox: Sandbox) -> None:
     assert not sandbox.ec2.alive()
     wait_until("no NodeClaim", lambda: not claims(sandbox.api))
-    assert not items(sandbox.api, paths.nodes())
-    assert not items(sandbox.api, paths.pods())
+    assert not items(sandbox.api, api_paths.nodes())
+    assert not items(sandbox.api, api_paths.pods())
 
 
 def test_it_asks_then_buys_the_cheapest_machine_shows_each_step_and_gives_it_back(
@@ -105,7 +105,7 @@ def test_when_the_command_is_killed_the_daemon_gives_the_machine_back(sandbox: S
     assert claim["metadata"]["annotations"][names.TRIAL] > claim["metadata"]["creationTimestamp"]
 
     over = {"metadata": {"annotations": {names.TRIAL: claim["metadata"]["creationTimestamp"]}}}
-    sandbox.api.merge_patch(paths.node_claims(claim["metadata"]["name"]), over)
+    sandbox.api.merge_patch(api_paths.node_claims(claim["metadata"]["name"]), over)
 
     wait_until("the end of the instance", lambda: not sandbox.ec2.alive())
     assert_nothing_is_left(sandbox)

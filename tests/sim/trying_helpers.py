@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from agent.sim.iam import CONTROL_PLANE
+from agent.sim.aws.iam import CONTROL_PLANE
 from agent.sim.sandbox import Sandbox
 from tests.trial.command import Trying
 

@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from agent.sim.daemon import JOINERY
+from agent.sim.daemon_process import JOINERY
 from tests.real.cluster.processes import PATIENCE, wait_until
 
 WHOLE = [

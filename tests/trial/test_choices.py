@@ -4,8 +4,8 @@ from msgspec.structs import replace
 
 from agent.model import names
 from agent.model.kubernetes import Node
-from agent.trial import steps
-from agent.trial.targets import _images
+from agent.try_node import step_verdicts
+from agent.try_node.test_inputs import _images
 from tests.build import claim, conditions, machine, meta, pool
 
 
@@ -25,8 +25,8 @@ def test_the_teams_own_registry_is_tried_before_public_ones() -> None:
 def test_a_node_without_an_address_is_not_ready() -> None:
     started = replace(claim(), provider_id=machine().provider_id, conditions=conditions("Registered", "Initialized"))
     status = {"conditions": [{"type": "Ready", "status": "True"}], "addresses": []}
-    seen = steps.Seen(started, node={"spec": {}, "status": status})
-    assert steps.STEPS[steps.steps_done(seen)] == "ready"
-    assert steps.failure("ready", seen).cause.startswith("the node has no address")
+    seen = step_verdicts.Seen(started, node={"spec": {}, "status": status})
+    assert step_verdicts.STEPS[step_verdicts.steps_done(seen)] == "ready"
+    assert step_verdicts.failure("ready", seen).cause.startswith("the node has no address")
     status["addresses"] = [{"type": "InternalIP", "address": "10.0.0.5"}]
-    assert steps.STEPS[steps.steps_done(seen)] == "pod"
+    assert step_verdicts.STEPS[step_verdicts.steps_done(seen)] == "pod"

@@ -10,7 +10,7 @@ import sys
 from typing import NamedTuple
 
 from agent.model import names
-from agent.report.fleet import needs_attention
+from agent.report.status_document import needs_attention
 from tests.virtual.drift_helpers import roll
 from tests.virtual.models import failures
 from tests.virtual.models.api_server import CLAIMS, PODS, POOLS, path_of, stamp

@@ -11,15 +11,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.aws.shipped import price_table
-from agent.join.formats import script_in
+from agent.aws.bundled_instance_types import price_table
+from agent.join.userdata_formats import script_in
 from agent.model import names
 from agent.model.ec2 import Image
 from agent.model.plan import Plan, Snapshot
-from agent.report import plan_json, plan_text
-from agent.report.baking import builder_launches
-from agent.report.fleet import Fleet, verdict
-from agent.report.summary import summary
+from agent.report.plans import plan_json, plan_text
+from agent.report.plans.image_baking import builder_launches
+from agent.report.status.document_builder import summary
+from agent.report.status_document import Fleet, verdict
 from tests.daemon.faults.playing import HOUR, cluster, ours, running, settled, terminated
 from tests.virtual.baking import ON, ask, condition, daemonset, edit_class, prepare, until
 from tests.virtual.models.api_server import CLASSES, CSRS, POOLS

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from agent.aws.classes import ResolvedClass
-from agent.manifests.cluster.readers import assumed_class
+from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.model import names
 from agent.model.ec2 import PlacementGroup
+from agent.snapshot.from_files.kind_readers import assumed_class
 from tests.daemon.faults.playing import HOUR, cluster, nodes, ours, running, settled
 from tests.virtual.classes_helpers import ask
 from tests.virtual.models import cloud, world

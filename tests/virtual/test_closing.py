@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.model import names
-from agent.report.fleet import needs_attention
+from agent.report.status_document import needs_attention
 from tests.virtual.models import workloads
 from tests.virtual.models.api_server import POOLS
 from tests.virtual.models.websites import Website

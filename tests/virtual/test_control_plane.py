@@ -1,7 +1,7 @@
 """The loss of a control-plane node is told, although no pod is stuck on it."""
 
 from agent.model import names
-from agent.report.fleet import verdict
+from agent.report.status_document import verdict
 from tests.chat import Chat
 from tests.virtual.models.api_server import NODES
 from tests.virtual.told_helpers import Watched, world_with

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from agent.model import names
-from agent.report.fleet import Running
-from agent.report.reporting import Reporting
+from agent.report.serving.reporter import Reporting
+from agent.report.status_document import Running
 from tests.chat import Chat
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.daemon import Process

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.report.fleet import verdict
+from agent.report.status_document import verdict
 from tests.chat import Chat
 from tests.virtual.models import failures
 from tests.virtual.models.api_server import NODES, PODS, path_of

@@ -10,14 +10,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.forecast.forecast import forecast
-from agent.core.forecast.replay import replay
+from agent.core.forecast.future_cycles import forecast
+from agent.core.forecast.history_replay.replay import replay
 from agent.manifests import parse_node_class, parse_node_pool
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import Image
 from agent.model.plan import Snapshot
-from agent.report.demand import Demand, read_demand
+from agent.report.records.pod_history import Demand, read_demand
 from tests.virtual.models.api_server import CLAIMS, CLASSES, POOLS
 from tests.virtual.models.cloud import nano_usd
 from tests.virtual.models.world import CLASS, POOL, World

@@ -8,8 +8,8 @@ from itertools import combinations
 import pytest
 
 from agent.core.disruption.disrupt import METHODS
-from agent.manifests.cluster.kinds import KINDS
 from agent.settings import Settings
+from agent.snapshot.watched_kinds import KINDS
 from tests.virtual.checks.plants import PLANTS
 from tests.virtual.histories import FEATURES, History, draw, play, shrunk_test, step
 from tests.virtual.histories.pools import NOT_DRAWN

@@ -6,10 +6,10 @@ from functools import cache
 
 import pytest
 
-from agent.cli.install import installation
+from agent.cli.commands.install import installation
 from agent.kube.errors import KubeError
-from agent.kube.install import install
-from agent.kube.kinds import Manifest
+from agent.kube.installation.install import install
+from agent.kube.installation.object_kinds import Manifest
 from agent.model.names import NAMESPACE
 from tests.virtual.matrix import Moment
 from tests.virtual.models.api_server import Cluster, Json

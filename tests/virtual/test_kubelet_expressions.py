@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 
-from agent.join.formats import script_in
+from agent.join.userdata_formats import script_in
 from tests.daemon.faults.playing import cluster, ours, running, settled
 from tests.virtual.classes_helpers import ask
 from tests.virtual.models.world import World

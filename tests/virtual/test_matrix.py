@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 
 from agent.daemon.act import EFFECTS
-from agent.join.rotation import STEPS
+from agent.join.token_rotation import STEPS
 from tests.virtual.matrix import Blow, Moment, Outcome, difference, play
 
 MOMENTS: tuple[Moment, ...] = ("lost", "cut")

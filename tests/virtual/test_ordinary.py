@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.disruption.assumed_memory import ASSUMED_BYTES
+from agent.core.consolidation.pods_without_requests import ASSUMED_BYTES
 from agent.model import names
 from agent.model.quantity import parse_amount
 from tests.virtual.models.api_server import CLAIMS, NODES, PODS, path_of, stamp

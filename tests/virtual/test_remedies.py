@@ -8,13 +8,13 @@ from itertools import product
 
 import pytest
 
-from agent.core.cluster import ClusterState
-from agent.core.disruption.large_savings import running_nodes
-from agent.core.disruption.move_effects import NO_EDIT
-from agent.core.disruption.staying_workloads import staying_workloads
-from agent.core.forecast.workloads import answers
-from agent.core.lifecycle.edits import Edit
-from agent.core.lifecycle.move_causes import WINDOW, Cause
+from agent.core.disruption.blocked_savings import running_nodes
+from agent.core.disruption.blocking_workloads import staying_workloads
+from agent.core.disruption.effects_on_pods import NO_EDIT
+from agent.core.draining.workloads.downtime_causes import WINDOW, Cause
+from agent.core.draining.workloads.suggested_edits import Edit
+from agent.core.forecast.effects_on_workloads import answers
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from tests.virtual.histories.pods import IN_BUDGETS
 from tests.virtual.models.api_server import CLAIMS, PODS, Json, path_of

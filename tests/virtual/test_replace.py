@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.core.explain import explain_pod, explain_pool
-from agent.core.explain_node import explain_node
+from agent.core.explanations.nodes import explain_node
+from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
 from agent.model import names
-from agent.report import explain
-from agent.report.fleet import messages, needs_attention, verdict
+from agent.report.plans import explain
+from agent.report.status_document import messages, needs_attention, verdict
 from tests.virtual.models.api_server import NODES
 from tests.virtual.models.world import POOL
 from tests.virtual.ordinary.site import MINUTE, App, site

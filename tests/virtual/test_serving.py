@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.model import names
 from agent.model.ec2 import Subnet
 from agent.model.names import Zone
-from agent.report.summary import summary
+from agent.report.status.document_builder import summary
 from tests.virtual.models.api_server import NODES, PODS, stamp
 from tests.virtual.models.cloud import REGION, TYPES, ZONES, Instance
 from tests.virtual.models.components import Joining, condition

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from agent.model import names
-from agent.report.fleet import verdict
-from agent.report.history import history_path
+from agent.report.records.cost_history import history_path
+from agent.report.status_document import verdict
 from tests.chat import Chat
 from tests.virtual.baking import ON, prepare
 from tests.virtual.models.api_server import CLAIMS, NODES, SECRETS

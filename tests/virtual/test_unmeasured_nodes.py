@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.report.fleet import verdict
+from agent.report.status_document import verdict
 from tests.virtual.models.api_server import NODES, stamp
 from tests.virtual.models.components import condition
 from tests.virtual.models.kubelets import Kubelets

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.forecast.workloads import WorkloadAnswer, answers
+from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
 from agent.model import names
 from tests.virtual.models.api_server import PODS, path_of
 from tests.virtual.models.controllers import is_deleted

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.report.fleet import Running
-from agent.report.reporting import Reporting
+from agent.report.serving.reporter import Reporting
+from agent.report.status_document import Running
 from tests.chat import Chat
 from tests.virtual.models.api_server import CLAIMS
 from tests.virtual.models.daemon import Process

@@ -21,7 +21,7 @@ from agent.model import names
 from agent.model.devices import Attribute, Capacity, Device, DeviceClass, DeviceId
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Meta
-from agent.model.overlays import NodeOverlay
+from agent.model.node_overlays import NodeOverlay
 from agent.model.quantity import parse_cpu_milli
 from agent.model.resources import DEVICES
 

@@ -10,19 +10,19 @@ from typing import Final
 
 import msgspec
 
-from agent.core import health
-from agent.core.cluster import ClusterState, target
-from agent.core.departures import scarce_slot
-from agent.core.disruption.candidates import Candidate
-from agent.core.disruption.holds import held_by_gang, held_by_other_pods, held_by_work
-from agent.core.disruption.method import Method
-from agent.core.disruption.planning import Planning
-from agent.core.disruption.repair import Unhealthy, due_for_repair, pools_too_unhealthy
+from agent.core.disruption.methods.method import Method
+from agent.core.disruption.methods.repair import Unhealthy, due_for_repair, pools_too_unhealthy
+from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption.simulation import simulate
-from agent.core.disruption.stranded import stranded_pod
-from agent.core.lifecycle.drain_steps import holds_up_no_other
+from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.node_holds import held_by_gang, held_by_other_pods, held_by_work
+from agent.core.disruption_blockers.unmovable_pods import stranded_pod
+from agent.core.draining.drain_steps import holds_up_no_other
 from agent.core.provisioning.provisioner import may_launch, scheduling_input
-from agent.core.scheduling.pods import overspent_budget
+from agent.core.scheduling.pod_classification import overspent_budget
+from agent.core.state import node_health
+from agent.core.state.cluster import ClusterState, target
+from agent.core.state.departures import scarce_slot
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import InstanceType
@@ -100,7 +100,9 @@ def _scarce_slot(cluster: ClusterState, candidate: Candidate) -> str | None:
         return slot
     # Such a node's pods serve nobody, so they lose nothing by waiting. After a brief outage they would serve again.
     node = candidate.node
-    if health.is_long_unready(node, cluster.snapshot.now) or (node.ready != "True" and node.name in cluster.unhealthy):
+    if node_health.is_long_unready(node, cluster.snapshot.now) or (
+        node.ready != "True" and node.name in cluster.unhealthy
+    ):
         is_full = len(cluster.snapshot.claims) >= cluster.snapshot.settings.max_nodes
         if is_full or cluster.snapshot.settings.max_price_nano_usd is not None:
             return f"{'maxNodes' if is_full else 'maxPricePerHour'} allows no further node"

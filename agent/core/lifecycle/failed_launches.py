@@ -4,16 +4,16 @@ A launch has failed if it gave an instance, and that ended before its node had b
 differ only in which failures they count:
 
 * ``launch_backoff`` delays the next purchase after any of them.
-* ``failed_joins`` avoids a zone or type, and ``bakes`` an image, after a machine has failed to start.
-* ``early_ends`` avoids capacity that EC2 takes away.
-* ``memory`` counts the machines that never joined, for a pool's protected mode.
+* ``failed_joins`` avoids a zone or type, and ``image_bakes`` an image, after a machine has failed to start.
+* ``early_interruptions`` avoids capacity that EC2 takes away.
+* ``state_between_cycles`` counts the machines that never joined, for a pool's protected mode.
 """
 
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
-from agent.core.cluster import ClusterState
-from agent.core.departures import REASONS, Urgency, marked_reason
+from agent.core.state.cluster import ClusterState
+from agent.core.state.departures import REASONS, Urgency, marked_reason
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 

@@ -12,7 +12,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.backoffs import (
+from agent.core.lifecycle.failed_launches import STEADY, failed_launches, ready_since
+from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, promised_pods
+from agent.core.state.backoffs import (
     BackoffKind,
     Backoffs,
     active,
@@ -25,9 +27,7 @@ from agent.core.backoffs import (
     stored,
     trimmed,
 )
-from agent.core.cluster import ClusterState
-from agent.core.lifecycle.failed_launches import STEADY, failed_launches, ready_since
-from agent.core.scheduling.pods import is_reschedulable, name_stem, promised_pods
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey, PoolName

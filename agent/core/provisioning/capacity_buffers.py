@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import msgspec
 
-from agent.core.cluster import ClusterState, target
-from agent.core.scheduling.input import SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.state.cluster import ClusterState, target
 from agent.model.actions import WriteBufferStatus
-from agent.model.buffers import BufferStatus, CapacityBuffer
+from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.kubernetes import Condition, Placeholder, Pod
 from agent.model.reasons import Reason, count
 

@@ -3,7 +3,8 @@
 1. All pods are scheduled together. If every gang is complete, that is the result.
 2. Otherwise gangs are left out until the remaining ones are complete.
 3. Gangs that were left out are retried one by one. One of them may be spread over minutes by the launch rate.
-4. A gang that has some nodes and cannot get the others backs off. ``disruption.half_sets`` gives those nodes back.
+4. A gang that has some nodes and cannot get the others backs off. ``disruption.methods.partial_gangs`` gives those
+nodes back.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,10 +13,7 @@ from typing import Final
 
 import msgspec
 
-from agent.core import backoffs
-from agent.core.backoffs import BackoffKind, Backoffs
-from agent.core.cluster import ClusterState
-from agent.core.lifecycle.drain_steps import waits_only_for_work
+from agent.core.draining.drain_steps import waits_only_for_work
 from agent.core.provisioning.priority import SCARCE, schedule_by_priority
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import (
@@ -25,9 +23,12 @@ from agent.core.scheduling.gangs import (
     patience,
     pending_gangs,
 )
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
-from agent.core.scheduling.pods import SLOW_VICTIM, is_expendable
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.core.scheduling.pod_classification import SLOW_VICTIM, is_expendable
 from agent.core.scheduling.preferences import node_constraints_key
+from agent.core.state import backoffs
+from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.cluster import ClusterState
 from agent.core.verification.gangs import check_whole_gangs
 from agent.model.kubernetes import Pod
 from agent.model.plan import Backoff, Snapshot

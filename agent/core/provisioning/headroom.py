@@ -8,11 +8,11 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.provisioning.capacity_buffers import buffer_pods
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput
-from agent.core.windows import EARLY, changes, next_buying_time, window_open
+from agent.core.scheduling.input_and_result import SchedulingInput
+from agent.core.state.cluster import ClusterState
+from agent.core.state.cron_windows import EARLY, changes, next_buying_time, window_open
 from agent.model import names
 from agent.model.kubernetes import Meta, Placeholder, Pod, Toleration
 from agent.model.plan import Placement

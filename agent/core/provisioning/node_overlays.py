@@ -10,17 +10,17 @@ from typing import Final
 
 import msgspec
 
-from agent.core.cluster import ClusterState, target
 from agent.core.provisioning.instance_types import with_dedicated
 from agent.core.provisioning.node_templates import pool_labels
 from agent.core.scheduling.requirements import Requirements, type_labels
+from agent.core.state.cluster import ClusterState, target
 from agent.model import names
 from agent.model.actions import WriteOverlayStatus
 from agent.model.constraints import Requirement
 from agent.model.ec2 import CapacityType, InstanceType, Offering
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.names import ClassName, InstanceTypeName, PoolName, Zone
-from agent.model.overlays import NodeOverlay
+from agent.model.node_overlays import NodeOverlay
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 

@@ -9,8 +9,8 @@ from collections import Counter, defaultdict
 
 import msgspec
 
-from agent.core.provisioning.offerings import OfferingIndex, union
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, union
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.requirements import Requirements
 from agent.model import names
 from agent.model.ec2 import PlacementGroup

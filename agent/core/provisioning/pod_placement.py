@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.domains import DomainOfferings, Domains
+from agent.core.provisioning.topology_domains import DomainOfferings, Domains
+from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
 from agent.core.scheduling.existing_nodes import ExistingNode, NodeList
-from agent.core.scheduling.host_rules import EMPTY, FREE, HostRule
-from agent.core.scheduling.pod_groups import PodGroup, PodRules
+from agent.core.scheduling.hostname_constraints import EMPTY, FREE, HostRule
 from agent.core.scheduling.topology import Entry, Topology, TopologyRules, Values, add_to_counts
 from agent.model.names import PodKey
 

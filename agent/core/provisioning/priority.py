@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 
 TIERS: Final = 8
 """The most priority tiers; the lowest priorities share the last one. Each tier costs one or two scheduling runs."""

@@ -8,12 +8,12 @@ from typing import Final
 import msgspec
 
 from agent.core.scheduling.daemonsets import daemon_tolerates
-from agent.core.scheduling.host_rules import EMPTY, FREE, HostRule, HostState
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
+from agent.core.scheduling.hostname_constraints import EMPTY, FREE, HostRule, HostState
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.offerings import is_allowed
-from agent.core.scheduling.pod_groups import PodGroup, PodRules
-from agent.core.scheduling.pods import promised_pods
+from agent.core.scheduling.pod_classification import promised_pods
 from agent.core.scheduling.preferences import Level
 from agent.core.scheduling.requirements import Requirements, ValueSet, normalized_labels, type_labels
 from agent.core.scheduling.taints import (

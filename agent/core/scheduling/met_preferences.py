@@ -10,9 +10,9 @@ from operator import attrgetter
 
 import msgspec
 
-from agent.core.cluster import ClusterState
 from agent.core.scheduling.requirements import Requirements, normalized, normalized_labels
 from agent.core.scheduling.selectors import PodSelector, Selectors, known_namespaces
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import PodAffinityTerm, TopologySpread
 from agent.model.kubernetes import Pod

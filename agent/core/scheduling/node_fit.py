@@ -6,11 +6,11 @@ such as spread constraints and host ports. It also leaves out preemption.
 
 from collections.abc import Sequence
 
-from agent.core.cluster import ClusterState
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.requirements import Requirements, normalized_labels
 from agent.core.scheduling.taints import tolerates
 from agent.core.scheduling.volumes import storage_of
+from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Node, Pod, Taint
 from agent.model.names import NodeName
 from agent.model.resources import Resources

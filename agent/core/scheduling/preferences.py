@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from agent.core.scheduling.host_rules import FREE, HostRule
+from agent.core.scheduling.hostname_constraints import FREE, HostRule
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.requirements import Requirements, ValueSet, normalized
 from agent.core.scheduling.selectors import PodSelector, Selectors

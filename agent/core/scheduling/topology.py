@@ -2,7 +2,8 @@
 
 The rules follow the Kubernetes documentation on topology spread constraints and pod affinity, and kube-scheduler
 where that is silent: a pod counts for required affinity only if all terms select it, and the first pod of a group that
-must stay together may go anywhere if its own terms select it. Rules about a single node are in ``host_rules``.
+must stay together may go anywhere if its own terms select it. Rules about a single node are in
+``hostname_constraints``.
 """
 
 from collections import defaultdict
@@ -10,9 +11,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
+from agent.core.scheduling.equivalent_pods import PodRules
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.node_affinity import node_affinity, widest
-from agent.core.scheduling.pod_groups import PodRules
 from agent.core.scheduling.preferences import Spread
 from agent.core.scheduling.requirements import Requirements, normalized
 from agent.core.scheduling.taints import tolerates
@@ -185,7 +186,7 @@ class AffinityRule(msgspec.Struct, frozen=True):
     """A term of required affinity of some pods."""
 
     at: int
-    """The index of its topology key in ``TopologyRules.keys``, or -1 for the host name, which ``host_rules`` checks."""
+    """The index of its topology key in ``TopologyRules.keys``, or -1 for the host name (``hostname_constraints``)."""
     domains: Domains
     selector: int
 

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from agent.core.cluster import ClusterState
 from agent.core.scheduling.requirements import Requirements, matches
+from agent.core.state.cluster import ClusterState
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey

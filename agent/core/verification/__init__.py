@@ -3,11 +3,11 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
-from agent.core.verification.faults import PlanInvalid
-from agent.core.verification.neighbours import binding_order
-from agent.core.verification.nodes import check_nodes
-from agent.core.verification.spending import check_spending
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.core.verification.errors import PlanInvalid
+from agent.core.verification.inter_pod_constraints import binding_order
+from agent.core.verification.launch_limits import check_spending
+from agent.core.verification.node_fit import check_nodes
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Placement

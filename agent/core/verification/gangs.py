@@ -3,10 +3,10 @@
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from agent.core.cluster import ClusterState
 from agent.core.scheduling.gangs import Gang, running_gangs
-from agent.core.scheduling.input import SchedulingResult
-from agent.core.verification.faults import PlanInvalid
+from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.state.cluster import ClusterState
+from agent.core.verification.errors import PlanInvalid
 
 _DELAYS: Final = frozenset({"LaunchRate", "ProtectedMode"})
 """The refusal codes of brakes that only spread launches over time."""

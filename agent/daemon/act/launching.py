@@ -11,16 +11,16 @@ import msgspec
 import structlog
 
 from agent import wire
+from agent.aws import create_fleet as fleet
 from agent.aws import errors as aws
-from agent.aws import fleet
-from agent.aws.fleet import FleetAnswer, FleetError, LaunchedInstance, client_token, offerings_to_leave_out
-from agent.aws.templates import TemplateContent, for_capacity_type, interfaces_with_efa
-from agent.core.backoffs import doubled
-from agent.core.lifecycle.conditions import with_ready
-from agent.daemon.act.registry import EffectContext, effect
+from agent.aws.create_fleet import FleetAnswer, FleetError, LaunchedInstance, client_token, offerings_to_leave_out
+from agent.aws.launch_templates import TemplateContent, for_capacity_type, interfaces_with_efa
+from agent.core.lifecycle.nodeclaim_ready_condition import with_ready
+from agent.core.state.backoffs import doubled
+from agent.daemon.act.effect_registry import EffectContext, effect
 from agent.join.userdata import proves_itself
+from agent.kube import api_paths
 from agent.kube import errors as kube
-from agent.kube import paths
 from agent.model import names
 from agent.model.actions import AdoptMachine, ClaimDraft, ContinueLaunch, Launch, RecordLaunch, Target
 from agent.model.constraints import named_value
@@ -47,7 +47,7 @@ def create_claim(context: EffectContext, draft: ClaimDraft) -> NodeClaim:
     The draft fixes its name, so a second call fails with a conflict instead of creating a duplicate.
     """
     try:
-        raw = context.api.create(paths.node_claims(), wire.claim_manifest(draft))
+        raw = context.api.create(api_paths.node_claims(), wire.claim_manifest(draft))
     except kube.Retryable:
         context.cache.unknown(CLAIMS)
         raise
@@ -81,7 +81,7 @@ def write_intent(context: EffectContext, claim: Target, request: LaunchRequest) 
             "finalizers": list(dict.fromkeys((*finalizers, names.TERMINATION_FINALIZER))),
         }
     }
-    context.cache.wrote(CLAIMS, context.api.merge_patch(paths.node_claims(claim.name), body))
+    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(claim.name), body))
 
 
 @effect
@@ -101,7 +101,7 @@ def label_claim(context: EffectContext, action: RecordLaunch) -> Target:
     The node gets the labels when it registers.
     """
     body = {"metadata": {"resourceVersion": action.claim.resource_version, "labels": action.labels}}
-    raw = context.api.merge_patch(paths.node_claims(action.claim.name), body)
+    raw = context.api.merge_patch(api_paths.node_claims(action.claim.name), body)
     context.cache.wrote(CLAIMS, raw)
     meta = wire.node_claim(raw).meta
     return Target(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)
@@ -120,7 +120,7 @@ def record_launch(
         "conditions": wire.conditions(conditions),
     }
     body = {"metadata": {"resourceVersion": claim.resource_version}, "status": status}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(paths.status(paths.node_claims(claim.name)), body))
+    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.status(api_paths.node_claims(claim.name)), body))
 
 
 def launch(context: EffectContext, action: Launch) -> None:

@@ -26,8 +26,8 @@ tests/sim/conformance compares this server with the real one for the calls that 
 """
 
 from agent.sim.apiserver.api import Api
-from agent.sim.apiserver.messages import ADMIN, Request, Response, User
-from agent.sim.apiserver.serving import ApiServer
-from agent.sim.apiserver.watching import WatchStream
+from agent.sim.apiserver.http_messages import ADMIN, Request, Response, User
+from agent.sim.apiserver.https_server import ApiServer
+from agent.sim.apiserver.watches import WatchStream
 
 __all__ = ["ADMIN", "Api", "ApiServer", "Request", "Response", "User", "WatchStream"]

@@ -5,20 +5,20 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.kube.times import utc_now
-from agent.sim.apiserver import bootstrap, discovery, events, patching, preparing, protobuf, subresources
+from agent.kube.clock import utc_now
+from agent.sim.apiserver import bootstrap, defaults_and_validation, discovery, events, patching, protobuf, subresources
 from agent.sim.apiserver.authentication import Authenticator
 from agent.sim.apiserver.authorization import Attempt, Authorizer, check_node_restriction
 from agent.sim.apiserver.certificates import Authority
-from agent.sim.apiserver.messages import ADMIN, Clock, Request, Response, Target, User, answer, locate
+from agent.sim.apiserver.get_and_list import Reader
+from agent.sim.apiserver.http_messages import ADMIN, Clock, Request, Response, Target, User, answer, locate
 from agent.sim.apiserver.objects import Objects
 from agent.sim.apiserver.pods import Pods, success
-from agent.sim.apiserver.reading import Reader
-from agent.sim.apiserver.refusals import Refusal, bad_request, no_such_path, not_allowed, unsupported
 from agent.sim.apiserver.resources import BY_KIND, Object
-from agent.sim.apiserver.selecting import exact_name, matcher
+from agent.sim.apiserver.selectors import exact_name, matcher
+from agent.sim.apiserver.status_errors import Refusal, bad_request, no_such_path, not_allowed, unsupported
 from agent.sim.apiserver.store import Store, Stored, key_of
-from agent.sim.apiserver.watching import WatchStream
+from agent.sim.apiserver.watches import WatchStream
 
 _VERBS: Final = {"POST": "create", "PUT": "update", "PATCH": "patch"}
 _PATCHES: Final[dict[str, Callable[[Any, Any], Any]]] = {
@@ -160,7 +160,7 @@ class Api:
         home = target
         if events.is_alternate_version(target.resource):
             obj, home = events.stored(obj), Target(BY_KIND["Event"], target.namespace)
-        preparing.check_shape(home.resource, obj)
+        defaults_and_validation.check_shape(home.resource, obj)
         check_node_restriction(user, home.resource.store, obj | {"metadata": obj.get("metadata") or {}})
         stored = self._objects.create(home, obj, user, request)
         return self._reader.one(target.resource, stored, request, 201)
@@ -182,7 +182,7 @@ class Api:
             else before.copy()
         )
         obj = self._updated_object(request, shown)
-        preparing.check_shape(target.resource, obj)
+        defaults_and_validation.check_shape(target.resource, obj)
         home = target
         if events.is_alternate_version(target.resource):
             obj, home = events.stored(obj), Target(BY_KIND["Event"], target.namespace, target.name)

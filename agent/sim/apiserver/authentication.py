@@ -15,9 +15,9 @@ from typing import Any, Final
 import msgspec
 
 from agent.model.times import parse_time
-from agent.sim.apiserver.messages import AUTHENTICATED, Clock, Request, User
-from agent.sim.apiserver.refusals import unauthorized
+from agent.sim.apiserver.http_messages import AUTHENTICATED, Clock, Request, User
 from agent.sim.apiserver.resources import Object
+from agent.sim.apiserver.status_errors import unauthorized
 from agent.sim.apiserver.store import Store
 
 ANONYMOUS: Final = User("system:anonymous", ("system:unauthenticated",))

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.sim.apiserver.messages import MASTERS, User
-from agent.sim.apiserver.refusals import Refusal
+from agent.sim.apiserver.http_messages import MASTERS, User
 from agent.sim.apiserver.resources import Object
+from agent.sim.apiserver.status_errors import Refusal
 from agent.sim.apiserver.store import Store
 
 NODES: Final = "system:nodes"

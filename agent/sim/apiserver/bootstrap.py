@@ -12,7 +12,7 @@ import yaml
 
 from agent.model.names import KUBEADM_GROUP
 from agent.sim.apiserver.authentication import ANONYMOUS
-from agent.sim.apiserver.messages import AUTHENTICATED, MASTERS
+from agent.sim.apiserver.http_messages import AUTHENTICATED, MASTERS
 from agent.sim.apiserver.resources import Object
 
 NAMESPACES: Final = ("default", "kube-system", "kube-public", "kube-node-lease")

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from agent.sim.apiserver.messages import AUTHENTICATED, User
+from agent.sim.apiserver.http_messages import AUTHENTICATED, User
 
 LIFETIME: Final = timedelta(days=365)
 _BACKDATED: Final = timedelta(minutes=5)

@@ -12,12 +12,11 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 
 from agent.model.times import parse_time, rfc3339
-from agent.sim.apiserver import preparing, schemas
+from agent.sim.apiserver import defaults_and_validation, schemas
 from agent.sim.apiserver.authentication import BOOTSTRAP_TYPE, secret_data, signature
 from agent.sim.apiserver.authorization import Attempt, Authorizer
 from agent.sim.apiserver.certificates import Authority
-from agent.sim.apiserver.messages import ADMIN, Clock, Request, Target, User
-from agent.sim.apiserver.refusals import Refusal, already_exists, bad_request, conflict, invalid, not_found
+from agent.sim.apiserver.http_messages import ADMIN, Clock, Request, Target, User
 from agent.sim.apiserver.resources import (
     BUILT_IN,
     CONFIG_MAP,
@@ -28,6 +27,7 @@ from agent.sim.apiserver.resources import (
     Resource,
     resources_of_crd,
 )
+from agent.sim.apiserver.status_errors import Refusal, already_exists, bad_request, conflict, invalid, not_found
 from agent.sim.apiserver.store import Store, Stored, key_of
 
 FOREGROUND: Final = "foregroundDeletion"
@@ -72,11 +72,11 @@ class Objects:
             meta.pop(field, None)
         if not meta.get("name"):
             self._generate_name(resource, meta)
-        preparing.check_name(resource, meta["name"])
+        defaults_and_validation.check_name(resource, meta["name"])
         if resource.namespaced and self._store.get("namespaces", ("", target.namespace)) is None:
             raise not_found(NAMESPACE, target.namespace)
         self._default_and_validate(resource, obj, request)
-        preparing.prepare_new_object(resource, obj, user)
+        defaults_and_validation.prepare_new_object(resource, obj, user)
         if self._store.get(resource.store, key_of(obj)) is not None:
             raise already_exists(resource, meta["name"])
         meta["uid"] = str(uuid.UUID(int=self._random.getrandbits(128), version=4))
@@ -100,7 +100,7 @@ class Objects:
         self.check_preconditions(resource, before, obj["metadata"].get("uid"), version)
         old = before.copy()
         self._restore_protected_fields(target, old, obj)
-        preparing.check_immutable(resource, old, obj)
+        defaults_and_validation.check_immutable(resource, old, obj)
         self._default_and_validate(resource, obj, request)
         if obj == old:
             return before
@@ -220,7 +220,7 @@ class Objects:
 
         Raises a refusal if the object is invalid, or has unknown fields under ``fieldValidation=Strict``.
         """
-        preparing.defaults(resource, obj)
+        defaults_and_validation.defaults(resource, obj)
         if resource.schema is None:
             return
         strict = request.query.get("fieldValidation") == "Strict"

@@ -9,7 +9,7 @@ import copy
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from agent.sim.apiserver.refusals import bad_request, unprocessable
+from agent.sim.apiserver.status_errors import bad_request, unprocessable
 
 MERGE: Final = "application/merge-patch+json"
 JSON_PATCH: Final = "application/json-patch+json"

@@ -5,9 +5,9 @@ from typing import Final
 from agent.model.times import rfc3339
 from agent.sim.apiserver.authentication import Authenticator
 from agent.sim.apiserver.authorization import Attempt, Authorizer
-from agent.sim.apiserver.messages import Clock, Request, Response, User, answer
-from agent.sim.apiserver.refusals import invalid
+from agent.sim.apiserver.http_messages import Clock, Request, Response, User, answer
 from agent.sim.apiserver.resources import Object, Resource
+from agent.sim.apiserver.status_errors import invalid
 from agent.sim.apiserver.store import Stored
 
 _TOKEN_REQUEST: Final = Resource(group="authentication.k8s.io", kind="TokenRequest", plural="tokenrequests")

@@ -10,7 +10,7 @@ import msgspec
 
 from agent import wire
 from agent.core.scheduling.requirements import Requirements
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model.times import rfc3339
 from agent.sim.controllers.view import (
     BUDGETS,
@@ -25,7 +25,7 @@ from agent.sim.controllers.view import (
     is_true,
     path_of,
 )
-from agent.sim.machines.world import PODS
+from agent.sim.machines.environment import PODS
 
 _PERCENT: Final = 100
 
@@ -35,7 +35,7 @@ def budgets(view: View) -> Iterator[Write]:
     for budget in view.items(BUDGETS):
         status = _budget_status(view, budget)
         if changed(budget, status):
-            yield Write("patch", BUDGETS, paths.status(path_of(BUDGETS, budget)), {"status": status})
+            yield Write("patch", BUDGETS, api_paths.status(path_of(BUDGETS, budget)), {"status": status})
 
 
 def _budget_status(view: View, budget: Manifest) -> Manifest:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from typing import Final
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model.names import CONTROL_PLANE
 from agent.model.times import parse_time, rfc3339
 from agent.sim.controllers.view import (
@@ -21,7 +21,7 @@ from agent.sim.controllers.view import (
     path_of,
 )
 from agent.sim.controllers.workloads import remove_pod
-from agent.sim.machines.world import NODES, PODS
+from agent.sim.machines.environment import NODES, PODS
 
 SILENT: Final = timedelta(seconds=40)
 """How long a node may go without renewing its Lease.
@@ -45,7 +45,7 @@ def lost_pods(view: View) -> Iterator[Write]:
     for pod in view.items(PODS):
         node, metadata = pod["spec"].get("nodeName"), pod["metadata"]
         if node and node not in nodes and not _is_young(view, pod):
-            path = paths.pods(metadata["namespace"], metadata["name"])
+            path = api_paths.pods(metadata["namespace"], metadata["name"])
             yield Write("delete", PODS, path, uid=metadata["uid"], grace_seconds=0)
 
 
@@ -79,9 +79,11 @@ def silent_nodes(view: View) -> Iterator[Write]:
         last = renewed.get(node["metadata"]["name"]) or _created_at(node)
         if last is None or is_deleted(node):
             continue
-        path = paths.nodes(node["metadata"]["name"])
+        path = api_paths.nodes(node["metadata"]["name"])
         if view.now - last > SILENT and _ready_status(node) == "True":
-            yield Write("patch", NODES, paths.status(path), {"status": {"conditions": _unknown_conditions(view, node)}})
+            yield Write(
+                "patch", NODES, api_paths.status(path), {"status": {"conditions": _unknown_conditions(view, node)}}
+            )
         taints = node["spec"].get("taints") or []
         others = [t for t in taints if t["key"] != _UNREACHABLE]
         wanted = others + ([] if _ready_status(node) != "Unknown" else _unreachable_taints())
@@ -98,7 +100,7 @@ def label_control_plane_nodes(view: View) -> Iterator[Write]:
         tainted = any(t["key"] == CONTROL_PLANE for t in node["spec"].get("taints") or ())
         if tainted and CONTROL_PLANE not in (node["metadata"].get("labels") or {}):
             body = {"metadata": {"labels": {CONTROL_PLANE: ""}}}
-            yield Write("patch", NODES, paths.nodes(node["metadata"]["name"]), body)
+            yield Write("patch", NODES, api_paths.nodes(node["metadata"]["name"]), body)
 
 
 def _created_at(found: Manifest) -> datetime | None:

@@ -6,12 +6,12 @@ from types import TracebackType
 from typing import Final, Self
 
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache, ReadFailure
+from agent.kube.clock import utc_now
 from agent.kube.errors import AlreadyExists, Conflict, KubeError, NotFound
-from agent.kube.times import utc_now
+from agent.kube.watch_cache import Cache, ReadFailure
 from agent.sim.controllers import budgets, housekeeping, scheduler, workloads
 from agent.sim.controllers.view import View, Write, kinds
-from agent.sim.machines.world import PODS
+from agent.sim.machines.environment import PODS
 
 Controller = Callable[[View], Iterable[Write]]
 CONTROLLERS: Final[tuple[Controller, ...]] = (

@@ -14,13 +14,13 @@ from agent import wire
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import UNSCHEDULABLE, tolerates
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model.constraints import TopologySpread
 from agent.model.kubernetes import Node, Pod, Taint
 from agent.model.resources import Resources
 from agent.model.times import rfc3339
 from agent.sim.controllers.view import Manifest, View, Write, is_deleted
-from agent.sim.machines.world import NODES, PODS
+from agent.sim.machines.environment import NODES, PODS
 
 DEFAULT_SCHEDULER: Final = "default-scheduler"
 NOT_READY: Final = Taint("node.kubernetes.io/not-ready", "NoSchedule")
@@ -157,7 +157,7 @@ def _binding(pod: Pod, node: Node) -> Write:
     target = {"apiVersion": "v1", "kind": "Node", "name": node.name}
     metadata = {"name": pod.meta.name, "namespace": pod.meta.namespace, "uid": pod.meta.uid}
     body = {"apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": target}
-    return Write("create", "", paths.pods(pod.meta.namespace, pod.meta.name) + "/binding", body)
+    return Write("create", "", api_paths.pods(pod.meta.namespace, pod.meta.name) + "/binding", body)
 
 
 def _mark_unschedulable(view: View, raw: Manifest, message: str, reason: str = "Unschedulable") -> Iterator[Write]:
@@ -173,5 +173,5 @@ def _mark_unschedulable(view: View, raw: Manifest, message: str, reason: str = "
         "message": message,
         "lastTransitionTime": since,
     }
-    path = paths.status(paths.pods(raw["metadata"]["namespace"], raw["metadata"]["name"]))
+    path = api_paths.status(api_paths.pods(raw["metadata"]["namespace"], raw["metadata"]["name"]))
     yield Write("patch", PODS, path, {"status": {"phase": "Pending", "conditions": [condition]}})

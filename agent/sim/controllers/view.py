@@ -7,7 +7,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from agent.kube.watcher import Watched
-from agent.sim.machines.world import kind, machine_kinds
+from agent.sim.machines.environment import kind, machine_kinds
 
 Manifest = dict[str, Any]
 

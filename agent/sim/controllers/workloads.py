@@ -13,7 +13,7 @@ import msgspec
 from agent import wire
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.taints import DAEMON_TOLERATIONS, tolerates
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model.kubernetes import Node
 from agent.model.times import rfc3339
 from agent.sim.controllers.view import (
@@ -33,7 +33,7 @@ from agent.sim.controllers.view import (
     owner_reference,
     path_of,
 )
-from agent.sim.machines.world import NODES, PODS
+from agent.sim.machines.environment import NODES, PODS
 
 HASH: Final = "pod-template-hash"
 BURST: Final = 500
@@ -114,7 +114,7 @@ def daemon_sets(view: View) -> Iterator[Write]:
 def remove_pod(pod: Manifest) -> Write:
     """Return the write that deletes a pod, without a grace period if it has no node."""
     metadata = pod["metadata"]
-    path = paths.pods(metadata["namespace"], metadata["name"])
+    path = api_paths.pods(metadata["namespace"], metadata["name"])
     return Write("delete", PODS, path, uid=metadata["uid"], grace_seconds=None if pod["spec"].get("nodeName") else 0)
 
 
@@ -175,7 +175,7 @@ def new_pod(owner: Manifest, kind: str, spec: Manifest, named: Manifest | None =
         },
         "spec": template["spec"] | {"tolerations": tolerations} | spec,
     }
-    return Write("create", PODS, paths.pods(metadata["namespace"]), body)
+    return Write("create", PODS, api_paths.pods(metadata["namespace"]), body)
 
 
 def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
@@ -194,7 +194,7 @@ def _in_deletion_order(pods: list[Manifest]) -> list[Manifest]:
 
 def put_status(name: str, found: Manifest, status: Manifest) -> Write:
     """Return the write that patches a workload's status. ``name`` is its kind, such as ``deployments``."""
-    return Write("patch", name, paths.status(path_of(name, found)), {"status": status})
+    return Write("patch", name, api_paths.status(path_of(name, found)), {"status": status})
 
 
 def counts(found: Manifest, pods: list[Manifest]) -> Manifest:

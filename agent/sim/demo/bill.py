@@ -5,8 +5,8 @@ from typing import Final
 
 import msgspec
 
-from agent.sim.embedded import REGION, ListedInstance
-from agent.sim.market import price
+from agent.sim.aws.prices import price
+from agent.sim.aws.process import REGION, ListedInstance
 
 NANO: Final = 10**9
 LEAST_SECONDS: Final = 60

@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.join.formats import script_in
+from agent.join.userdata_formats import script_in
 from agent.model import names
-from agent.sim.embedded import ListedInstance
+from agent.sim.aws.process import ListedInstance
 from agent.sim.sandbox import is_ours
 
 TOKEN: Final = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")

@@ -9,14 +9,14 @@ import msgspec
 
 from agent.kube.api import KubeApi
 from agent.model import names
+from agent.sim.aws.prices import price
+from agent.sim.aws.process import REGION, ListedInstance
 from agent.sim.controllers.view import Manifest, is_true
 from agent.sim.demo.bill import HOURS_PER_MONTH, Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
 from agent.sim.demo.terminal import Terminal
-from agent.sim.embedded import REGION, ListedInstance
+from agent.sim.machines.environment import NODES, PODS
 from agent.sim.machines.hardware import vcpus_and_memory
-from agent.sim.machines.world import NODES, PODS
-from agent.sim.market import price
 from agent.sim.sandbox import Sandbox, SandboxFailed, apply, claims, is_ours
 
 POOLS: Final = "/apis/karpenter.sh/v1/nodepools"

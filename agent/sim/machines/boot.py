@@ -8,14 +8,15 @@ from typing import Any, Final
 
 import msgspec
 
+from agent.join.cluster_info import JoinFacts
 from agent.join.errors import FactsUnavailable, TokenMalformed
-from agent.join.facts import JoinFacts
 from agent.join.tokens import BootstrapToken
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists, KubeError
 from agent.model import names
-from agent.sim.embedded import ListedInstance
+from agent.sim.aws.process import ListedInstance
+from agent.sim.machines.environment import World
 from agent.sim.machines.hardware import node_manifest, node_status
 from agent.sim.machines.identity import (
     JoinFailed,
@@ -25,8 +26,7 @@ from agent.sim.machines.identity import (
     read_parameter,
     write_kubeconfig,
 )
-from agent.sim.machines.script import BootScript, read_script
-from agent.sim.machines.world import World
+from agent.sim.machines.userdata_reader import BootScript, read_script
 
 Pauses = Generator[float, None, None]
 """A machine's activity as a generator. Each yielded value is the number of seconds to wait before resuming it."""
@@ -203,12 +203,12 @@ class Boot:
 
         Raises JoinFailed if the request is denied, fails, or is not approved in time.
         """
-        made: dict[str, Any] = msgspec.json.decode(bearer.create(paths.csrs(), wanted))
+        made: dict[str, Any] = msgspec.json.decode(bearer.create(api_paths.csrs(), wanted))
         end = time.monotonic() + self._world.pace.certificate_wait
         while time.monotonic() < end:
             yield CERTIFICATE_POLL_SECONDS
             try:
-                request: dict[str, Any] = msgspec.json.decode(bearer.get(paths.csrs(made["metadata"]["name"])))
+                request: dict[str, Any] = msgspec.json.decode(bearer.get(api_paths.csrs(made["metadata"]["name"])))
             except KubeError:
                 continue  # kubelet also keeps waiting
             status = request.get("status") or {}
@@ -225,11 +225,11 @@ class Boot:
         while True:
             try:
                 try:
-                    api.create(paths.nodes(), node_manifest(self._machine, script))
+                    api.create(api_paths.nodes(), node_manifest(self._machine, script))
                 except AlreadyExists:
                     self.say(f"node {script.node_name} is registered already")
                 status = {"status": node_status(self._machine, script, self._world.clock(), ready=False)}
-                api.merge_patch(paths.status(paths.nodes(script.node_name)), status)
+                api.merge_patch(api_paths.status(api_paths.nodes(script.node_name)), status)
             except KubeError as error:
                 self.say(f"log: the node cannot be registered: {error}")
                 yield self._world.pace.retry

@@ -4,13 +4,13 @@ import functools
 from datetime import datetime
 from typing import Final
 
-from agent.aws.shipped import shipped_catalog
+from agent.aws.bundled_instance_types import shipped_catalog
 from agent.model import names
 from agent.model.ec2 import InstanceTypeFacts
 from agent.model.resources import Resources
 from agent.model.times import rfc3339
-from agent.sim.embedded import ListedInstance
-from agent.sim.machines.script import BootScript
+from agent.sim.aws.process import ListedInstance
+from agent.sim.machines.userdata_reader import BootScript
 from agent.wire import quantities, taints
 
 KERNEL_SHARE: Final = 25

@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from cryptography.x509.oid import NameOID
 
-from agent.core.lifecycle.admission import SIGNER
-from agent.join.caller import BODY, CONTENT_TYPE
-from agent.join.facts import JoinFacts, authority_in, ca_hashes
-from agent.kube import paths
+from agent.core.admission.client_certificates import SIGNER
+from agent.join.cluster_info import JoinFacts, authority_in, ca_hashes
+from agent.join.sts_caller_identity import BODY, CONTENT_TYPE
+from agent.kube import api_paths
 from agent.model.names import CALLER_IDENTITY
-from agent.sim.sts import instance_keys
+from agent.sim.aws.sts import instance_keys
 
 CONNECT_SECONDS: Final = 5.0
 OK: Final = 200
@@ -87,7 +87,7 @@ def discover(facts: JoinFacts) -> str:
     unverified.verify_mode = ssl.CERT_NONE  # the CA is checked against the pinned hashes below, as kubeadm does
     connection = http.client.HTTPSConnection(host.strip("[]"), int(port), timeout=CONNECT_SECONDS, context=unverified)
     try:
-        connection.request("GET", paths.config_maps("kube-public", "cluster-info"))
+        connection.request("GET", api_paths.config_maps("kube-public", "cluster-info"))
         answer = connection.getresponse()
         body = answer.read()
     except (OSError, http.client.HTTPException) as error:

@@ -4,15 +4,15 @@ import time
 from datetime import datetime
 from typing import Any, Final
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.model.times import micro_time, rfc3339
-from agent.sim.embedded import ListedInstance
+from agent.sim.aws.process import ListedInstance
 from agent.sim.machines.boot import Joined, Pauses
+from agent.sim.machines.environment import NODES, PODS, World
 from agent.sim.machines.hardware import node_status
-from agent.sim.machines.obstacles import is_probe_dropped, unpullable_image
-from agent.sim.machines.world import NODES, PODS, World
+from agent.sim.machines.pod_failures import is_probe_dropped, unpullable_image
 
 NAMESPACE: Final = "kube-node-lease"
 LEASE_SECONDS: Final = 40
@@ -54,7 +54,7 @@ class Kubelet:
         """Report the node ready once its pod network has started, and renew its Lease if a heartbeat is due."""
         node, now = self._world.seen.get(NODES, self.name), time.monotonic()
         if node is not None and not _is_ready(node) and now >= self._network_at:
-            self._api.merge_patch(paths.status(paths.nodes(self.name)), self._status())
+            self._api.merge_patch(api_paths.status(api_paths.nodes(self.name)), self._status())
         if now < self._next_heartbeat_at:
             return
         self._renew_lease()
@@ -71,7 +71,7 @@ class Kubelet:
             "renewTime": micro_time(self._world.clock()),
         }
         try:
-            self._api.merge_patch(paths.leases(NAMESPACE, self.name), {"spec": spec})
+            self._api.merge_patch(api_paths.leases(NAMESPACE, self.name), {"spec": spec})
         except NotFound:
             body = {
                 "apiVersion": "coordination.k8s.io/v1",
@@ -79,7 +79,7 @@ class Kubelet:
                 "metadata": {"name": self.name, "namespace": NAMESPACE},
                 "spec": spec,
             }
-            self._api.create(paths.leases(NAMESPACE), body)
+            self._api.create(api_paths.leases(NAMESPACE), body)
 
     def _sync_pods(self) -> None:
         """Start the node's new pods and remove those that are being deleted, each after its simulated delay."""
@@ -111,7 +111,7 @@ class Kubelet:
             status = _without_image(status, image)
         elif is_probe_dropped(pod, self._machine, self._world):
             status = _unready(status)
-        path = paths.status(paths.pods(pod["metadata"]["namespace"], pod["metadata"]["name"]))
+        path = api_paths.status(api_paths.pods(pod["metadata"]["namespace"], pod["metadata"]["name"]))
         try:
             self._world.seen.wrote(PODS, self._api.merge_patch(path, {"status": status}))
         except NotFound:
@@ -121,7 +121,7 @@ class Kubelet:
         """Delete the pod without a grace period, as kubelet does once its containers have stopped."""
         namespace, name, uid = (str(pod["metadata"][k]) for k in ("namespace", "name", "uid"))
         try:
-            self._api.delete(paths.pods(namespace, name), uid=uid, grace_seconds=0)
+            self._api.delete(api_paths.pods(namespace, name), uid=uid, grace_seconds=0)
         except NotFound:
             return
         self._world.seen.deleted(PODS, f"{namespace}/{name}", uid)

@@ -9,17 +9,17 @@ import msgspec
 import pytest
 
 from agent.aws.baked_images import BakedImages
-from agent.aws.catalog import describe_catalog
-from agent.aws.classes import Resolver
+from agent.aws.instance_types import describe_catalog
 from agent.aws.interruptions import Message, Queue, reclaimed_spot, scheduled_events
+from agent.aws.launch_templates import template_content
+from agent.aws.nodeclass_resolution import Resolver
 from agent.aws.prices import Prices
 from agent.aws.ssm import Ssm
-from agent.aws.templates import template_content
 from agent.model import names
-from agent.preflight.quotas import STANDARD, vcpus
-from agent.sim.policies import Document, Request, several
-from agent.sim.rights import IamScope
-from agent.sim.shapes import service_model
+from agent.preflight.vcpu_quotas import STANDARD, vcpus
+from agent.sim.aws.iam_policy_evaluation import Document, Request, several
+from agent.sim.aws.request_validation import service_model
+from agent.sim.aws.required_permissions import IamScope
 from tests.aws.iam.policies_helpers import (
     BASE,
     KEY,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.model import names
-from agent.sim.policies import Request
+from agent.sim.aws.iam_policy_evaluation import Request
 from tests.aws.iam.policy import MODULES, rendered
 from tests.sim.server import CLUSTER, REGION
 

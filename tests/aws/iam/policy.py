@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from agent.sim import policies
-from agent.sim.policies import Document, Request, allows
-from agent.sim.rights import IamScope, required_permissions
+from agent.sim.aws import iam_policy_evaluation
+from agent.sim.aws.iam_policy_evaluation import Document, Request, allows
+from agent.sim.aws.required_permissions import IamScope, required_permissions
 
 ROOT = Path(__file__).resolve().parents[3]
 MODULES = ROOT / "terraform/modules"
@@ -16,7 +16,7 @@ Call = dict[str, Any]
 
 
 def rendered(path: str, values: Mapping[str, object]) -> Document:
-    return policies.rendered((MODULES / path).read_text("utf-8"), values)
+    return iam_policy_evaluation.rendered((MODULES / path).read_text("utf-8"), values)
 
 
 def needs(call: Call, where: IamScope) -> Iterator[Request]:

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.groups.policies import DAEMON, NODE, Role, managed_policies
-from agent.sim.policies import Document, Request, allows, several
-from agent.sim.rights import IamScope
+from agent.migration.iam_policies import DAEMON, NODE, Role, managed_policies
+from agent.sim.aws.iam_policy_evaluation import Document, Request, allows, several
+from agent.sim.aws.required_permissions import IamScope
 from tests.aws.iam.calls_helpers import NOT_FOR_NODES, recorded, unknown_actions, unknown_keys
 from tests.aws.iam.policies_helpers import ACCOUNT, FORBIDDEN, KEY, PREFIX, arn, on, parameter
 from tests.aws.iam.policy import Call, needs, refused

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from agent.model import names
-from agent.sim.policies import Document, Request, allows, several
-from agent.sim.rights import IamScope
+from agent.sim.aws.iam_policy_evaluation import Document, Request, allows, several
+from agent.sim.aws.required_permissions import IamScope
 from tests.aws.iam.calls_helpers import (
     NOT_FOR_NODES,
     SESSION,

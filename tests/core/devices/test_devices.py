@@ -314,9 +314,10 @@ def test_a_claim_in_the_format_of_an_older_api_is_a_fault(tmp_path: Path) -> Non
 
 def test_a_plan_without_claims_does_not_load_cel() -> None:
     arguments = examples("worker-scalable.yaml", "scan-workers.yaml")
-    code = f"import sys; from agent.cli.plan import plan; plan({arguments}, standalone_mode=False); print(sys.modules)"
+    run = f"from agent.cli.commands.plan import plan; plan({arguments}, standalone_mode=False)"
+    code = f"import sys; {run}; print(sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert "'agent.core.devices.counting'" in loaded
+    assert "'agent.core.devices.snapshot_rewriting'" in loaded
     assert "'cel'" not in loaded
 
 

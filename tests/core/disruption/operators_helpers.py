@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from agent.core.lifecycle.replicas import LONGEST_BACKOFF
+from agent.core.draining.workloads.workload_replicas import LONGEST_BACKOFF
 from agent.model.plan import Approvals, Served, StoredState
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import OLD, small

@@ -5,9 +5,9 @@ from datetime import timedelta
 
 from agent import wire
 from agent.core.decide import decide
-from agent.manifests.cluster.selections import selection_reader
 from agent.model.kubernetes import Workload
 from agent.model.plan import DecisionSettings
+from agent.snapshot.services_and_controllers import selection_reader
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import own, world
 

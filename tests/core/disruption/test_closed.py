@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.manifests.closed import parse_closed
+from agent.manifests.kinds.closed_hours_annotation import parse_closed
 from agent.model import names
 from agent.model.kubernetes import Budget, Closed, NodePool
 from tests.build import NOW, meta, pod

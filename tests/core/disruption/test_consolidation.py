@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.forecast.carried_out import simulate_plan
-from agent.core.forecast.forecast import CYCLE
+from agent.core.forecast.cluster_after_plan import simulate_plan
+from agent.core.forecast.future_cycles import CYCLE
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.constraints import PodAffinityTerm, PreferredTerm, Requirement, TopologySpread

@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
+from agent.core.explanations.nodes import explain_node
+from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
 from agent.core.verification.gangs import check_gangs_stay
 from agent.model import names

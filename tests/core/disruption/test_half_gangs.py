@@ -7,12 +7,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
+from agent.core.explanations.nodes import explain_node
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.gangs import pending_gangs
+from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
 from agent.core.verification.gangs import check_whole_gangs
 from agent.model import names

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
+from agent.core.explanations.nodes import explain_node
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.buffers import CapacityBuffer
+from agent.model.capacity_buffers import CapacityBuffer
 from agent.model.kubernetes import Headroom
 from tests.build import amounts, meta, pod, pool
 from tests.core.disruption.rules_disruption_helpers import going, own, world

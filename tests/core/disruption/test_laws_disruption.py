@@ -6,10 +6,10 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.forecast.carried_out import simulate_plan
+from agent.core.forecast.cluster_after_plan import simulate_plan
 from agent.core.scheduling.offerings import price_of
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
 from agent.model.constraints import Requirement

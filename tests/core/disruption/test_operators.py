@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.disruption.budgets import BudgetUse
-from agent.core.lifecycle.primaries import databases_at_risk
+from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
+from agent.core.draining.database_standbys import databases_at_risk
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import DISRUPTED, Budget

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from agent import wire
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.scheduling.known_pods import with_known_pods
+from agent.core.scheduling.well_known_pods import with_known_pods
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DisruptNode
 from agent.model.constraints import Requirement

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.disruption.pod_disruption_budgets import with_budget_status
+from agent.core.disruption_blockers.pod_disruption_budgets import with_budget_status
 from agent.model.constraints import PodCount, Requirement
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget
 from tests.build import NOW, meta, pod

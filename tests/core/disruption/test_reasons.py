@@ -3,15 +3,15 @@
 import msgspec
 import pytest
 
-from agent.core.cluster import ClusterState
+from agent.core.consolidation.savings import Replacement
 from agent.core.decide import decide
-from agent.core.disruption.candidates import candidates
 from agent.core.disruption.disrupt import METHODS
-from agent.core.disruption.planning import Planning
-from agent.core.disruption.savings import Replacement
+from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption.simulation import Simulation
-from agent.core.explain_node import explain_node
-from agent.core.scheduling.input import SchedulingResult
+from agent.core.disruption_blockers.candidates import candidates
+from agent.core.explanations.nodes import explain_node
+from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
 from agent.model import names
 from agent.model.names import ClassName, PoolName

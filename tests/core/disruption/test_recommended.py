@@ -5,9 +5,9 @@ from datetime import timedelta
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.disruption.recommendations import REBALANCE
-from agent.core.lifecycle.stored_state import write
-from agent.kube.approvals import AT_RISK, approvals
+from agent.core.disruption.rebalance_recommendations import REBALANCE
+from agent.core.stored_state import write
+from agent.kube.approvals_configmap import AT_RISK, approvals
 from agent.model.ec2 import CapacityError
 from agent.model.plan import Memory, Snapshot
 from tests.build import NOW, ZONE_A, pod, snapshot

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
+from agent.core.explanations.nodes import explain_node
 from agent.model import names
 from agent.model.actions import BeginTermination, DisruptNode, TerminateMachine, UndisruptNode
 from agent.model.ec2 import CapacityError

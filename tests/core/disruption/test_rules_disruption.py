@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.scheduling.pods import eviction_cost
+from agent.core.scheduling.pod_classification import eviction_cost
 from agent.model import names
 from agent.model.actions import DisruptNode, RelabelNode, UndisruptNode
 from agent.model.constraints import HostPort, Requirement

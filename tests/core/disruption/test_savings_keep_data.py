@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.edits import Edit
+from agent.core.draining.workloads.suggested_edits import Edit
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Service, Workload

@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
-from agent.core.disruption.validation import extract_consolidation
-from agent.daemon.consolidating import AGAIN, FAILED_REST, REST, Consolidating, SearchFailed, SearchProcess, _why
-from agent.daemon.search import search
+from agent.daemon.consolidation_process import search
+from agent.daemon.consolidation_runner import AGAIN, FAILED_REST, REST, Consolidating, SearchFailed, SearchProcess, _why
 from agent.model.plan import Consolidated, Plan, Snapshot
 from tests.build import NOW
 from tests.core.disruption.consolidation_helpers import scattered
@@ -37,7 +37,7 @@ def test_a_process_that_fails_says_why() -> None:
 
 @pytest.mark.linux
 def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
-    code = "from agent.daemon import search; search.MEMORY_MIB = 1; search.main()"
+    code = "from agent.daemon import consolidation_process as search; search.MEMORY_MIB = 1; search.main()"
     large = msgspec.msgpack.encode(FLEET) * 50
     done = subprocess.run([sys.executable, "-c", code], input=large, capture_output=True, cwd=SOURCE, check=False)
     assert (
@@ -64,7 +64,7 @@ def test_the_process_does_not_outlive_a_daemon_that_was_killed() -> None:
     """A process that would look for minutes, begun by one that is killed."""
     begun = (
         "import subprocess, sys, time\n"
-        "code = 'from agent.daemon import search; search._hold_back(); print(1, flush=True)\\nwhile True: pass'\n"
+        "code = 'from agent.daemon import consolidation_process as search; search._hold_back(); print(1, flush=True)\\nwhile True: pass'\n"
         "child = subprocess.Popen([sys.executable, '-c', code], stdout=subprocess.PIPE)\n"
         "child.stdout.readline(); print(child.pid, flush=True); time.sleep(600)\n"
     )

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent import wire
-from agent.manifests.cluster.selections import selection_reader
+from agent.snapshot.services_and_controllers import selection_reader
 from tests.core.disruption.rules_disruption_helpers import going, kept
 from tests.core.disruption.single_replicas_helpers import GOES, PROBE, WORKLOADS, plan_for, web
 

@@ -6,12 +6,12 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
+from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
-from agent.core.disruption.validation import extract_consolidation
-from agent.manifests.cluster.selections import selection_reader
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
+from agent.snapshot.services_and_controllers import selection_reader
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
 from tests.core.disruption.single_replicas_helpers import GOES, PROBE, WORKLOADS, plan_for, service, web

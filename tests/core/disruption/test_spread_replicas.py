@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.forecast.outlook import outlook
-from agent.core.forecast.safe_places import Measured, why_unsafe
-from agent.core.used_memory import with_used_memory
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, why_unsafe
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import TopologySpread
 from agent.model.kubernetes import Toleration

@@ -3,8 +3,8 @@
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
-from agent.manifests.cluster.filled import as_node
+from agent.core.explanations.nodes import explain_node
+from agent.snapshot.server_defaults import as_node
 from tests.build import NOW
 from tests.core.disruption.rules_disruption_helpers import own, running, world
 from tests.core.disruption.stuck_nodes_helpers import HOUR, with_local_volume

@@ -5,8 +5,8 @@ import random
 import msgspec
 import pytest
 
+from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
-from agent.core.disruption.validation import extract_consolidation
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Budget

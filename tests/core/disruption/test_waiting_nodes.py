@@ -5,13 +5,13 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Budget, Closed, Condition, Headroom, Service, Toleration
-from agent.report.fleet import needs_attention
-from agent.report.summary import summary
+from agent.report.status.document_builder import summary
+from agent.report.status_document import needs_attention
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
 from tests.core.disruption.repair_helpers import unready
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world

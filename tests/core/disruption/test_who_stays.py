@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.core import stored_state
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
-from agent.core.forecast.carried_out import simulate_plan
-from agent.core.lifecycle import stored_state
-from agent.core.scheduling.pods import eviction_cost
-from agent.kube.approvals import approvals
+from agent.core.explanations.nodes import explain_node
+from agent.core.forecast.cluster_after_plan import simulate_plan
+from agent.core.scheduling.pod_classification import eviction_cost
+from agent.kube.approvals_configmap import approvals
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
 from agent.model.constraints import Requirement

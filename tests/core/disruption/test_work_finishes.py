@@ -6,10 +6,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
-from agent.core.disruption.validation import extract_consolidation
-from agent.core.explain_node import explain_node
-from agent.core.scheduling.must_finish import must_finish
+from agent.core.explanations.nodes import explain_node
+from agent.core.scheduling.pods_that_must_finish import must_finish
 from agent.model import names
 from agent.model.actions import DeletePod, DisruptNode, EvictPod, SetFinishing, TerminateMachine
 from agent.model.kubernetes import Budget, Closed, Job, Pod, Taint, Toleration

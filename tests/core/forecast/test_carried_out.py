@@ -1,8 +1,8 @@
 import msgspec
 
 from agent.core.decide import decide
-from agent.core.forecast.carried_out import simulate_plan
-from agent.core.forecast.forecast import CYCLE, forecast
+from agent.core.forecast.cluster_after_plan import simulate_plan
+from agent.core.forecast.future_cycles import CYCLE, forecast
 from agent.model import names
 from agent.model.kubernetes import Condition, Pod, Taint
 from agent.model.names import NodeName

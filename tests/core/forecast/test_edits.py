@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
-from agent.kube.live import live_documents
+from agent.kube.installation.object_kinds import items
+from agent.kube.list_objects import live_documents
 from agent.model import names
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 from agent.sim.sandbox import Sandbox
 from tests.real.cluster.processes import wait_until
 from tests.report.plans import run, written
@@ -106,13 +106,13 @@ class Cluster:
     def claims(self) -> dict[str, tuple[str, str]]:
         """Pool and type of each."""
         found = {}
-        for claim in items(self.api, paths.node_claims()):
+        for claim in items(self.api, api_paths.node_claims()):
             labels = claim["metadata"]["labels"]
             found[claim["metadata"]["name"]] = (labels[names.NODEPOOL], labels.get(names.INSTANCE_TYPE, ""))
         return found
 
     def waiting(self) -> frozenset[str]:
-        pods = items(self.api, paths.pods())
+        pods = items(self.api, api_paths.pods())
         return frozenset(p["metadata"]["labels"]["app"] for p in pods if p["status"].get("phase") != "Running")
 
     def fleet(self, before: Iterable[str]) -> Fleet:
@@ -125,15 +125,15 @@ class Cluster:
         """Edit the cluster as ``kubectl replace`` and ``kubectl delete`` do."""
         body = EDITS[kind]
         if body is None:
-            self.api.delete(paths.node_pools(kind))
+            self.api.delete(api_paths.node_pools(kind))
             return
-        path = (paths.node_pools if body["kind"] == "NodePool" else paths.node_classes)(kind)
+        path = (api_paths.node_pools if body["kind"] == "NodePool" else api_paths.node_classes)(kind)
         there = json.loads(self.api.get(path))
         self.api.replace(path, there | {"spec": body["spec"]})
 
     def is_calm(self) -> bool:
         """Whether every node has joined, and none is going."""
-        claims = items(self.api, paths.node_claims())
+        claims = items(self.api, api_paths.node_claims())
         done = ({c["type"] for c in x.get("status", {}).get("conditions", ()) if c["status"] == "True"} for x in claims)
         return all("Initialized" in conditions for conditions in done) and not any(
             "deletionTimestamp" in claim["metadata"] for claim in claims
@@ -155,9 +155,9 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Sandbox(tmp_path / "sandbox", fixed=()) as sandbox:
         found = Cluster(sandbox)
         for body in (*(d for d in example("worker-scalable.yaml") if d["kind"] == "EC2NodeClass"), image(0)):
-            sandbox.api.create(paths.node_classes(), body)
+            sandbox.api.create(api_paths.node_classes(), body)
         for name, body in BEFORE.items():
-            sandbox.api.create(paths.node_pools(), body)
+            sandbox.api.create(api_paths.node_pools(), body)
             found.deploy(name, name)
         found.deploy("large", "policy", "3")
         sandbox.start_daemon()
@@ -165,7 +165,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         # One node is empty now, and of another less is used than was paid for.
         for name in ("budget", "large"):
             sandbox.api.delete(f"{DEPLOYMENTS}/{name}")
-        wait_until("their end", lambda: len(items(sandbox.api, paths.pods())) == len(BEFORE) - 1)
+        wait_until("their end", lambda: len(items(sandbox.api, api_paths.pods())) == len(BEFORE) - 1)
         yield found
 
 

@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
-from agent.core.forecast.fixed_nodes import MOST_NODES, Cause, Facts, Replaceable, replaceable
-from agent.core.forecast.last_places import IdleWorkload
-from agent.core.forecast.outlook import outlook
-from agent.core.forecast.safe_places import Measured, crowded_pods, launched_node
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, crowded_pods, launched_node
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.removable_workers import MOST_NODES, Cause, Facts, Replaceable, replaceable
+from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.scheduling.node_fit import suits
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod, Toleration
 from agent.model.resources import Resources

@@ -5,12 +5,12 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.forecast.headroom_proposals import propose_headroom, warm_replay
-from agent.core.forecast.replay import Stay
-from agent.manifests.headroom import parse_headroom
+from agent.core.forecast.history_replay.headroom_proposals import propose_headroom, warm_replay
+from agent.core.forecast.history_replay.replay import Stay
+from agent.manifests.kinds.headroom_annotation import parse_headroom
 from agent.model import names
 from agent.model.kubernetes import Budget, Closed, Headroom
-from agent.report import headroom_text
+from agent.report.records import headroom_text
 from tests.build import NOW, meta, pod, pool, snapshot
 
 MIDNIGHT = NOW.replace(hour=0, minute=0)

@@ -6,7 +6,7 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from agent.core.forecast.replay import Replay, Stay, replay
+from agent.core.forecast.history_replay.replay import Replay, Stay, replay
 from agent.model import names
 from agent.model.constraints import PreferredTerm, Requirement
 from agent.model.kubernetes import Budget, Meta, Pod

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
-from agent.core.forecast.busy_cpus import too_few_cpus
-from agent.core.forecast.outlook import outlook
-from agent.core.forecast.safe_places import Measured
-from agent.core.forecast.savings import with_shared_nodes
+from agent.core.forecast.fixed_workers.cpu_check import too_few_cpus
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.saving_steps import with_shared_nodes
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering

@@ -2,10 +2,10 @@
 
 import pytest
 
-from agent.core.cluster import ClusterState
-from agent.core.forecast.last_places import IdleWorkload
-from agent.core.forecast.low_requests import low_requests
-from agent.core.forecast.unsized_jobs import unsized_jobs
+from agent.core.forecast.jobs_without_requests import unsized_jobs
+from agent.core.forecast.low_memory_requests import low_requests
+from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
+from agent.core.state.cluster import ClusterState
 from agent.model.plan import Approvals, Peak
 from tests.build import NOW, pod, snapshot
 from tests.core.forecast.fixed_nodes_helpers import fixed

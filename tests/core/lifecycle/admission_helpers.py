@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
-from agent.core.lifecycle.admission import SIGNER
+from agent.core.admission.client_certificates import SIGNER
 from agent.model import names
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import CertificateRequest, Meta

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.lifecycle.admission import SIGNER, Evidence, Verdict, review
+from agent.core.admission.client_certificates import SIGNER, Evidence, Verdict, review
 from agent.model import names
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import CertificateRequest, Condition, Meta, Node, NodeClaim

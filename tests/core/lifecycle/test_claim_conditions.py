@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.claim_statuses import MOST_WRITES, claim_writes
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.lifecycle.conditions import with_ready
-from agent.core.lifecycle.node_pools import recent_joins, status_writes
+from agent.core.lifecycle.nodeclaim_ready_condition import with_ready
+from agent.core.lifecycle.nodepool_status import recent_joins, status_writes
+from agent.core.nodeclaim_statuses import MOST_WRITES, claim_writes
+from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model.kubernetes import Condition, NodeClaim, NodePool, Taint
 from agent.model.plan import LastAnswer, Memory, Snapshot

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.scheduling.pods import pending
+from agent.core.scheduling.pod_classification import pending
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import LaunchRequest, Machine, Override

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from agent.core.cluster import ClusterState
-from agent.core.lifecycle.claims import next_step
+from agent.core.lifecycle.nodeclaims import next_step
+from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model.kubernetes import Condition, NodeClaim
 from tests.build import NOW, amounts, claim, conditions, machine, meta, node, node_class, pod, snapshot

@@ -6,13 +6,13 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.lifecycle.data_records import record_update
+from agent.core.draining.workloads.local_data_tracking import record_update
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import Requirement
-from agent.model.messages import Message
 from agent.model.plan import Approvals
+from agent.model.user_messages import Message
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
 from tests.build import NOW, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import OLD, going, own, running, small, spotty, world

@@ -5,14 +5,14 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.explain import explain_pod, explain_pool
-from agent.core.lifecycle.memory_leaks import leaks
-from agent.core.memory_peaks import MIB
+from agent.core.draining.memory_leaks import leaks
+from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
+from agent.core.memory_usage.workload_peaks import MIB
 from agent.core.scheduling.offerings import price_of
+from agent.core.state.cluster import ClusterState
 from agent.model.plan import Approvals, DecisionSettings
-from agent.report.trouble import troubles
+from agent.report.problems.detection import troubles
 from tests.build import NOW, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, world
 from tests.core.used_memory_helpers import DAY, EVICTED, replica, using

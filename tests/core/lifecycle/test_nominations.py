@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.core.explain import explain_pod
+from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.model.kubernetes import DISRUPTED, Node, Taint
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Snapshot

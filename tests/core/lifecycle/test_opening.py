@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from agent.core.decide import decide
-from agent.core.lifecycle.opening import LONGEST
+from agent.core.lifecycle.uncordoning import LONGEST
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import InitializeNode, OpenNode, RegisterNode

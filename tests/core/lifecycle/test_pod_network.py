@@ -5,10 +5,10 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.lifecycle.claims import initialization_blocker
-from agent.core.lifecycle.pod_network import dead_peer_notices
+from agent.core.lifecycle.nodeclaims import initialization_blocker
+from agent.core.lifecycle.pod_network_readiness import dead_peer_notices
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, EvictPod, InitializeNode, OpenNode, RegisterNode
 from agent.model.constraints import PodAffinityTerm, Requirement

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.explain import explain_pod
+from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from agent.core.admission.client_certificates import SERVING_SIGNER
 from agent.core.decide import decide
-from agent.core.lifecycle.admission import SERVING_SIGNER
 from agent.model import names
 from agent.model.actions import ReviewCertificate
 from agent.model.kubernetes import CertificateRequest, Meta

@@ -5,15 +5,14 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.aws.shipped import price_table
-from agent.core.cluster import ClusterState
+from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
-from agent.core.disruption.candidates import as_candidate
-from agent.core.disruption.holds import first_hold
-from agent.core.explain_node import explain_node
-from agent.core.lifecycle.load_balancers import why_last_target
-from agent.core.lifecycle.only_replicas import cause_to_stay
-from agent.manifests.cluster.selections import selection_reader
+from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.disruption_blockers.node_holds import first_hold
+from agent.core.draining.load_balancers import why_last_target
+from agent.core.draining.single_replicas import cause_to_stay
+from agent.core.explanations.nodes import explain_node
+from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names
 from agent.model.constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
@@ -21,8 +20,9 @@ from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, PodDisrupti
 from agent.model.plan import Approvals, Backoff, DecisionSettings, Served, StoredState
 from agent.model.reasons import Reason
 from agent.model.target_groups import TargetGroup
-from agent.report.explain import node_text
-from agent.report.summary import summary
+from agent.report.plans.explain import node_text
+from agent.report.status.document_builder import summary
+from agent.snapshot.services_and_controllers import selection_reader
 from tests.build import NOW, amounts, claim, conditions, machine, meta, node, node_class, pod, pool, snapshot
 
 OLD, OTHER, NEW = (machine(number, claim=f"workers-{number}") for number in (1, 2, 3))

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agent.core.decide import decide
-from agent.core.lifecycle.node_pools import JOIN_FAILURES, Protection
+from agent.core.lifecycle.nodepool_status import JOIN_FAILURES, Protection
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RegisterNode, SetProtectedMode
 from agent.model.ec2 import CapacityError
@@ -15,7 +15,7 @@ from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import PoolName
 from agent.model.plan import Approvals, DecisionSettings, Memory, Snapshot
 from agent.model.times import rfc3339
-from agent.trial.purchase import TrialError, cheapest_launch, trial_claim
+from agent.try_node.instance_choice import TrialError, cheapest_launch, trial_claim
 from tests import build
 from tests.build import NOW
 

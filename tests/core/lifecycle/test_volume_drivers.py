@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.explain_node import explain_node
+from agent.core.explanations.nodes import explain_node
 from agent.model import names
 from agent.model.actions import DeletePod, EvictPod, OpenNode, RegisterNode
 from agent.model.kubernetes import DISRUPTED, Condition, Taint, Toleration, VolumeAttachment, Workload

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from agent.core.cluster import StateNode
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.core.state.cluster import StateNode
 from agent.model.actions import Launch
 from agent.model.kubernetes import NodeClaim
 from tests.build import meta

@@ -4,14 +4,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.forecast.carried_out import expected_node
-from agent.core.provisioning.requests import booked_for
+from agent.core.forecast.cluster_after_plan import expected_node
+from agent.core.provisioning.provisioning_requests import booked_for
 from agent.core.scheduling.taints import UNSCHEDULABLE
+from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
 from agent.model.plan import Snapshot
-from agent.model.requests import ACCEPTED, PodSet, ProvisioningRequest
+from agent.model.provisioning_requests import ACCEPTED, PodSet, ProvisioningRequest
 from tests.build import NOW, conditions, meta, pod, pool, snapshot
 
 PROVISIONED = (ACCEPTED, *conditions("Provisioned"))

@@ -7,7 +7,7 @@ from agent.model import names
 from agent.model.baking import Baking, ClassBaking
 from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType
-from agent.report.baking import builder_launches
+from agent.report.plans.image_baking import builder_launches
 from tests.build import instance_type, meta, node_class, snapshot
 
 

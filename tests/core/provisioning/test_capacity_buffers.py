@@ -6,7 +6,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.model.actions import DisruptNode, WriteBufferStatus
-from agent.model.buffers import BufferStatus, CapacityBuffer
+from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.plan import Plan
 from agent.model.reasons import Reason
 from tests.build import claim, conditions, machine, meta, node, pod, pool, snapshot

@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.cluster import StateNode
 from agent.core.decide import decide
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.daemonsets import daemon_pods
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
+from agent.core.state.cluster import StateNode
 from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.core.backoffs import BackoffKind
 from agent.core.decide import decide
+from agent.core.state.backoffs import BackoffKind
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition, Node

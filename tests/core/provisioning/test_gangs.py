@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from agent import wire
 from agent.core.decide import decide
-from agent.core.scheduling.pods import gang_sizes
-from agent.daemon.batch import BatchWindow
+from agent.core.scheduling.pod_classification import gang_sizes
+from agent.daemon.pod_batching import BatchWindow
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import DecisionSettings, Memory

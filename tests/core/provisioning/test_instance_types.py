@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from agent.aws.shipped import shipped_catalog
+from agent.aws.bundled_instance_types import shipped_catalog
 from agent.core.decide import decide
 from agent.core.provisioning.instance_types import Market, instance_types
 from agent.model.ec2 import InstanceType, KubeletSettings

@@ -14,7 +14,7 @@ from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.names import ClassName, InstanceTypeName, PoolName
-from agent.model.overlays import NodeOverlay
+from agent.model.node_overlays import NodeOverlay
 from agent.model.plan import Plan
 from agent.model.resources import Resources
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, claim, machine, meta, pod, pool, snapshot

@@ -3,7 +3,7 @@
 import msgspec
 
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.taints import untolerated
 from agent.model import names

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
 from agent.core.provisioning.priority import SCARCE, TIERS, schedule_by_priority
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import Requirement, TopologySpread
 from agent.model.kubernetes import Pod

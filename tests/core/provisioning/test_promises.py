@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from agent.core.cluster import StateNode
+from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering

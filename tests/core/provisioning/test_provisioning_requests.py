@@ -9,15 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.provisioning.request_progress import GATHERING, RETRYING
+from agent.core.provisioning.provisioning_request_status import GATHERING, RETRYING
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.model import names
 from agent.model.actions import DisruptNode, OpenNodes, WriteRequestStatus
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition, DaemonSet, Node, Pod, Taint, Toleration
 from agent.model.plan import Approvals, DecisionSettings, Memory, Plan
+from agent.model.provisioning_requests import ACCEPTED, BOOKING, CHECK_CAPACITY, PodSet, ProvisioningRequest, request_of
 from agent.model.reasons import Reason
-from agent.model.requests import ACCEPTED, BOOKING, CHECK_CAPACITY, PodSet, ProvisioningRequest, request_of
 from tests.build import NOW, amounts, conditions, meta, pod, pool, snapshot
 from tests.core.provisioning.provisioning_requests_helpers import AT_ONCE, PROVISIONED, provisioned, request, with_nodes
 

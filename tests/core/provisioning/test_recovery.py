@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.lifecycle.node_pools import JOIN_FAILURES
+from agent.core.lifecycle.nodepool_status import JOIN_FAILURES
 from agent.model import names
 from agent.model.actions import SetProtectedMode
 from agent.model.plan import Approvals, Memory

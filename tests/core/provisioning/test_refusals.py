@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model import names
 from agent.model.constraints import Operator, Requirement
 from agent.model.ec2 import InstanceType

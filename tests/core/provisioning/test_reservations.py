@@ -6,13 +6,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.aws.shipped import shipped_catalog
-from agent.core.cluster import ClusterState
+from agent.aws.bundled_instance_types import shipped_catalog
 from agent.core.decide import decide
 from agent.core.provisioning.instance_types import Market, instance_types
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch

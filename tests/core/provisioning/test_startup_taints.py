@@ -5,10 +5,10 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.state.cluster import ClusterState
 from agent.model.actions import InitializeNode
 from agent.model.kubernetes import Taint
 from agent.model.plan import Approvals, Plan, Snapshot

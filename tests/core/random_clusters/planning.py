@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from agent.cli.whatif import Question, plan_options
+from agent.cli.planning.plan_options import Question, plan_options
 from agent.model.plan import Snapshot
 from agent.model.times import parse_time
 from tests.core.checker import Case

@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model import names
 from agent.model.constraints import HostPort, PreferredTerm, Requirement
 from agent.model.ec2 import Offering

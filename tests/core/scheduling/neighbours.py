@@ -3,9 +3,9 @@
 from collections import Counter, defaultdict
 from typing import Any
 
-from agent.core.cluster import StateNode
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from agent.model.ec2 import InstanceType

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.scheduling.host_rules import EMPTY, HostRule, HostState
+from agent.core.scheduling.hostname_constraints import EMPTY, HostRule, HostState
 
 SELECTORS = st.integers(0, 3)
 RULES = st.builds(

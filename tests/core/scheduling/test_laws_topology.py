@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput
+from agent.core.scheduling.input_and_result import SchedulingInput
 from tests.core.provisioning.packing_helpers import with_claims
 from tests.core.scheduling.laws_topology_helpers import LAWS, worlds
 from tests.core.scheduling.neighbours import app

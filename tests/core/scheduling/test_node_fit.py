@@ -2,9 +2,9 @@
 
 import pytest
 
-from agent.core.cluster import ClusterState
-from agent.core.lifecycle.places import Places
+from agent.core.draining.pod_destinations import Places
 from agent.core.scheduling.node_fit import fits, suits
+from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Taint

@@ -2,8 +2,8 @@
 
 import pytest
 
-from agent.core.cluster import ClusterState
-from agent.core.scheduling.pods import budgets_refusing_eviction, can_spare, overspent_budget
+from agent.core.scheduling.pod_classification import budgets_refusing_eviction, can_spare, overspent_budget
+from agent.core.state.cluster import ClusterState
 from tests.build import pod, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard
 

@@ -2,7 +2,7 @@
 
 import random
 
-from agent.core.scheduling.pods import selects
+from agent.core.scheduling.pod_classification import selects
 from agent.core.scheduling.selector_index import index_of
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget

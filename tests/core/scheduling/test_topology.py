@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core.cluster import StateNode
+from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.constraints import HostPort, PodAffinityTerm, PreferredTerm, Requirement
 from agent.model.ec2 import Offering

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from agent.core.cluster import ClusterState
 from agent.core.decide import decide
-from agent.core.scheduling.input import SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingResult
+from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid
-from agent.core.verification.moves import check_moves, check_saving
+from agent.core.verification.pod_moves import check_moves, check_saving
 from agent.model import names
 from agent.model.plan import Placement
 from tests.core.disruption.moves_helpers import database, dear, disks, spot

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from agent.core.provisioning.scheduler import schedule
-from agent.core.scheduling.input import SchedulingInput, SchedulingResult
+from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.verification import binding_order
 from agent.model import names
 from agent.model.constraints import HostPort

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.sim.machines.world import Pace
+from agent.sim.machines.environment import Pace
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 QUICK = Pace(phase=0.02, network=0.2, retry=0.2, pod_start=0.1, pod_stop=0.1, look=0.1, tick=0.05)

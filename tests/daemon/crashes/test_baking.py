@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.sim.sandbox import Sandbox, SandboxFailed, apply, is_ours
 from tests.daemon.crashes.crash_helpers import EXAMPLES, QUICK
 from tests.real.cluster.processes import wait_until
@@ -29,7 +29,7 @@ def test_an_image_is_baked_nodes_start_from_it_and_uninstall_names_it(tmp_path: 
         sandbox.ec2.delays(image=3600)
         daemon = sandbox.start_daemon()
 
-        wait_until("a class", lambda: "AwaitingNode" in sandbox.api.get(paths.node_classes()).decode())
+        wait_until("a class", lambda: "AwaitingNode" in sandbox.api.get(api_paths.node_classes()).decode())
         assert "to be baked" in sandbox.joinery("bake", "--no-wait", *settings)
         wait_until("an image", lambda: bool(sandbox.ec2.images()))
         [listed] = json.loads(sandbox.joinery("status", "-o", "json", *settings))["nodes"]
@@ -43,7 +43,7 @@ def test_an_image_is_baked_nodes_start_from_it_and_uninstall_names_it(tmp_path: 
         assert [one["state"] for one in sandbox.ec2.images()] == ["available", "failed"]
 
         pod = {"containers": [{"name": "web", "image": "nginx", "resources": {"requests": {"cpu": "1"}}}]}
-        sandbox.api.create(paths.pods("default"), {"metadata": {"name": "web"}, "spec": pod})
+        sandbox.api.create(api_paths.pods("default"), {"metadata": {"name": "web"}, "spec": pod})
         wait_until(
             "a node alone",
             lambda: [i.image for i in sandbox.ec2.listed() if is_ours(i.tags) and i.alive] == [image["id"]],

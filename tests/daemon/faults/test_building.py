@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from agent.core.decide import decide
-from agent.manifests.cluster import snapshots
-from agent.manifests.cluster.kinds import CLASSES, PODS, POOLS
+from agent.snapshot import builder
+from agent.snapshot.watched_kinds import CLASSES, PODS, POOLS
 from tests.build import TYPES, node_class, pod, pool, snapshot
 from tests.virtual.models.api_server import CLAIMS, path_of
 from tests.virtual.models.world import World
@@ -31,7 +31,7 @@ def broken(*_):
     ],
 )
 def test_plain_pods_get_their_nodes_and_the_fault_is_named(monkeypatch, function, part):
-    monkeypatch.setattr(snapshots, function, broken)
+    monkeypatch.setattr(builder, function, broken)
     with World(seed=1) as world:
         world.components.objects_to = lambda pod: "cannot allocate all claims" * ("resourceClaims" in pod["spec"])
         world.start("one")
@@ -50,7 +50,7 @@ def test_a_class_whose_instance_types_cannot_be_computed_stops_no_other():
         return {one.name: broken() if one.name == "odd" else TYPES for one in classes}
 
     objects = {CLASSES: (node_class("odd"), node_class()), POOLS: (pool(),), PODS: (pod(),)}
-    plan = decide(snapshots.build_snapshot(snapshot(), objects.get, types_of, {}), tolerant=True)
+    plan = decide(builder.build_snapshot(snapshot(), objects.get, types_of, {}), tolerant=True)
     assert (len(plan.launches), [fault.part for fault in plan.faults]) == (
         1,
         ["the instance types of EC2NodeClass odd"],

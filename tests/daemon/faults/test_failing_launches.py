@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from agent.aws.shipped import price_table
+from agent.aws.bundled_instance_types import price_table
 from agent.model import names
-from agent.report.summary import summary
+from agent.report.status.document_builder import summary
 from tests.daemon.faults.failing_launches_helpers import add_lighter_pool
 from tests.daemon.faults.playing import BOTH, Wire, cluster, launched, ours, running
 from tests.virtual.models.cloud import REGION, ZONES, Json, Refusal

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from agent.report.fleet import needs_attention
+from agent.report.status_document import needs_attention
 from tests.daemon.faults.playing import BOTH, Wire, cluster, ours, running, settled
 from tests.virtual.models import cloud, world
 from tests.virtual.models.network import Call, Mishap

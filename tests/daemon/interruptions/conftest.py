@@ -14,10 +14,10 @@ import yaml
 
 from agent.aws.interruptions import Message, Queue
 from agent.aws.session import AwsSession
-from agent.daemon.assembly import Daemon, Options
+from agent.daemon.startup_and_shutdown import Daemon, Options
 from agent.kube.api import KubeApi
 from agent.settings import load
-from agent.sim.embedded import REGION
+from agent.sim.aws.process import REGION
 from agent.sim.sandbox import CLUSTER, Sandbox
 from tests.daemon.interruptions.fleet import Fleet
 from tests.real.cluster.processes import wait_until

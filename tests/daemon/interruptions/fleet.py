@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from agent.aws.session import AwsSession
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.model import names
 
@@ -35,7 +35,7 @@ class Fleet:
         self._session = session
         self._zone, self._subnet = next(iter(subnets.items()))
         self._cluster = cluster
-        self._cluster_uid = self._read(paths.namespaces("kube-system"))["metadata"]["uid"]
+        self._cluster_uid = self._read(api_paths.namespaces("kube-system"))["metadata"]["uid"]
         self._count = 0
 
     def add(self, *, spot: bool = True, block: str = "") -> Member:
@@ -50,7 +50,7 @@ class Fleet:
         if block:
             inside = {names.RESERVATION: block, names.RESERVATION_TYPE: "capacity-block"}
             labels |= {names.CAPACITY_TYPE: "reserved"} | inside
-        made = self._create(paths.node_claims(), _claim(name, labels))
+        made = self._create(api_paths.node_claims(), _claim(name, labels))
         tags = {
             names.TAG_CLUSTER: self._cluster,
             names.TAG_CLUSTER_UID: self._cluster_uid,
@@ -66,7 +66,7 @@ class Fleet:
             "nodeName": instance,
             "conditions": [c | {"lastTransitionTime": "2026-01-01T00:00:00Z"} for c in done],
         }
-        self.api.merge_patch(paths.status(paths.node_claims(name)), {"status": status})
+        self.api.merge_patch(api_paths.status(api_paths.node_claims(name)), {"status": status})
         return Member(instance, self._zone, name)
 
     def add_fixed(self, role: str = "base") -> Member:
@@ -76,14 +76,14 @@ class Fleet:
         return Member(instance, self._zone)
 
     def claim(self, member: Member) -> Manifest:
-        return self._read(paths.node_claims(member.claim))
+        return self._read(api_paths.node_claims(member.claim))
 
     def notice(self, member: Member, annotation: str = names.INTERRUPTION) -> str:
         """When notice was given, as the claim has it; empty when it has none."""
         return str(self.claim(member)["metadata"].get("annotations", {}).get(annotation, ""))
 
     def node(self, member: Member) -> Manifest:
-        return self._read(paths.nodes(member.instance))
+        return self._read(api_paths.nodes(member.instance))
 
     def taints(self, member: Member) -> list[str]:
         return [f"{t['key']}:{t['effect']}" for t in self.node(member)["spec"].get("taints", ())]
@@ -96,7 +96,7 @@ class Fleet:
             "metadata": {"name": instance, "labels": dict(labels)},
             "spec": {"providerID": provider_id},
         }
-        self._create(paths.nodes(), node)
+        self._create(api_paths.nodes(), node)
         return provider_id
 
     def _launch(self, tags: Mapping[str, str], *, spot: bool) -> str:

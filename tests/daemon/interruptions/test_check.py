@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from agent.kube import paths
-from agent.kube.times import utc_now
+from agent.kube import api_paths
+from agent.kube.clock import utc_now
 from agent.preflight import CHECKS
+from agent.preflight.check_context import Site as Looked
 from agent.preflight.finding import Finding
-from agent.preflight.site import Site as Looked
 from agent.settings import parse
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import Manifest
@@ -69,11 +69,11 @@ def test_a_missing_right_comes_with_the_statement_that_gives_it(action: str, sit
 
 def test_without_a_queue_whoever_buys_spot_is_warned(site: Site) -> None:
     assert [f.level for f in looked(site, None)] == ["ok"]
-    site.sandbox.api.create(paths.node_pools(), POOL)
+    site.sandbox.api.create(api_paths.node_pools(), POOL)
     [found] = looked(site, None)
     assert found.level == "warn"
     assert "interruptionQueue is not set" in found.message
-    site.sandbox.api.delete(paths.node_pools("spot"))
+    site.sandbox.api.delete(api_paths.node_pools("spot"))
 
 
 def test_it_says_when_ec2_may_not_be_asked(site: Site) -> None:

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 import pytest
 
-from agent.kube import paths
-from agent.kube.kinds import items
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
 from agent.model import names
 from agent.model.times import parse_time
 from tests.daemon.interruptions.conftest import Site
@@ -30,8 +30,8 @@ def read_empty(site: Site) -> None:
 
 def events(site: Site, kind: str, name: str) -> list[tuple[str, str, str]]:
     """Type, reason and message."""
-    found = items(site.sandbox.api, paths.core_events("default"))
-    found += items(site.sandbox.api, paths.core_events(names.NAMESPACE))
+    found = items(site.sandbox.api, api_paths.core_events("default"))
+    found += items(site.sandbox.api, api_paths.core_events(names.NAMESPACE))
     about = [e for e in found if (e["involvedObject"]["kind"], e["involvedObject"]["name"]) == (kind, name)]
     return [(e["type"], e["reason"], e["message"]) for e in about]
 
@@ -155,7 +155,7 @@ def test_a_claim_that_names_a_machine_of_terraforms_does_not_make_it_ours(site: 
     fixed, member = site.fleet.add_fixed(), site.fleet.add()
     provider_id = site.fleet.node(fixed)["spec"]["providerID"]
     status = {"providerID": provider_id, "nodeName": fixed.instance}
-    site.sandbox.api.merge_patch(paths.status(paths.node_claims(member.claim)), {"status": status})
+    site.sandbox.api.merge_patch(api_paths.status(api_paths.node_claims(member.claim)), {"status": status})
     site.sandbox.ec2.give_notice("interrupt", fixed.instance)
     read_empty(site)
     assert untouched(site, fixed)

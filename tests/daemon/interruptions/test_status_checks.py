@@ -2,9 +2,9 @@
 
 import pytest
 
-from agent.daemon.assembly import Daemon
-from agent.kube import paths
-from agent.kube.approvals import allow
+from agent.daemon.startup_and_shutdown import Daemon
+from agent.kube import api_paths
+from agent.kube.approvals_configmap import allow
 from agent.model import names
 from tests.daemon.interruptions.conftest import Site
 from tests.daemon.interruptions.fleet import Member
@@ -44,11 +44,11 @@ def test_a_dead_instance_stays_for_whoever_wants_to_look_at_it(site: Site, kept_
     member = failing(site, site.fleet.add(), 600)
     if kept_by == "annotation":
         annotated = {"metadata": {"annotations": {names.DO_NOT_REPAIR: "true"}}}
-        site.fleet.api.merge_patch(paths.nodes(member.instance), annotated)
+        site.fleet.api.merge_patch(api_paths.nodes(member.instance), annotated)
     if kept_by == "volume":
         here = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "values": [member.instance]}]}
         disk = {"local": {"path": "/mnt"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [here]}}}
-        site.fleet.api.create(paths.volumes(), {"metadata": {"name": "disk"}, "spec": disk})
+        site.fleet.api.create(api_paths.volumes(), {"metadata": {"name": "disk"}, "spec": disk})
         claim = {"metadata": {"name": "data"}, "spec": {"volumeName": "disk"}}
         site.fleet.api.create("/api/v1/namespaces/default/persistentvolumeclaims", claim)
     allow(site.fleet.api, {"paused": "true" if kept_by == "pause" else None})

@@ -12,23 +12,23 @@ import msgspec
 import yaml
 
 from agent import wire
-from agent.aws.classes import Resolver
-from agent.aws.templates import TemplateContent
-from agent.cli.install import crd_manifests
-from agent.daemon.chores import Chores
-from agent.daemon.classes import Classes
+from agent.aws.launch_templates import TemplateContent
+from agent.aws.nodeclass_resolution import Resolver
+from agent.cli.commands.install import crd_manifests
+from agent.daemon.housekeeping import Chores
+from agent.daemon.nodeclass_cache import Classes
 from agent.join.userdata import RenderOptions
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import CRD, raw_items
-from agent.kube.times import utc_now
+from agent.kube.clock import utc_now
+from agent.kube.installation.object_kinds import CRD, raw_items
 from agent.model import names
 from agent.model.names import ClassName
 from agent.preflight import CHECKS, Finding, Site
-from agent.preflight.proposal import COMPARING
+from agent.preflight.unapplied_manifests import COMPARING
 from agent.settings import Settings
 from agent.sim.apiserver import ApiServer
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 from tests.sim.server import CLUSTER, REGION, UBUNTU, ZONE_A, World, class_spec
 
 Json = dict[str, Any]
@@ -132,18 +132,18 @@ class Cluster:
         for running in (msgspec.structs.replace(server, more={"hostNetwork": True}), *described.runs):
             self.run(running)
         for name, data in described.config_maps.items():
-            api.create(paths.config_maps("kube-system"), {"metadata": {"name": name}, "data": data})
+            api.create(api_paths.config_maps("kube-system"), {"metadata": {"name": name}, "data": data})
         kubelet = {"data": {"kubelet": yaml.safe_dump(described.kubelet)}}
-        api.merge_patch(paths.config_maps("kube-system", "kubelet-config"), kubelet)
+        api.merge_patch(api_paths.config_maps("kube-system", "kubelet-config"), kubelet)
         for number, spec in enumerate(described.ip_pools):
             pool = {"apiVersion": "crd.projectcalico.org/v1", "kind": "IPPool", "metadata": {"name": f"pool-{number}"}}
             api.create("/apis/crd.projectcalico.org/v1/ippools", pool | {"spec": spec})
         by_kind = {manifest["kind"]: manifest for manifest in example("general.yaml")}
         by_kind["NodePool"]["spec"]["template"]["spec"]["nodeClassRef"]["name"] = CLASS
-        api.create(paths.node_pools(), by_kind["NodePool"])
+        api.create(api_paths.node_pools(), by_kind["NodePool"])
         spec = class_spec(userData=described.user_data).model_dump(mode="json", by_alias=True, exclude_unset=True)
         spec["kubelet"] = by_kind["EC2NodeClass"]["spec"]["kubelet"]
-        api.create(paths.node_classes(), by_kind["EC2NodeClass"] | {"metadata": {"name": CLASS}, "spec": spec})
+        api.create(api_paths.node_classes(), by_kind["EC2NodeClass"] | {"metadata": {"name": CLASS}, "spec": spec})
 
     def _make_machines(self, machines: Machines) -> None:
         ec2: Any = self.world.session.client("ec2")
@@ -172,9 +172,9 @@ class Cluster:
                 "metadata": {"name": name, "labels": {names.CONTROL_PLANE: ""} if name == "control-plane" else {}},
                 "spec": {} if machines.by_address else {"providerID": f"aws:///{ZONE_A}/{instance['InstanceId']}"},
             }
-            self.api.create(paths.nodes(), node)
+            self.api.create(api_paths.nodes(), node)
             addresses = [{"type": "InternalIP", "address": instance["PrivateIpAddress"]}]
-            self.api.merge_patch(paths.status(paths.nodes(name)), {"status": {"addresses": addresses}})
+            self.api.merge_patch(api_paths.status(api_paths.nodes(name)), {"status": {"addresses": addresses}})
 
     def run(self, running: Running) -> None:
         name = running.pod or running.daemonset
@@ -187,10 +187,10 @@ class Cluster:
             owner = {"apiVersion": "apps/v1", "kind": "DaemonSet", "name": name, "uid": uid, "controller": True}
             metadata |= {"name": f"{name}-x7k2p", "ownerReferences": [owner]}
         pod = {"metadata": metadata, "spec": running.spec() | {"nodeName": running.at}}
-        self.api.create(paths.pods("kube-system"), pod)
+        self.api.create(api_paths.pods("kube-system"), pod)
 
     def change_class(self, spec: Json) -> None:
-        self.api.merge_patch(paths.node_classes(CLASS), {"spec": spec})
+        self.api.merge_patch(api_paths.node_classes(CLASS), {"spec": spec})
 
     def site(self) -> Site:
         """Return the installation as `joinery check` sees it on the control plane."""
@@ -208,7 +208,7 @@ class Cluster:
         """Return the classes as a daemon that has just started has them."""
 
         def workloads() -> Any:
-            pods, daemonsets = raw_items(self.api, paths.pods()), raw_items(self.api, paths.daemonsets())
+            pods, daemonsets = raw_items(self.api, api_paths.pods()), raw_items(self.api, api_paths.daemonsets())
             return map(wire.pod, pods), map(wire.daemonset, daemonsets)
 
         classes = Classes(

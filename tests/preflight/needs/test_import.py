@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.kube import paths
-from agent.kube.kinds import items
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
 from tests.groups.fixed_helpers import grant, import_node, manifests
 from tests.preflight.needs.making import TWELVE, Described, made
 from tests.sim.conftest import server, session, world
@@ -42,7 +42,7 @@ def words(text: str) -> str:
 @pytest.mark.parametrize("described", TWELVE, ids=lambda one: one.name)
 def test_the_result_passes_check_or_names_what_is_left(described: Described, world: World, tmp_path: Path) -> None:
     with made(described, world, tmp_path) as cluster:
-        for path in (paths.node_pools(), paths.node_classes()):
+        for path in (api_paths.node_pools(), api_paths.node_classes()):
             cluster.api.delete(f"{path}/{items(cluster.api, path)[0]['metadata']['name']}")
         grant(cluster, tmp_path)
 
@@ -50,8 +50,8 @@ def test_the_result_passes_check_or_names_what_is_left(described: Described, wor
 
         offline = CliRunner().invoke(root, ["check", "-f", "-"], input=done.stdout)
         assert offline.stdout == "2 objects, no faults\n", offline.stderr
-        cluster.api.create(paths.node_pools(), manifests(done, "NodePool")["workers"])
-        cluster.api.create(paths.node_classes(), manifests(done, "EC2NodeClass")["workers"])
+        cluster.api.create(api_paths.node_pools(), manifests(done, "NodePool")["workers"])
+        cluster.api.create(api_paths.node_classes(), manifests(done, "EC2NodeClass")["workers"])
         assert [resolved.ready for _, resolved in cluster.site().resolved] == [True]
         left = cluster.findings("warn", "fail", "unknown")
         assert sorted({finding.check for finding in left}) == LEFT[described.name]

@@ -10,17 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws.session import AwsSession
-from agent.cli.installation import show_findings
-from agent.join.facts import address_in_hosts_file
-from agent.kube import paths
-from agent.kube.approvals import BACKOFFS, allow
+from agent.cli.check_installation import show_findings
+from agent.join.cluster_info import address_in_hosts_file
+from agent.kube import api_paths
+from agent.kube.approvals_configmap import BACKOFFS, allow
 from agent.model import names
 from agent.preflight import Finding, run_checks
+from agent.preflight.check_context import Site
+from agent.preflight.iam_simulation import check_node_roles, check_token_rights
 from agent.preflight.joining import _hosts_file_findings, check_endpoint
 from agent.preflight.memory_limits import check_memory_limits
 from agent.preflight.scheduling import check_daemonset_tolerations, check_requests
-from agent.preflight.simulated import check_node_roles, check_token_rights
-from agent.preflight.site import Site
 from agent.preflight.zone_labels import check_zone_labels
 from tests.build import left_folder
 from tests.preflight.needs.making import Cluster, Running, made
@@ -46,7 +46,7 @@ def test_what_the_workers_reserve_is_named_until_the_class_reserves_it(cluster: 
     status = {"capacity": {"cpu": "2", "memory": "7800Mi"}, "allocatable": {"cpu": "1700m", "memory": "6300Mi"}}
     for name in ("worker-1", "worker-2"):
         assert not found(cluster, "reserved"), "only what all of them keep"
-        cluster.api.merge_patch(paths.status(paths.nodes(name)), {"status": status})
+        cluster.api.merge_patch(api_paths.status(api_paths.nodes(name)), {"status": status})
     [finding] = found(cluster, "reserved")
     assert finding.message.startswith("your workers keep 300m of CPU and 1500Mi from pods")
     cluster.change_class({"kubelet": {"systemReserved": json.loads(finding.fix.partition(": ")[2])}})
@@ -62,7 +62,7 @@ def test_a_class_that_reserves_no_memory_is_told_what_to_add(cluster: Cluster) -
 
 
 def test_a_container_is_named_whose_limit_exceeds_its_machine(cluster: Cluster) -> None:
-    cluster.api.merge_patch(paths.status(paths.nodes("worker-1")), {"status": {"capacity": {"memory": "2Gi"}}})
+    cluster.api.merge_patch(api_paths.status(api_paths.nodes("worker-1")), {"status": {"capacity": {"memory": "2Gi"}}})
     for name, limit in {"small": "2Gi", "java": "4Gi"}.items():
         resources = {"requests": {"memory": "1Gi"}, "limits": {"memory": limit}}
         cluster.run(Running(pod=name, more={"containers": [{"name": "app", "image": "app", "resources": resources}]}))
@@ -99,7 +99,7 @@ def test_storage_that_would_keep_every_node_is_named_with_the_way_to_keep_it_off
     [finding] = found(cluster, "node-data")
     assert "LinstorSatelliteConfiguration" in finding.fix
     template = {"metadata": {"annotations": {names.DISPOSABLE: "true"}}}
-    cluster.api.merge_patch(paths.node_pools("general"), {"spec": {"template": template}})
+    cluster.api.merge_patch(api_paths.node_pools("general"), {"spec": {"template": template}})
     assert not found(cluster, "node-data")
 
 
@@ -211,19 +211,19 @@ def test_a_backup_that_could_be_written_to_a_new_node_is_named_until_it_is_tied(
         assert not found(cluster, "node-data")
         spec = Running(selects=selects, more=volumes).spec()
         cluster.api.create(
-            paths.pods("default"), {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}
+            api_paths.pods("default"), {"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}
         )
-        cluster.api.merge_patch(paths.status(paths.pods("default", name)), {"status": {"phase": "Succeeded"}})
+        cluster.api.merge_patch(api_paths.status(api_paths.pods("default", name)), {"status": {"phase": "Succeeded"}})
     [finding] = found(cluster, "node-data")
     assert finding.message.startswith("pods of default/free write to a hostPath")
 
 
 def test_fixed_nodes_without_a_zone_are_named_once_a_pod_spreads_by_zone(cluster: Cluster) -> None:
-    cluster.api.merge_patch(paths.nodes("worker-1"), {"metadata": {"labels": {names.ZONE: None}}})
+    cluster.api.merge_patch(api_paths.nodes("worker-1"), {"metadata": {"labels": {names.ZONE: None}}})
     assert not list(check_zone_labels(cluster.site()))
     rule = {"topologyKey": names.ZONE, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}}
     spec = {"containers": [{"name": "web", "image": "web"}], "topologySpreadConstraints": [rule]}
-    cluster.api.create(paths.pods("default"), {"metadata": {"name": "web"}, "spec": spec})
+    cluster.api.create(api_paths.pods("default"), {"metadata": {"name": "web"}, "spec": spec})
 
     [finding] = check_zone_labels(cluster.site())
 
@@ -233,7 +233,7 @@ def test_fixed_nodes_without_a_zone_are_named_once_a_pod_spreads_by_zone(cluster
         labels = dict(label.split("=") for label in (zone, region))
         assert labels[names.ZONE][:-1] == labels[names.REGION] == REGION
         for node in nodes:
-            cluster.api.merge_patch(paths.nodes(node), {"metadata": {"labels": labels}})
+            cluster.api.merge_patch(api_paths.nodes(node), {"metadata": {"labels": labels}})
     assert [one.level for one in check_zone_labels(cluster.site())] == ["ok"]
 
 
@@ -242,10 +242,10 @@ def test_daemonsets_are_named_that_lack_the_toleration_for_the_nodes_of_jobs(clu
         owner = {"apiVersion": "apps/v1", "kind": "DaemonSet", "name": name, "uid": name, "controller": True}
         spec = {"nodeName": "worker-1", "tolerations": tolerations, "containers": [{"name": name, "image": name}]}
         metadata = {"name": f"{name}-x7k2p", "ownerReferences": [owner]}
-        cluster.api.create(paths.pods("default"), {"metadata": metadata, "spec": spec})
+        cluster.api.create(api_paths.pods("default"), {"metadata": metadata, "spec": spec})
     assert not list(check_daemonset_tolerations(cluster.site()))
     taint = {"key": names.FINISHING_TAINT, "value": "Jobs", "effect": "NoSchedule"}
-    cluster.api.merge_patch(paths.nodes("worker-1"), {"spec": {"taints": [taint]}})
+    cluster.api.merge_patch(api_paths.nodes("worker-1"), {"spec": {"taints": [taint]}})
     [finding] = check_daemonset_tolerations(cluster.site())
     assert "DaemonSet default/logs" in finding.message
     assert "metrics" not in finding.message

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.join.formats import script_in
-from agent.join.workers import cluster_tags, read_workers
-from agent.kube import paths
+from agent.join.existing_workers import cluster_tags, read_workers
+from agent.join.userdata_formats import script_in
+from agent.kube import api_paths
 from agent.model.actions import WriteClassStatus
 from agent.model.names import ClassName
 from tests.preflight.needs.making import CLASS, Json, Running, made
@@ -126,8 +126,8 @@ def test_the_first_pod_from_ecr_counts_at_its_own_launch_and_is_remembered_by_th
 
         [write] = classes.statuses()
         assert isinstance(write, WriteClassStatus)
-        cluster.api.merge_patch(paths.status(paths.node_classes(CLASS)), {"status": write.status})
-        cluster.api.delete(paths.pods("kube-system", "orders"), grace_seconds=0)
+        cluster.api.merge_patch(api_paths.status(api_paths.node_classes(CLASS)), {"status": write.status})
+        cluster.api.delete(api_paths.pods("kube-system", "orders"), grace_seconds=0)
         assert "phase ecr" in script_in(cluster.launch_template().user_data)
 
 

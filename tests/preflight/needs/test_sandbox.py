@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import paths
-from agent.kube.kinds import items
-from agent.sim.daemon import JOINERY
-from agent.sim.examples import example
-from agent.sim.iam import CONTROL_PLANE
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
+from agent.sim.aws.iam import CONTROL_PLANE
+from agent.sim.daemon_process import JOINERY
+from agent.sim.example_manifests import example
 from agent.sim.sandbox import WORKER_PROFILE, ZONES, FixedMachine, Sandbox, apply, claims
 from tests.preflight.needs.making import Json, Running
 from tests.real.cluster.processes import wait_until
@@ -40,7 +40,7 @@ def sandbox(embedded_ec2: Server, tmp_path_factory: pytest.TempPathFactory) -> I
         wait_until("the workers", lambda: running.fixed_ready() == len(WORKERS))
         daemonset(running, Running(daemonset="calico-node", env={"CALICO_IPV4POOL_VXLAN": "CrossSubnet"}))
         spec = Running(image=f"{ECR}/orders:1").spec() | {"nodeName": "auth"}
-        running.api.create(paths.pods("default"), {"metadata": {"name": "orders"}, "spec": spec})
+        running.api.create(api_paths.pods("default"), {"metadata": {"name": "orders"}, "spec": spec})
         daemon = running.start_daemon()
         wait_until("a daemon that leads", lambda: daemon.events("token.rotated"))
         yield running
@@ -55,7 +55,7 @@ def daemonset(sandbox: Sandbox, running: Running) -> None:
 
 def tried(sandbox: Sandbox, folder: Path, spec: Json, *words: str) -> Trying:
     wait_until("the end of the last trial", lambda: not claims(sandbox.api))
-    sandbox.api.merge_patch(paths.node_classes("default"), {"spec": spec})
+    sandbox.api.merge_patch(api_paths.node_classes("default"), {"spec": spec})
     return trying(sandbox, folder, POOL, "--yes", *words)
 
 
@@ -96,7 +96,7 @@ def test_with_the_needs_met_every_step_works_and_no_pod_of_the_trial_is_left(san
     assert run.rows("ok") == WHOLE
     for words in ("1 DaemonSet ready on it", ", in its subnet", f"the node pulls {ECR}/orders:1"):
         assert words in run.said
-    assert not items(sandbox.api, paths.pods("joinery-system"))
+    assert not items(sandbox.api, api_paths.pods("joinery-system"))
 
 
 def test_a_node_whose_check_cannot_be_turned_off_stays_closed_with_ec2s_answer(
@@ -113,14 +113,14 @@ def test_a_node_whose_check_cannot_be_turned_off_stays_closed_with_ec2s_answer(
 @pytest.fixture
 def restored(sandbox: Sandbox) -> Iterator[None]:
     """Put the class back after the test, and delete the objects that it has added."""
-    collections = (DAEMONSETS, paths.pods("default"), paths.config_maps("kube-system"))
+    collections = (DAEMONSETS, api_paths.pods("default"), api_paths.config_maps("kube-system"))
 
     def objects() -> list[str]:
         return [f"{path}/{one['metadata']['name']}" for path in collections for one in items(sandbox.api, path)]
 
-    before, spec = objects(), items(sandbox.api, paths.node_classes())[0]["spec"]
+    before, spec = objects(), items(sandbox.api, api_paths.node_classes())[0]["spec"]
     yield
-    sandbox.api.json_patch(paths.node_classes("default"), [{"op": "replace", "path": "/spec", "value": spec}])
+    sandbox.api.json_patch(api_paths.node_classes("default"), [{"op": "replace", "path": "/spec", "value": spec}])
     for path in set(objects()).difference(before):
         sandbox.api.delete(path, grace_seconds=0)
 
@@ -132,7 +132,7 @@ def test_needs_that_a_trial_cannot_feel_are_named_by_check(sandbox: Sandbox, tmp
     for name in ("aws-ebs-csi-driver", "kubelet-csr-approver"):
         spec = Running(image=f"registry.example.com/{name}:v1").spec()
         spec |= {"nodeName": "auth", "tolerations": [{"operator": "Exists"}]}
-        sandbox.api.create(paths.pods("default"), {"metadata": {"name": name}, "spec": spec})
+        sandbox.api.create(api_paths.pods("default"), {"metadata": {"name": name}, "spec": spec})
     with sandbox.aws_client("ec2") as ec2:
         for instance in (one for one in sandbox.ec2.listed() if one.tags.get("Name") in {"auth", "chat"}):
             ec2.modify_instance_metadata_options(InstanceId=instance.id, HttpPutResponseHopLimit=2)
@@ -141,7 +141,7 @@ def test_needs_that_a_trial_cannot_feel_are_named_by_check(sandbox: Sandbox, tmp
     crowded = {"tags": {f"tag-{number}": "x" for number in range(37)}, "sourceDestCheck": False}
 
     assert tried(sandbox, tmp_path, crowded).end() == 0
-    sandbox.api.merge_patch(paths.node_classes("default"), {"spec": {"kubelet": {"serverTLSBootstrap": True}}})
+    sandbox.api.merge_patch(api_paths.node_classes("default"), {"spec": {"kubelet": {"serverTLSBootstrap": True}}})
     unmet = ("storage", "pod-addresses", "pod-role", "hop-limit", "approver", "cloud-provider")
     assert {(name, "warn") for name in unmet} - checked(sandbox) == set()
 
@@ -154,7 +154,7 @@ def test_a_key_pair_that_does_not_exist_and_a_local_api_address_that_is_not_serv
     assert (run.end() != 0, "missing" in run.said) == (True, True)
 
     proxy = {"metadata": {"name": "kube-proxy"}, "data": {"kubeconfig.conf": "server: https://localhost:6443"}}
-    sandbox.api.create(paths.config_maps("kube-system"), proxy)
+    sandbox.api.create(api_paths.config_maps("kube-system"), proxy)
     unserved = {"amiFamily": "Bottlerocket", "amiSelectorTerms": None, "userData": None, "kubelet": None}
-    sandbox.api.merge_patch(paths.node_classes("default"), {"spec": unserved})
+    sandbox.api.merge_patch(api_paths.node_classes("default"), {"spec": unserved})
     assert ("kube-proxy", "warn") in checked(sandbox)

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from agent.preflight.tunnels import check_tunnel
+from agent.preflight.cni_security_groups import check_tunnel
 from tests.preflight.needs.making import made
 from tests.sim.conftest import server, session, world
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.aws.templates import TemplateContent
-from agent.join.formats import script_in
-from agent.kube.install import InstallError, refuse_old_cluster
-from agent.kube.versions import OLDEST_MINOR, minor_of
+from agent.aws.launch_templates import TemplateContent
+from agent.join.userdata_formats import script_in
+from agent.kube.api_server_versions import OLDEST_MINOR, minor_of
+from agent.kube.installation.install import InstallError, refuse_old_cluster
 from tests.preflight.needs.making import TWELVE, Described, made
 from tests.sim.conftest import server, session, world
 from tests.sim.server import World

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.aws.classes import Resolver
+from agent.aws.nodeclass_resolution import Resolver
 from agent.preflight import CHECKS
 from tests.preflight.needs.making import made
 from tests.sim.conftest import server, session, world

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.model import names
 from agent.preflight import CHECKS
 from tests.preflight.needs.making import Running, made
@@ -29,17 +29,17 @@ def run(cluster, fix):
     for command in fix.split("`")[1].split(" && "):
         _, verb, _, node, *words = shlex.split(command)
         patch = {"metadata": {"labels": dict(w.split("=") for w in words)}} if verb == "label" else json.loads(words[1])
-        cluster.api.merge_patch(paths.nodes(node), patch)
+        cluster.api.merge_patch(api_paths.nodes(node), patch)
 
 
 def add_secret(cluster, data):
-    cluster.api.create(paths.secrets("kube-system"), {"metadata": {"name": "aws-secret"}, "data": data})
+    cluster.api.create(api_paths.secrets("kube-system"), {"metadata": {"name": "aws-secret"}, "data": data})
 
 
 def test_a_machine_that_an_earlier_terraform_made_gets_the_label_that_the_driver_needs(world, tmp_path):
     with made({"runs": [PLUGIN | {"more": {}}]}, world, tmp_path) as cluster:
         labels = {names.ZONE: ZONE_A, names.REGION: REGION}
-        cluster.api.merge_patch(paths.nodes("worker-2"), {"metadata": {"labels": labels}})
+        cluster.api.merge_patch(api_paths.nodes("worker-2"), {"metadata": {"labels": labels}})
         assert warnings(cluster, "ebs-driver") == []  # on the host network, it reaches the metadata service
 
         cluster.run(Running(**PLUGIN | {"daemonset": "other", "at": "worker-2"}))
@@ -67,7 +67,7 @@ def test_a_hop_limit_of_1_is_advised_only_once_the_driver_can_do_without_the_met
 
         run(cluster, advice())
         assert "the hop limit 1" in advice()
-        node = json.loads(cluster.api.get(paths.nodes("worker-1")))
+        node = json.loads(cluster.api.get(api_paths.nodes("worker-1")))
         assert node["spec"]["providerID"] == f"aws:///{ZONE_A}/{cluster.instances['worker-1']}"
 
 

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from agent import __version__
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
+from agent.kube.installation.object_kinds import items
 from agent.sim.apiserver import ApiServer
 from tests.real.clean_roots.trees import SUITES, Suite, Tree, clean_root
 
@@ -77,7 +77,7 @@ def test_a_clean_root_gets_joinery(suite: Suite, wheel: Path, cluster: ApiServer
     assert tree.run("joinery", "--version").stdout.startswith("joinery, version ")
     assert tree.run("id", "-un", "joinery").stdout.strip() == "joinery"
     with KubeApi.from_kubeconfig(str(cluster.write_kubeconfig(tmp_path / "admin.conf"))) as api:
-        assert any(o["metadata"]["name"] == "nodepools.karpenter.sh" for o in items(api, paths.crds()))
+        assert any(o["metadata"]["name"] == "nodepools.karpenter.sh" for o in items(api, api_paths.crds()))
     assert "systemctl restart joinery.service" in tree.calls
     again = install(tree)
     assert "settings: keeping" in again

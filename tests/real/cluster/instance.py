@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.sim.sts import instance_keys
+from agent.sim.aws.sts import instance_keys
 from tests.real.cluster import build, hardware, image
 from tests.real.cluster.controlplane import own_address
 from tests.real.cluster.imds import MetadataServer, role_credentials

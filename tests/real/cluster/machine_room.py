@@ -13,8 +13,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from agent.aws.shipped import shipped_catalog
-from agent.sim.embedded import EmbeddedEc2
+from agent.aws.bundled_instance_types import shipped_catalog
+from agent.sim.aws.process import EmbeddedEc2
 from agent.sim.machines.hardware import capacity_of
 from tests.real.cluster.instance import Instance, InstanceFacts
 from tests.real.cluster.processes import ClusterError

@@ -14,8 +14,8 @@ from typing import Any, Self
 import boto3
 import yaml
 
-from agent.sim.daemon import JOINERY, DaemonProcess
-from agent.sim.embedded import REGION, EmbeddedEc2
+from agent.sim.aws.process import REGION, EmbeddedEc2
+from agent.sim.daemon_process import JOINERY, DaemonProcess
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.instance import Instance, InstanceFacts
 from tests.real.cluster.machine_room import MachineRoom

@@ -17,7 +17,7 @@ import boto3
 import pytest
 import yaml
 
-from agent.core.lifecycle.admission import SERVING_SIGNER
+from agent.core.admission.client_certificates import SERVING_SIGNER
 from agent.model.names import CALLER_IDENTITY
 from tests.real.cluster.admission_helpers import SIGNER, USAGES, _pem, ask, ours, token_text, verdict
 from tests.real.cluster.attested_helpers import joinery, proof

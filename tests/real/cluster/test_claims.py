@@ -7,7 +7,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from agent.daemon.buffers import buffer_watch
+from agent.daemon.capacity_buffers import buffer_watch
 from agent.kube.api import KubeApi
 from tests.real.cluster.processes import PATIENCE
 from tests.real.cluster.stack import Stack

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from agent.manifests import load_documents, parse_node_class, parse_node_pool
-from agent.manifests.schema import CRDS
+from agent.manifests.generators.crds import CRDS
 from tests.docs.pages import pages
 from tests.manifests.cases import CASES, CLAIM, CLASS, MISTAKEN, POOL, Case, changed
 from tests.real.cluster.access import Json

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.report.observing import read
-from agent.sim.daemon import DaemonProcess
+from agent.report.records.dry_run_recorder import read
+from agent.sim.daemon_process import DaemonProcess
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.processes import PATIENCE
 from tests.real.cluster.slow_watch import SlowWatch, settle

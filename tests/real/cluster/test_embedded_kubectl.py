@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.sim.apiserver import ApiServer
 from tests.real.cluster import build
@@ -150,8 +150,8 @@ def test_a_node_is_drained_once_its_kubelet_has_ended_the_pods(kubectl: Kubectl,
     with KubeApi.from_kubeconfig(str(home / "admin.conf")) as api:
         told = kubectl("drain", "n2", "--force", "--timeout=1s", fails=True)
         assert 'error when waiting for pod "drained"' in told
-        assert "deletionTimestamp" in json.loads(api.get(paths.pods("default", "drained")))["metadata"]
-        api.delete(paths.pods("default", "drained"), grace_seconds=0)
+        assert "deletionTimestamp" in json.loads(api.get(api_paths.pods("default", "drained")))["metadata"]
+        api.delete(api_paths.pods("default", "drained"), grace_seconds=0)
     assert "node/n2 drained" in kubectl("drain", "n2", "--force", "--timeout=5m")
     kubectl("delete", "node", "n2")
     assert server.api.store.get("nodes", ("", "n2")) is None

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.manifests.schema import CRDS
-from agent.sim.daemon import JOINERY
+from agent.manifests.generators.crds import CRDS
+from agent.sim.daemon_process import JOINERY
 from tests.real.cluster.access import Json
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.processes import wait_until

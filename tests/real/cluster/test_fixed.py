@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.join import fixed
+from agent.join import terraform_userdata
 from tests.join.cluster import AwsAnswering, Json
 from tests.real.cluster import build
 from tests.real.cluster.controlplane import ControlPlane
@@ -43,7 +43,7 @@ def program(tmp_path: Path) -> Iterator[list[str]]:
         }
     )
     store = AwsAnswering(answer)
-    text = fixed.control_plane().replace("/etc/joinery/machine.json", str(tmp_path / "machine.json"))
+    text = terraform_userdata.control_plane().replace("/etc/joinery/machine.json", str(tmp_path / "machine.json"))
     for name, mark in (("instance.py", "INSTANCE_PY"), ("control_plane.py", "CONTROL_PLANE_PY")):
         found = re.search(rf"<<'JOINERY_{mark}'\n(.*?)^JOINERY_{mark}$", text, re.DOTALL | re.MULTILINE)
         assert found is not None

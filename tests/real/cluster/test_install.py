@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from agent.kube.api import KubeApi
-from agent.kube.identity import CredentialFiles, parse_token_claims, renew
-from agent.sim.daemon import JOINERY
+from agent.kube.service_account_token import CredentialFiles, parse_token_claims, renew
+from agent.sim.daemon_process import JOINERY
 from tests.real.cluster.controlplane import ControlPlane
 
 ACCOUNT = "system:serviceaccount:joinery-system:joinery"

@@ -19,9 +19,9 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from agent.join.facts import JoinFacts, read_facts
-from agent.join.formats import script_in
+from agent.join.cluster_info import JoinFacts, read_facts
 from agent.join.userdata import Proxies, RenderOptions, render
+from agent.join.userdata_formats import script_in
 from agent.kube.api import KubeApi
 from tests.join.classes import node_class
 from tests.join.cluster import AwsAnswering

@@ -12,9 +12,9 @@ import boto3
 import pytest
 import yaml
 
-from agent.join.fixed import base_worker
-from agent.join.formats import script_in
+from agent.join.terraform_userdata import base_worker
 from agent.join.userdata import MACHINE
+from agent.join.userdata_formats import script_in
 from tests.real.cluster.conftest import MakeInstance
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.instance_helpers import joining

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agent.kube.api import KubeApi
-from agent.kube.buffers import live_buffers
+from agent.kube.capacity_buffers import live_buffers
 from agent.model import names
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.disruption_helpers import _manifests, _running, _settled, _work

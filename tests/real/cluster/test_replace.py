@@ -8,8 +8,8 @@ from contextlib import closing, suppress
 import boto3
 import yaml
 
-from agent.join.facts import read_facts
-from agent.kube import paths
+from agent.join.cluster_info import read_facts
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.model import names
 from agent.sim.controllers.view import is_true
@@ -90,7 +90,7 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
         stack.apply(node_class(), node_pool(["t3.medium"]))
         stack.wait("a ready pool", lambda: is_true(stack.listed("nodepools.karpenter.sh")[0], "Ready"))
         old = {pod["metadata"]["uid"] for pod in stack.listed("pods")}
-        since = version_of(json.loads(api.get(paths.pods())))
+        since = version_of(json.loads(api.get(api_paths.pods())))
 
         # The proxy passes on a token, but no client certificate.
         plane.kubectl("create", "serviceaccount", "person")
@@ -107,10 +107,10 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
         assert proxy.writes >= len(WORKERS)
         assert all(f"--instance-ids {instance}" in said for instance in instances.values())
         ready_at, evicted_at, went_to = {}, {}, defaultdict(dict)
-        for node in changes(api, paths.nodes(), since):
+        for node in changes(api, api_paths.nodes(), since):
             if is_true(node, "Ready"):
                 ready_at.setdefault(node["metadata"]["name"], version_of(node))
-        for pod in changes(api, paths.pods("default"), since):
+        for pod in changes(api, api_paths.pods("default"), since):
             about = pod["metadata"]
             if about["uid"] not in old:
                 went_to[about["labels"]["app"]][about["uid"]] = pod["spec"].get("nodeName")

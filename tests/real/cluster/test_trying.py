@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.join.formats import script_in
+from agent.join.userdata_formats import script_in
 from agent.model import names
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.instance import Image, Instance, InstanceFacts

@@ -7,12 +7,12 @@ import os
 import subprocess
 import time
 
-from agent.cli.cost_facts import read_deployments_and_services
+from agent.cli.fixed_workers.cost_inputs import read_deployments_and_services
 from agent.kube.api import KubeApi
-from agent.kube.live import workload_snapshot
-from agent.kube.times import utc_now
+from agent.kube.clock import utc_now
+from agent.kube.list_objects import workload_snapshot
 from agent.model.plan import Cluster, DecisionSettings, Snapshot
-from agent.report.workload_edits import needs_of, script
+from agent.report.costs.workload_edits import needs_of, script
 from tests.cli.clusters import service, workload
 from tests.real.cluster import build
 from tests.real.cluster.access import Json

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agent.model import names
-from agent.sim.machines.world import Pace
+from agent.sim.machines.environment import Pace
 from tests.real.cluster.stack import Stack
 from tests.real.karpenter.cluster import NODE_CLASS, PACE, cluster
 

@@ -16,9 +16,9 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from agent.sim.embedded import REGION
-from agent.sim.policies import Request, allows
-from agent.sim.sts import instance_keys
+from agent.sim.aws.iam_policy_evaluation import Request, allows
+from agent.sim.aws.process import REGION
+from agent.sim.aws.sts import instance_keys
 from tests.real.cluster.processes import wait_until
 from tests.real.nodes import aws
 from tests.real.nodes.commands import running

@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from agent.first_day.results import STEPS
+from agent.aws_trial.step_results import STEPS
 from agent.model import names
-from agent.sim.embedded import REGION
-from agent.sim.notices import ACCOUNT
+from agent.sim.aws.interruption_notices import ACCOUNT
+from agent.sim.aws.process import REGION
 from tests.first_day.profiles import write_profiles
 from tests.real.first_day.account import open_account
 from tests.real.first_day.laptop import Laptop

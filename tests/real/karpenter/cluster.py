@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache
-from agent.sim.machines.world import Pace, World, kind, machine_kinds
+from agent.kube.watch_cache import Cache
+from agent.sim.machines.environment import Pace, World, kind, machine_kinds
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.stack import Stack
 from tests.real.karpenter.machines import CLAIMS, MachineRoom
@@ -55,7 +55,7 @@ def cluster(
         KubeApi.from_kubeconfig(str(plane.kubeconfig)) as api,
     ):
         stack.ec2.delays(shutting_down=SHUTDOWN_SECONDS)
-        seen = Cache(api, (*machine_kinds(), kind(CLAIMS, paths.node_claims())), wake=lambda: None)
+        seen = Cache(api, (*machine_kinds(), kind(CLAIMS, api_paths.node_claims())), wake=lambda: None)
         seen.start()
         try:
             with MachineRoom(World(stack.ec2, stack.ec2.endpoint, folder / "machines", seen, pace)):

@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.errors import KubeError
 from agent.model import names
-from agent.sim.embedded import ListedInstance
-from agent.sim.machines import boot, hardware, kubelet, room
+from agent.sim.aws.process import ListedInstance
+from agent.sim.machines import boot, hardware, kubelet, runner
+from agent.sim.machines.environment import NODES, PODS, World
 from agent.sim.machines.kubelet import running_status
-from agent.sim.machines.script import BootScript
-from agent.sim.machines.world import NODES, PODS, World
+from agent.sim.machines.userdata_reader import BootScript
 
 CLAIMS = "nodeclaims"
 RESERVED_CPU_MILLI = 100
@@ -43,7 +43,7 @@ class Boot(boot.Boot):
         node = hardware.node_manifest(self._machine, labelled) | status
         while self._world.seen.get(NODES, script.node_name) is None:
             try:
-                api.create(paths.nodes(), node)
+                api.create(api_paths.nodes(), node)
             except KubeError:
                 yield self._world.pace.retry
             else:
@@ -79,14 +79,14 @@ class Kubelet(kubelet.Kubelet):
             c | {"status": "False"} if c["type"] in {"Ready", "ContainersReady"} else c for c in status["conditions"]
         ]
         status["containerStatuses"] = [c | {"ready": False} for c in status["containerStatuses"]]
-        path = paths.status(paths.pods(pod["metadata"]["namespace"], pod["metadata"]["name"]))
+        path = api_paths.status(api_paths.pods(pod["metadata"]["namespace"], pod["metadata"]["name"]))
         self._world.seen.wrote(PODS, self._api.merge_patch(path, {"status": status}))
 
 
-class Machine(room.Machine):
+class Machine(runner.Machine):
     boots = Boot
     runs = Kubelet
 
 
-class MachineRoom(room.MachineRoom):
+class MachineRoom(runner.MachineRoom):
     holds = Machine

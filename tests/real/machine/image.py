@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from agent.join import ecr
+from agent.join import ecr_credential_provider
 from tests.real.cluster import build
 from tests.real.cluster.instance import InstanceFacts
 from tests.real.machine import packages
@@ -187,12 +187,23 @@ def _kubernetes(system: str, offered: Path) -> None:
 
 def _binaries(_system: str, offered: Path) -> None:
     """ECR's credential provider, built from the release that nodes ask for, where a package mirror has it."""
-    _, _, version, _ = ecr.PATH.split("/")
-    program = offered.joinpath(*ecr.PATH.split("/")[1:], "amd64", f"{ecr.PROGRAM}-linux-amd64")
+    _, _, version, _ = ecr_credential_provider.PATH.split("/")
+    program = offered.joinpath(
+        *ecr_credential_provider.PATH.split("/")[1:], "amd64", f"{ecr_credential_provider.PROGRAM}-linux-amd64"
+    )
     program.parent.mkdir(parents=True)
     download = ["go", "mod", "download", "-json", f"k8s.io/cloud-provider-aws@{version}"]
     source = json.loads(subprocess.run(download, cwd=offered, check=True, capture_output=True).stdout)["Dir"]
-    command = ["go", "build", "-buildvcs=false", "-ldflags", "-s -w", "-o", str(program), f"./cmd/{ecr.PROGRAM}"]
+    command = [
+        "go",
+        "build",
+        "-buildvcs=false",
+        "-ldflags",
+        "-s -w",
+        "-o",
+        str(program),
+        f"./cmd/{ecr_credential_provider.PROGRAM}",
+    ]
     subprocess.run(command, cwd=source, env=os.environ | {"CGO_ENABLED": "0"}, check=True)
     program.with_name(f"{program.name}.sha256").write_text(hashlib.sha256(program.read_bytes()).hexdigest())
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import boto3
 
-from agent.sim.embedded import REGION, AdminClient
+from agent.sim.aws.process import REGION, AdminClient
 from tests.real.cluster.processes import wait_until
 from tests.real.nodes import haproxy
 from tests.real.nodes.commands import running
@@ -46,7 +46,7 @@ def _with_checked_health(target: re.Match[bytes]) -> bytes:
 def _serve() -> None:
     from werkzeug import Response, serving  # noqa: PLC0415 - only the server's process needs these
 
-    from agent.sim.ec2 import application  # noqa: PLC0415
+    from agent.sim.aws.server import application  # noqa: PLC0415
 
     simulated = application(REGION)
 

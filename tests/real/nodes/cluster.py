@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 import yaml
 
-from agent.sim import iam
+from agent.sim.aws import iam
+from agent.sim.aws.process import REGION
 from agent.sim.controllers.view import is_true
-from agent.sim.embedded import REGION
 from tests.groups.commands_helpers import run_aws_calls
 from tests.real.cluster.processes import ClusterError
 from tests.real.nodes import aws, flannel, haproxy, images, isolation, kubeadm, mirror

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from agent.kube.errors import KubeError
-from agent.kube.kubeconfig import TokenFile
-from agent.report.record import Record, read_lines
-from agent.report.webhook import Webhook
+from agent.kube.kubeconfigs.connection import TokenFile
+from agent.report.records.jsonl_file import Record, read_lines
+from agent.report.serving.webhook import Webhook
 from tests.chat import Chat
 
 

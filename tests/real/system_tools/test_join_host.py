@@ -24,9 +24,9 @@ import yaml
 from click.testing import CliRunner, Result
 
 from agent.cli import root
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.api import KubeApi
-from agent.kube.kinds import items
+from agent.kube.installation.object_kinds import items
 from agent.sim.apiserver import ApiServer
 from tests.join.machine import BEHAVIOUR, PACKAGES, Machine
 from tests.real.system_tools.sshd import Sshd, new_key
@@ -83,11 +83,11 @@ class Bench:
         return CliRunner().invoke(root, [*self.words(address, key), *more])
 
     def tokens(self) -> list[str]:
-        listed = items(self.api, paths.secrets("kube-system"))
+        listed = items(self.api, api_paths.secrets("kube-system"))
         return [s["metadata"]["name"] for s in listed if s.get("type") == "bootstrap.kubernetes.io/token"]
 
     def nodes(self) -> list[dict[str, Any]]:
-        return items(self.api, paths.nodes())
+        return items(self.api, api_paths.nodes())
 
     def calls(self) -> str:
         path = self.machine.record / "calls"
@@ -100,9 +100,9 @@ class Bench:
             if conf.exists() and not self.nodes():
                 conf.write_text(self.kubeconfig.read_text())
                 node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "web-1"}}
-                self.api.create(paths.nodes(), node)
+                self.api.create(api_paths.nodes(), node)
                 conditions = [{"type": "Ready", "status": self.status}]
-                self.api.merge_patch(paths.nodes("web-1") + "/status", {"status": {"conditions": conditions}})
+                self.api.merge_patch(api_paths.nodes("web-1") + "/status", {"status": {"conditions": conditions}})
                 return
 
     def __enter__(self) -> Self:
@@ -165,7 +165,7 @@ def test_a_node_that_is_one_already_is_left_alone(bench: Bench) -> None:
 def test_a_machine_that_was_joined_halfway_is_told_and_reset_when_that_is_wished(bench: Bench) -> None:
     (bench.machine.root / "etc/kubernetes").mkdir(parents=True)
     (bench.machine.root / "etc/kubernetes/kubelet.conf").write_text("of another cluster")
-    bench.api.create(paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "other"}})
+    bench.api.create(api_paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "other"}})
     done = bench.join()
     assert done.exit_code == 1
     assert "has joined before" in done.output
@@ -402,6 +402,6 @@ def test_logs_are_fetched_from_the_machine_without_its_tokens(bench: Bench) -> N
 
 
 def test_the_daemon_loads_nothing_of_ssh() -> None:
-    code = "import sys, agent.cli.run, agent.daemon.assembly; print('paramiko' in sys.modules)"
+    code = "import sys, agent.cli.commands.run, agent.daemon.startup_and_shutdown; print('paramiko' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "False\n"

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
-from agent.sim.examples import example
+from agent.sim.example_manifests import example
 from agent.sim.sandbox import Sandbox, apply
 from tests.real.cluster.controlplane import own_address
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.join.fixed import base_worker, control_plane
-from agent.join.formats import unpacking
+from agent.join.terraform_userdata import base_worker, control_plane
 from agent.join.userdata import Host, RenderOptions, render_host
+from agent.join.userdata_formats import unpacking
 from tests.join.classes import FACTS, variants
 
 SCRIPTS = {name: text for name, text in variants().items() if name.endswith(".sh")} | {

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.errors import NotFound
-from agent.kube.kinds import items
+from agent.kube.installation.object_kinds import items
 from agent.sim.sandbox import CLUSTER, Sandbox
 from tests.chat import Chat, backdate
 from tests.real.systemd.machine import Machine
@@ -92,7 +92,7 @@ def test_the_daemon_is_ready_when_systemd_says_so_and_runs_as_its_own_user(start
 
 def test_its_credential_is_its_own_and_no_administrators(started: Machine, sandbox: Sandbox) -> None:
     assert started.ok("stat", "-c", "%U %a", "/var/lib/joinery/token").split() == ["joinery", "600"]
-    leases = items(sandbox.api, paths.leases("joinery-system"))
+    leases = items(sandbox.api, api_paths.leases("joinery-system"))
     assert any(x["metadata"]["name"] == "joinery" for x in leases)
     pid = started.show("joinery", "MainPID")["MainPID"]
     hidden = started.run("nsenter", "-t", pid, "--mount", "ls", "/etc/kubernetes")
@@ -138,7 +138,7 @@ def test_the_timers_service_rotates_a_token_without_the_daemon(machine: Machine,
     machine.ok("systemctl", "start", "joinery-token-rotate")
     assert machine.show("joinery-token-rotate", "Result")["Result"] == "success"
     labels = {"labelSelector": "app.kubernetes.io/managed-by=joinery"}
-    assert items(sandbox.api, paths.secrets("kube-system"), labels)
+    assert items(sandbox.api, api_paths.secrets("kube-system"), labels)
 
 
 @pytest.fixture
@@ -173,10 +173,10 @@ def test_a_daemon_that_cannot_start_is_posted_once_it_has_failed_for_minutes(mac
 
 def test_the_timers_service_posts_that_no_daemon_leads(machine: Machine, sandbox: Sandbox, chat: Chat) -> None:
     with suppress(NotFound):
-        sandbox.api.delete(paths.leases("joinery-system", "joinery"))
+        sandbox.api.delete(api_paths.leases("joinery-system", "joinery"))
     spec = {"holderIdentity": "cp-1_7", "leaseDurationSeconds": 15, "renewTime": "2020-01-02T03:04:05.000000Z"}
     lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "joinery"}, "spec": spec}
-    sandbox.api.create(paths.leases("joinery-system"), lease)
+    sandbox.api.create(api_paths.leases("joinery-system"), lease)
     machine.ok("systemctl", "start", "joinery-token-rotate")
     [line] = chat.lines
     assert line.startswith("no daemon has led since 2020-01-02 03:04 UTC")

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from agent.aws.classes import Resolver
 from agent.aws.interruptions import Queue, read
-from agent.join.fixed import base_worker, control_plane
+from agent.aws.nodeclass_resolution import Resolver
+from agent.join.terraform_userdata import base_worker, control_plane
 from agent.join.userdata import MACHINE
 from agent.manifests import check_documents, load_documents, parse_node_class
-from agent.manifests.cloud_init import MAX_USER_DATA_BYTES
+from agent.manifests.userdata_checks.cloud_init import MAX_USER_DATA_BYTES
 from agent.settings import load
 from tests.aws.iam.policy import rendered
 from tests.aws.texts import PLACES, refused, refused_tags

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.errors import Invalid, NotFound
 from agent.kube.lease import LeaseLock
 from agent.model.times import micro_time
@@ -26,7 +26,7 @@ def pool(cluster: Cluster) -> Json:
 
 
 def test_a_pool_is_stored_with_its_defaults(cluster: Cluster, pool: Json) -> None:
-    made = cluster.create(paths.node_pools(), pool)
+    made = cluster.create(api_paths.node_pools(), pool)
     assert made["metadata"]["generation"] == 1
     assert made["spec"]["disruption"]["budgets"] == [{"nodes": "10%"}]
     assert made["spec"]["template"]["spec"]["expireAfter"] == "720h"
@@ -48,7 +48,7 @@ def test_what_does_not_fit_the_schema_is_invalid(
     path: str, value: object, told: str, cluster: Cluster, pool: Json
 ) -> None:
     with pytest.raises(Invalid) as caught:
-        cluster.create(paths.node_pools(), changed(pool, (path, value)))
+        cluster.create(api_paths.node_pools(), changed(pool, (path, value)))
     assert caught.value.status == 422
     assert told in str(caught.value)
     assert f'NodePool.karpenter.sh "{pool["metadata"]["name"]}" is invalid' in str(caught.value)
@@ -56,18 +56,18 @@ def test_what_does_not_fit_the_schema_is_invalid(
 
 def test_an_unknown_field_is_dropped_or_refused_if_asked(cluster: Cluster, pool: Json) -> None:
     odd = changed(pool, ("spec.template.spec.oddity", 1))
-    code, status = cluster.call("POST", query(paths.node_pools(), fieldValidation="Strict"), odd)
+    code, status = cluster.call("POST", query(api_paths.node_pools(), fieldValidation="Strict"), odd)
     assert code == 400
     assert 'strict decoding error: unknown field "spec.template.spec.oddity"' in status["message"]
-    made = cluster.create(paths.node_pools(), odd)
+    made = cluster.create(api_paths.node_pools(), odd)
     assert "oddity" not in made["spec"]["template"]["spec"]
 
 
 def test_spec_and_status_are_written_apart(cluster: Cluster, pool: Json) -> None:
-    cluster.create(paths.node_pools(), pool | {"status": {"nodes": 7}})
-    path = paths.node_pools(pool["metadata"]["name"])
+    cluster.create(api_paths.node_pools(), pool | {"status": {"nodes": 7}})
+    path = api_paths.node_pools(pool["metadata"]["name"])
     assert cluster.read(path).get("status", {}).get("nodes") != 7
-    cluster.patch(paths.status(path), {"spec": {"weight": 5}, "status": {"nodes": 3}})
+    cluster.patch(api_paths.status(path), {"spec": {"weight": 5}, "status": {"nodes": 3}})
     found = cluster.read(path)
     assert ("weight" not in found["spec"], found["status"]["nodes"], found["metadata"]["generation"]) == (True, 3, 1)
     cluster.patch(path, {"spec": {"weight": 5}, "status": {"nodes": 9}})
@@ -79,11 +79,11 @@ def test_spec_and_status_are_written_apart(cluster: Cluster, pool: Json) -> None
 
 def test_the_conditions_of_an_overlay_are_written_beside_its_spec(cluster: Cluster) -> None:
     cluster.serve_our_kinds()
-    path = paths.node_overlays(cluster.name("overlay"))
-    cluster.create(paths.node_overlays(), changed(OVERLAY, ("metadata.name", path.rpartition("/")[2])))
+    path = api_paths.node_overlays(cluster.name("overlay"))
+    cluster.create(api_paths.node_overlays(), changed(OVERLAY, ("metadata.name", path.rpartition("/")[2])))
     ready = {"type": "Ready", "status": "False", "reason": "Conflict", "message": "", "observedGeneration": 1}
     ready["lastTransitionTime"] = "2026-01-01T00:00:00Z"
-    cluster.patch(paths.status(path), {"spec": {"weight": 5}, "status": {"conditions": [ready]}})
+    cluster.patch(api_paths.status(path), {"spec": {"weight": 5}, "status": {"conditions": [ready]}})
     found = cluster.read(path)
     assert (found["spec"].get("weight"), found["status"]["conditions"]) == (None, [ready])
     assert found["metadata"]["generation"] == 1
@@ -93,8 +93,8 @@ def test_the_conditions_of_an_overlay_are_written_beside_its_spec(cluster: Clust
 
 
 def test_a_custom_object_is_replaced_only_by_its_version(cluster: Cluster, pool: Json) -> None:
-    made = cluster.create(paths.node_pools(), pool)
-    path = paths.node_pools(pool["metadata"]["name"])
+    made = cluster.create(api_paths.node_pools(), pool)
+    path = api_paths.node_pools(pool["metadata"]["name"])
     fresh = copy.deepcopy(made)
     del fresh["metadata"]["resourceVersion"]
     with pytest.raises(Invalid, match=r"metadata.resourceVersion"):
@@ -106,8 +106,8 @@ def test_a_custom_object_is_replaced_only_by_its_version(cluster: Cluster, pool:
 def test_a_claim_with_a_finalizer_counts_its_deletion(cluster: Cluster, pool: Json) -> None:
     assert pool
     claim = changed(CLAIM, ("metadata", {"name": cluster.name("claim"), "finalizers": ["karpenter.sh/termination"]}))
-    cluster.create(paths.node_claims(), claim)
-    path = paths.node_claims(claim["metadata"]["name"])
+    cluster.create(api_paths.node_claims(), claim)
+    path = api_paths.node_claims(claim["metadata"]["name"])
     cluster.api.delete(path)
     found = cluster.read(path)["metadata"]
     assert found["deletionTimestamp"]
@@ -123,9 +123,9 @@ def test_a_kind_that_nobody_defined_is_not_served(cluster: Cluster) -> None:
 
 
 def test_a_pool_is_printed_with_its_columns(cluster: Cluster, pool: Json) -> None:
-    made = cluster.create(paths.node_pools(), pool)["metadata"]["name"]
-    cluster.patch(paths.status(paths.node_pools(made)), {"status": {"nodes": 2}})
-    table = cluster.table(paths.node_pools(made))
+    made = cluster.create(api_paths.node_pools(), pool)["metadata"]["name"]
+    cluster.patch(api_paths.status(api_paths.node_pools(made)), {"status": {"nodes": 2}})
+    table = cluster.table(api_paths.node_pools(made))
     assert table["kind"] == "Table"
     shown = [c["name"] for c in table["columnDefinitions"] if c["priority"] == 0]
     assert shown == ["Name", "NodeClass", "Nodes", "Ready", "Age"]
@@ -147,18 +147,18 @@ def test_a_lease_is_held_by_one_and_taken_when_let_go(cluster: Cluster, namespac
 def test_the_times_of_a_lease_have_a_fraction(cluster: Cluster, namespace: str) -> None:
     now = micro_time(datetime.now(UTC))
     made = cluster.create(
-        paths.leases(namespace), {"metadata": {"name": "l"}, "spec": {"renewTime": now, "holderIdentity": "x"}}
+        api_paths.leases(namespace), {"metadata": {"name": "l"}, "spec": {"renewTime": now, "holderIdentity": "x"}}
     )
     assert made["spec"]["renewTime"] == now
     with pytest.raises(Invalid):
         cluster.create(
-            paths.leases(namespace), {"metadata": {"name": "m"}, "spec": {"renewTime": "2026-01-01T00:00:00Z"}}
+            api_paths.leases(namespace), {"metadata": {"name": "m"}, "spec": {"renewTime": "2026-01-01T00:00:00Z"}}
         )
     with pytest.raises(Invalid):
-        cluster.create(paths.leases(namespace), {"metadata": {"name": "m"}, "spec": {"leaseDurationSeconds": 0}})
+        cluster.create(api_paths.leases(namespace), {"metadata": {"name": "m"}, "spec": {"leaseDurationSeconds": 0}})
     del made["metadata"]["resourceVersion"]
     with pytest.raises(Invalid, match=r"metadata.resourceVersion"):
-        cluster.api.replace(paths.leases(namespace, "l"), made)
+        cluster.api.replace(api_paths.leases(namespace, "l"), made)
 
 
 def test_an_event_is_kept_where_its_object_is(cluster: Cluster, namespace: str) -> None:
@@ -172,18 +172,18 @@ def test_an_event_is_kept_where_its_object_is(cluster: Cluster, namespace: str) 
         "source": {"component": "joinery"},
         "count": 1,
     }
-    made = cluster.create(paths.core_events(namespace), body)
+    made = cluster.create(api_paths.core_events(namespace), body)
     selector = "involvedObject.name=p,involvedObject.kind=Pod"
-    listed = cluster.read(paths.core_events(namespace), fieldSelector=selector)["items"]
+    listed = cluster.read(api_paths.core_events(namespace), fieldSelector=selector)["items"]
     assert [e["message"] for e in listed] == ["it works"]
-    new = cluster.read(paths.events(namespace, made["metadata"]["name"]))
+    new = cluster.read(api_paths.events(namespace, made["metadata"]["name"]))
     assert (new["apiVersion"], new["note"], new["regarding"]["name"]) == ("events.k8s.io/v1", "it works", "p")
     assert new["deprecatedSource"]["component"] == "joinery"
     with pytest.raises(Invalid, match=r"does not match event.namespace"):
-        cluster.create(paths.core_events("default"), body)
+        cluster.create(api_paths.core_events("default"), body)
     # One about a namespace is found in it.
     body["involvedObject"] = {"apiVersion": "v1", "kind": "Namespace", "name": namespace, "namespace": namespace}
-    cluster.create(paths.core_events(namespace), body)
+    cluster.create(api_paths.core_events(namespace), body)
 
 
 def test_the_server_says_what_it_serves(cluster: Cluster) -> None:
@@ -203,6 +203,6 @@ def test_the_server_says_what_it_serves(cluster: Cluster) -> None:
 
 
 def test_the_methods_that_a_path_does_not_have(cluster: Cluster, namespace: str) -> None:
-    assert cluster.call("PUT", paths.config_maps(namespace), {})[0] == 405
-    assert cluster.call("POST", paths.nodes("x"), {})[0] == 405
-    assert cluster.call("GET", f"{paths.config_maps(namespace, 'c')}/status")[0] == 404
+    assert cluster.call("PUT", api_paths.config_maps(namespace), {})[0] == 405
+    assert cluster.call("POST", api_paths.nodes("x"), {})[0] == 405
+    assert cluster.call("GET", f"{api_paths.config_maps(namespace, 'c')}/status")[0] == 404

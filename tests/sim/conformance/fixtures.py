@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from tests.sim.conformance.cluster import Cluster
 
 
@@ -12,5 +12,5 @@ from tests.sim.conformance.cluster import Cluster
 def namespace(cluster: Cluster) -> str:
     """A namespace of the test's own."""
     name = cluster.name("conformance")
-    cluster.create(paths.namespaces(), {"metadata": {"name": name}})
+    cluster.create(api_paths.namespaces(), {"metadata": {"name": name}})
     return name

@@ -20,9 +20,9 @@ from cryptography.x509.oid import NameOID
 
 from agent.join.token_api import TokenApi
 from agent.join.tokens import BootstrapToken
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.errors import Denied, Invalid
-from agent.kube.rbac import bootstrap_objects
+from agent.kube.installation.rbac import bootstrap_objects
 from tests.sim.conformance.cluster import Cluster, Json, until
 
 SELF = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
@@ -49,7 +49,7 @@ def bootstrap_token(cluster: Cluster, **changes: str) -> str:
         "type": "bootstrap.kubernetes.io/token",
         "stringData": data,
     }
-    cluster.create(paths.secrets("kube-system"), body)
+    cluster.create(api_paths.secrets("kube-system"), body)
     return f"{token_id}.{secret}"
 
 
@@ -96,7 +96,7 @@ def test_another_bootstrap_token_is_nobodys(changes: dict[str, str], cluster: Cl
 def test_a_deleted_bootstrap_token_is_revoked(cluster: Cluster) -> None:
     token = bootstrap_token(cluster)
     until(lambda: accepted(cluster, token))
-    cluster.api.delete(paths.secrets("kube-system", f"bootstrap-token-{token.partition('.')[0]}"))
+    cluster.api.delete(api_paths.secrets("kube-system", f"bootstrap-token-{token.partition('.')[0]}"))
     until(lambda: not accepted(cluster, token))
 
 
@@ -113,16 +113,16 @@ def test_cluster_info_is_signed_with_a_token_as_long_as_it_is_there(cluster: Clu
     assert now is not None
     token_api.delete(now)
     until(lambda: "HTTP 401" in token_api.rejection(token))
-    path = paths.config_maps("kube-public", "cluster-info")
+    path = api_paths.config_maps("kube-public", "cluster-info")
     until(lambda: f"jws-kubeconfig-{token.id}" not in cluster.read(path)["data"])
 
 
 def test_anybody_reads_cluster_info_and_the_version_and_nothing_else(cluster: Cluster) -> None:
-    code, info = cluster.call("GET", paths.config_maps("kube-public", "cluster-info"), bearer="")
+    code, info = cluster.call("GET", api_paths.config_maps("kube-public", "cluster-info"), bearer="")
     assert code == 200
     assert "kubeconfig" in info["data"]
     assert cluster.call("GET", "/version", bearer="")[0] == 200
-    code, status = cluster.call("GET", paths.nodes(), bearer="")
+    code, status = cluster.call("GET", api_paths.nodes(), bearer="")
     assert (code, status["message"]) == (
         403,
         'nodes is forbidden: User "system:anonymous" cannot list resource "nodes" in API group "" at the cluster scope',
@@ -132,7 +132,7 @@ def test_anybody_reads_cluster_info_and_the_version_and_nothing_else(cluster: Cl
 
 
 def account(cluster: Cluster, namespace: str, name: str) -> Json:
-    return cluster.create(paths.service_accounts(namespace), {"metadata": {"name": name}})
+    return cluster.create(api_paths.service_accounts(namespace), {"metadata": {"name": name}})
 
 
 def token_of(cluster: Cluster, namespace: str, name: str, seconds: int = 3600) -> str:
@@ -141,7 +141,7 @@ def token_of(cluster: Cluster, namespace: str, name: str, seconds: int = 3600) -
         "kind": "TokenRequest",
         "spec": {"expirationSeconds": seconds},
     }
-    answer = cluster.create(paths.service_account_token(namespace, name), body)
+    answer = cluster.create(api_paths.service_account_token(namespace, name), body)
     assert answer["status"]["expirationTimestamp"].endswith("Z")
     return str(answer["status"]["token"])
 
@@ -157,7 +157,7 @@ def test_a_service_account_is_given_tokens_that_end_with_it(cluster: Cluster, na
     )
     assert f"system:serviceaccounts:{namespace}" in user["groups"]
     assert who(cluster, token[:-4] + "AAAA")[0] == 401
-    cluster.api.delete(paths.service_accounts(namespace, "a"))
+    cluster.api.delete(api_paths.service_accounts(namespace, "a"))
     until(lambda: not accepted(cluster, token))
 
 
@@ -177,19 +177,19 @@ def test_a_role_allows_what_it_names_and_no_more(cluster: Cluster, namespace: st
     binding = {"metadata": {"name": "r"}, "roleRef": ref, "subjects": [subject]}
     cluster.create(f"{RBAC}/namespaces/{namespace}/rolebindings", binding)
     for name in ("mine", "others"):
-        cluster.create(paths.config_maps(namespace), {"metadata": {"name": name}})
+        cluster.create(api_paths.config_maps(namespace), {"metadata": {"name": name}})
     with cluster.api.with_bearer(token) as api:
-        mine = paths.config_maps(namespace, "mine")
+        mine = api_paths.config_maps(namespace, "mine")
         until(lambda: cluster.call("GET", mine, bearer=token)[0] == 200)
-        api.get(paths.config_maps(namespace), {"fieldSelector": "metadata.name=mine"})
+        api.get(api_paths.config_maps(namespace), {"fieldSelector": "metadata.name=mine"})
         with pytest.raises(Denied, match="cannot list resource"):
-            api.get(paths.config_maps(namespace))
+            api.get(api_paths.config_maps(namespace))
         with pytest.raises(
             Denied, match=r'configmaps "mine" is forbidden: User .* cannot delete resource "configmaps"'
         ):
             api.delete(mine)
         with pytest.raises(Denied, match='in the namespace "default"'):
-            api.get(paths.config_maps("default", "mine"))
+            api.get(api_paths.config_maps("default", "mine"))
         with pytest.raises(Denied, match='cannot create resource "pods/eviction"'):
             api.evict(namespace, "p", "")
 
@@ -280,18 +280,18 @@ def test_a_first_certificate_is_asked_for_approved_issued_and_used(cluster: Clus
         cluster.call("POST", f"{RBAC}{scope}/{str(obj['kind']).lower()}s", obj)
     token, node = bootstrap_token(cluster), cluster.name("i-csr")
     key, body = request_for(node)
-    until(lambda: cluster.call("GET", paths.csrs(), bearer=token)[0] == 200)
-    code, made = cluster.call("POST", paths.csrs(), body, bearer=token)
+    until(lambda: cluster.call("GET", api_paths.csrs(), bearer=token)[0] == 200)
+    code, made = cluster.call("POST", api_paths.csrs(), body, bearer=token)
     assert code == 201
     assert made["spec"]["username"] == f"system:bootstrap:{token.partition('.')[0]}"
     assert OURS in made["spec"]["groups"]
     assert made["status"] == {}
-    path = paths.csrs(made["metadata"]["name"])
+    path = api_paths.csrs(made["metadata"]["name"])
     condition = {"type": "Approved", "status": "True", "reason": "Test", "message": "known"}
     operations = [{"op": "add", "path": "/status/conditions", "value": [condition]}]
     with pytest.raises(Denied), cluster.api.with_bearer(token) as bearer:
-        bearer.json_patch(paths.approval(path), operations)
-    cluster.api.json_patch(paths.approval(path), operations)
+        bearer.json_patch(api_paths.approval(path), operations)
+    cluster.api.json_patch(api_paths.approval(path), operations)
     until(lambda: "certificate" in cluster.read(path)["status"])
     signed = cluster.read(path)
     assert signed["status"]["conditions"][0]["reason"] == "Test"
@@ -299,24 +299,24 @@ def test_a_first_certificate_is_asked_for_approved_issued_and_used(cluster: Clus
     assert certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == f"system:node:{node}"
     context = as_node(cluster, key, signed, tmp_path)
     own = f'{{"metadata":{{"name":"{node}"}}}}'.encode()
-    assert node_call(cluster, context, "POST", paths.nodes(), own) == 201
+    assert node_call(cluster, context, "POST", api_paths.nodes(), own) == 201
     status = b'{"status":{"nodeInfo":{"kubeletVersion":"v1"}}}'
-    assert node_call(cluster, context, "PATCH", paths.status(paths.nodes(node)), status) == 200
+    assert node_call(cluster, context, "PATCH", api_paths.status(api_paths.nodes(node)), status) == 200
     other = cluster.name("i-other")
-    assert node_call(cluster, context, "POST", paths.nodes(), own.replace(node.encode(), other.encode())) == 403
-    assert node_call(cluster, context, "DELETE", paths.nodes(node), b"{}") == 403
+    assert node_call(cluster, context, "POST", api_paths.nodes(), own.replace(node.encode(), other.encode())) == 403
+    assert node_call(cluster, context, "DELETE", api_paths.nodes(node), b"{}") == 403
     lease = f'{{"metadata":{{"name":"{node}"}},"spec":{{"holderIdentity":"{node}"}}}}'.encode()
-    assert node_call(cluster, context, "POST", paths.leases("kube-node-lease"), lease) == 201
-    assert node_call(cluster, context, "POST", paths.leases("default"), lease) == 403
-    cluster.api.delete(paths.nodes(node))
+    assert node_call(cluster, context, "POST", api_paths.leases("kube-node-lease"), lease) == 201
+    assert node_call(cluster, context, "POST", api_paths.leases("default"), lease) == 403
+    cluster.api.delete(api_paths.nodes(node))
 
 
 def test_kubeadms_own_group_is_approved_unseen(cluster: Cluster) -> None:
     token = bootstrap_token(cluster, auth_extra_groups=KUBEADM)
     until(lambda: accepted(cluster, token))
     _, body = request_for(cluster.name("i-unseen"))
-    _, made = cluster.call("POST", paths.csrs(), body, bearer=token)
-    path = paths.csrs(made["metadata"]["name"])
+    _, made = cluster.call("POST", api_paths.csrs(), body, bearer=token)
+    path = api_paths.csrs(made["metadata"]["name"])
     until(lambda: "certificate" in cluster.read(path)["status"])
     assert cluster.read(path)["status"]["conditions"][0]["reason"] == "AutoApproved"
 
@@ -324,4 +324,4 @@ def test_kubeadms_own_group_is_approved_unseen(cluster: Cluster) -> None:
 def test_a_request_that_is_none_is_refused(cluster: Cluster) -> None:
     spec = {"request": base64.b64encode(b"nonsense").decode(), "signerName": SIGNER, "usages": ["client auth"]}
     with pytest.raises(Invalid, match="CERTIFICATE REQUEST"):
-        cluster.create(paths.csrs(), {"metadata": {"name": cluster.name("bad-csr")}, "spec": spec})
+        cluster.create(api_paths.csrs(), {"metadata": {"name": cluster.name("bad-csr")}, "spec": spec})

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from agent.kube import paths
+from agent.kube import api_paths
 from agent.kube.errors import BudgetExhausted, Conflict, NotFound, Retryable
 from tests.sim.conformance.cluster import Cluster, Json, until
 
@@ -14,20 +14,20 @@ from tests.sim.conformance.cluster import Cluster, Json, until
 @pytest.fixture
 def node(cluster: Cluster) -> Iterator[str]:
     name = cluster.name("pod-node")
-    cluster.create(paths.nodes(), {"metadata": {"name": name}})
+    cluster.create(api_paths.nodes(), {"metadata": {"name": name}})
     yield name
-    cluster.api.delete(paths.nodes(name))
+    cluster.api.delete(api_paths.nodes(name))
 
 
 def pod(cluster: Cluster, namespace: str, name: str, node: str = "", **spec: object) -> Json:
-    until(lambda: cluster.call("GET", paths.service_accounts(namespace, "default"))[0] == 200)
+    until(lambda: cluster.call("GET", api_paths.service_accounts(namespace, "default"))[0] == 200)
     body: Json = {
         "metadata": {"name": name, "labels": {"app": "web"}},
         "spec": {"containers": [{"name": "c", "image": "i"}], "schedulerName": "nobody", **spec},
     }
     if node:
         body["spec"]["nodeName"] = node
-    return cluster.create(paths.pods(namespace), body)
+    return cluster.create(api_paths.pods(namespace), body)
 
 
 def running(cluster: Cluster, namespace: str, name: str, node: str) -> Json:
@@ -35,14 +35,14 @@ def running(cluster: Cluster, namespace: str, name: str, node: str) -> Json:
     pod(cluster, namespace, name, node)
     ready = [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]
     return cluster.patch(
-        paths.status(paths.pods(namespace, name)), {"status": {"phase": "Running", "conditions": ready}}
+        api_paths.status(api_paths.pods(namespace, name)), {"status": {"phase": "Running", "conditions": ready}}
     )
 
 
 def budget(cluster: Cluster, namespace: str, name: str, healthy: int, allowed: int) -> None:
     """A budget, and the status that its controller gives it for one ready pod."""
     spec = {"minAvailable": healthy, "selector": {"matchLabels": {"app": "web"}}}
-    cluster.create(paths.pdbs(namespace), {"metadata": {"name": name}, "spec": spec})
+    cluster.create(api_paths.pdbs(namespace), {"metadata": {"name": name}, "spec": spec})
     status = {
         "disruptionsAllowed": allowed,
         "currentHealthy": 1,
@@ -50,8 +50,8 @@ def budget(cluster: Cluster, namespace: str, name: str, healthy: int, allowed: i
         "expectedPods": 1,
         "observedGeneration": 1,
     }
-    path = paths.pdbs(namespace, name)
-    cluster.patch(paths.status(path), {"status": status})
+    path = api_paths.pdbs(namespace, name)
+    cluster.patch(api_paths.status(path), {"status": status})
 
     def settled() -> bool:
         found = cluster.read(path)["status"]
@@ -78,7 +78,7 @@ def test_a_limit_without_a_request_is_the_request(cluster: Cluster, namespace: s
 
 def test_a_pod_is_bound_once(cluster: Cluster, namespace: str, node: str) -> None:
     pod(cluster, namespace, "p")
-    path = paths.pods(namespace, "p")
+    path = api_paths.pods(namespace, "p")
     body = {"metadata": {"name": "p"}, "target": {"kind": "Node", "name": node}}
     cluster.api.create(f"{path}/binding", body)
     found = cluster.read(path)
@@ -91,14 +91,14 @@ def test_a_pod_is_bound_once(cluster: Cluster, namespace: str, node: str) -> Non
 
 def test_a_pod_without_a_node_goes_at_once(cluster: Cluster, namespace: str) -> None:
     pod(cluster, namespace, "p")
-    cluster.api.delete(paths.pods(namespace, "p"))
+    cluster.api.delete(api_paths.pods(namespace, "p"))
     with pytest.raises(NotFound):
-        cluster.read(paths.pods(namespace, "p"))
+        cluster.read(api_paths.pods(namespace, "p"))
 
 
 def test_a_pod_on_a_node_has_its_grace_until_the_kubelet_confirms(cluster: Cluster, namespace: str, node: str) -> None:
     made = running(cluster, namespace, "p", node)["metadata"]
-    path = paths.pods(namespace, "p")
+    path = api_paths.pods(namespace, "p")
     cluster.api.delete(path, uid=made["uid"])
     going = cluster.read(path)["metadata"]
     assert going["deletionGracePeriodSeconds"] == 30
@@ -116,8 +116,8 @@ def test_a_pod_on_a_node_has_its_grace_until_the_kubelet_confirms(cluster: Clust
 
 def test_a_pod_that_has_ended_goes_at_once(cluster: Cluster, namespace: str, node: str) -> None:
     pod(cluster, namespace, "p", node)
-    path = paths.pods(namespace, "p")
-    cluster.patch(paths.status(path), {"status": {"phase": "Succeeded"}})
+    path = api_paths.pods(namespace, "p")
+    cluster.patch(api_paths.status(path), {"status": {"phase": "Succeeded"}})
     cluster.api.delete(path)
     with pytest.raises(NotFound):
         cluster.read(path)
@@ -125,7 +125,7 @@ def test_a_pod_that_has_ended_goes_at_once(cluster: Cluster, namespace: str, nod
 
 def test_the_status_of_a_pod_is_written_apart_from_the_rest(cluster: Cluster, namespace: str, node: str) -> None:
     running(cluster, namespace, "p", node)
-    path = paths.pods(namespace, "p")
+    path = api_paths.pods(namespace, "p")
     cluster.patch(path, {"metadata": {"labels": {"x": "y"}}, "status": {"phase": "Failed"}})
     found = cluster.read(path)
     assert (found["status"]["phase"], found["metadata"]["labels"]["x"]) == ("Running", "y")
@@ -134,7 +134,7 @@ def test_the_status_of_a_pod_is_written_apart_from_the_rest(cluster: Cluster, na
 def test_a_pod_without_a_budget_is_evicted(cluster: Cluster, namespace: str, node: str) -> None:
     made = running(cluster, namespace, "p", node)
     cluster.api.evict(namespace, "p", made["metadata"]["uid"])
-    assert cluster.read(paths.pods(namespace, "p"))["metadata"]["deletionTimestamp"]
+    assert cluster.read(api_paths.pods(namespace, "p"))["metadata"]["deletionTimestamp"]
 
 
 def test_an_eviction_meets_the_very_pod_or_none(cluster: Cluster, namespace: str, node: str) -> None:
@@ -154,15 +154,15 @@ def test_a_spent_budget_forbids_an_eviction(cluster: Cluster, namespace: str, no
         "Cannot evict pod as it would violate the pod's disruption budget. "
         "The disruption budget web needs 1 healthy pods and has 1 currently"
     )
-    assert "deletionTimestamp" not in cluster.read(paths.pods(namespace, "p"))["metadata"]
+    assert "deletionTimestamp" not in cluster.read(api_paths.pods(namespace, "p"))["metadata"]
 
 
 def test_a_budget_with_room_is_spent_by_an_eviction(cluster: Cluster, namespace: str, node: str) -> None:
     running(cluster, namespace, "p", node)
     budget(cluster, namespace, "web", 0, 1)
     cluster.api.evict(namespace, "p", "")
-    assert cluster.read(paths.pods(namespace, "p"))["metadata"]["deletionTimestamp"]
-    until(lambda: cluster.read(paths.pdbs(namespace, "web"))["status"]["disruptionsAllowed"] == 0)
+    assert cluster.read(api_paths.pods(namespace, "p"))["metadata"]["deletionTimestamp"]
+    until(lambda: cluster.read(api_paths.pdbs(namespace, "web"))["status"]["disruptionsAllowed"] == 0)
 
 
 def test_a_pod_of_two_budgets_cannot_be_evicted(cluster: Cluster, namespace: str, node: str) -> None:
@@ -179,7 +179,7 @@ def test_a_pod_that_waits_is_evicted_whatever_its_budget(cluster: Cluster, names
     budget(cluster, namespace, "web", 1, 0)
     pod(cluster, namespace, "waits")
     cluster.api.evict(namespace, "waits", "")
-    until(lambda: cluster.call("GET", paths.pods(namespace, "waits"))[0] == 404)
+    until(lambda: cluster.call("GET", api_paths.pods(namespace, "waits"))[0] == 404)
 
 
 def test_scale_shows_and_sets_replicas(cluster: Cluster, namespace: str) -> None:

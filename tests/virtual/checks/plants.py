@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, cast
 import msgspec
 import structlog
 
-from agent.core.cluster import target
+from agent.core.state.cluster import target
 from agent.kube.errors import KubeError
 from agent.model import actions as a
 from agent.model import names

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from agent.model import names
-from agent.model.requests import BOOKING
+from agent.model.provisioning_requests import BOOKING
 from tests.virtual.checks.invariants import Violation
 from tests.virtual.claims import is_true
 from tests.virtual.models.api_server import NODES, Json

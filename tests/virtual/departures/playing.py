@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agent.model import names
-from agent.report.fleet import Fleet, needs_attention
-from agent.report.webhook import Webhook
+from agent.report.serving.webhook import Webhook
+from agent.report.status_document import Fleet, needs_attention
 from tests.chat import Chat
 from tests.virtual.checks import history as h
 from tests.virtual.departures.cases import Case

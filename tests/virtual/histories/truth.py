@@ -13,7 +13,7 @@ from functools import cached_property
 from agent.model import names
 from agent.model.quantity import format_resources
 from agent.model.resources import ZERO
-from agent.report.fleet import Fleet, verdict
+from agent.report.status_document import Fleet, verdict
 from tests.virtual.checks.deadlines import TOLERATED_SECONDS
 from tests.virtual.claims import SAVINGS, reason_of
 from tests.virtual.histories.pods import OPENS

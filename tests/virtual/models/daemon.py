@@ -12,45 +12,45 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from agent.aws.baked_images import BakedImages
+from agent.aws.bundled_instance_types import price_table
 from agent.aws.ec2 import Ec2
-from agent.aws.shipped import price_table
+from agent.aws.launch_templates import Templates
 from agent.aws.ssm import Ssm
 from agent.aws.target_groups import TargetGroups
-from agent.aws.templates import Templates
-from agent.core.lifecycle.claims import LOOKS_UNTIL_GONE
+from agent.core.lifecycle.nodeclaims import LOOKS_UNTIL_GONE
 from agent.daemon.act import Actor, EffectContext
-from agent.daemon.admitting import Admission
-from agent.daemon.bakery import Bakery
-from agent.daemon.batch import BatchWindow
-from agent.daemon.buffers import CapacityBuffers
-from agent.daemon.chores import Chores, Upkeep
-from agent.daemon.classes import Classes
-from agent.daemon.consolidating import Consolidating
-from agent.daemon.faults import Faults
+from agent.daemon.baked_image_cache import Bakery
+from agent.daemon.capacity_buffers import CapacityBuffers
+from agent.daemon.consolidation_process import search
+from agent.daemon.consolidation_runner import Consolidating
+from agent.daemon.crash_snapshots import Faults
+from agent.daemon.csr_reviews import Admission
+from agent.daemon.housekeeping import Chores, Upkeep
+from agent.daemon.instance_poller import Machines
 from agent.daemon.interruptions import Interruptions
-from agent.daemon.kinds import CLASSES, kinds
-from agent.daemon.leadership import Leadership
+from agent.daemon.leader_election import Leadership
 from agent.daemon.loop import LONGEST_SLEEP, Loop, Wakeup
-from agent.daemon.machines import Machines
-from agent.daemon.memory_use import USE_SECONDS, MemoryUse
 from agent.daemon.metrics_gaps import MetricsGaps
+from agent.daemon.nodeclass_cache import Classes
 from agent.daemon.observe import Observer
-from agent.daemon.search import search
-from agent.daemon.targets import TARGETS_SECONDS, Targets
-from agent.join.published import Surroundings, TokenPolicy
-from agent.join.rotation import LOCK_NAME, TokenRotation
+from agent.daemon.pod_batching import BatchWindow
+from agent.daemon.pod_metrics import USE_SECONDS, MemoryUse
+from agent.daemon.target_group_cache import TARGETS_SECONDS, Targets
+from agent.daemon.watches import CLASSES, kinds
+from agent.join.published_token import Surroundings, TokenPolicy
+from agent.join.token_rotation import LOCK_NAME, TokenRotation
 from agent.join.userdata import RenderOptions
 from agent.kube.api import KubeApi
-from agent.kube.cache import Cache, Pace
+from agent.kube.clock import Clock
 from agent.kube.events import EventRecorder
 from agent.kube.lease import LeaseLock
-from agent.kube.times import Clock
+from agent.kube.watch_cache import Cache, Pace
 from agent.model.actions import Action, ContinueLaunch, DisruptNode, Launch, TerminateMachine
 from agent.model.plan import Lesson, Plan, Snapshot
 from agent.model.reasons import Reason, ReasonCode
-from agent.report.fleet import Fleet, Running, Trouble
-from agent.report.journal import Journal
-from agent.report.summary import summary
+from agent.report.records.log_and_events import Journal
+from agent.report.status.document_builder import summary
+from agent.report.status_document import Fleet, Running, Trouble
 from tests.virtual.checks import history as h
 from tests.virtual.models.api_server import parsed
 from tests.virtual.models.aws_clients import aws_session

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from agent.join.formats import script_in
+from agent.join.userdata_formats import script_in
 from agent.model import names
 from tests.virtual.models.api_server import EPOCH
 from tests.virtual.models.cloud import Cloud, Instance, Refusal

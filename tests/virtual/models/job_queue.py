@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
-from agent.model.requests import ATOMIC
+from agent.model.provisioning_requests import ATOMIC
 from tests.virtual.claims import is_true
 from tests.virtual.models import workloads
 from tests.virtual.models.api_server import Json

@@ -11,7 +11,7 @@ import urllib3
 from urllib3 import exceptions as http
 
 from agent.kube.api import KubeApi
-from agent.kube.kubeconfig import Access, Identity
+from agent.kube.kubeconfigs.connection import Access, Identity
 from tests.kube.apiserver import status
 from tests.virtual.models.api_server import CLAIMS, PODS, Answer, Change, Cluster, parsed, selected
 from tests.virtual.models.network import Mishap, Network

@@ -23,13 +23,13 @@ import msgspec
 import structlog
 import yaml
 
-from agent.aws.classes import ResolvedClass
-from agent.aws.shipped import PriceTable, shipped_catalog
-from agent.core import backoffs
+from agent.aws.bundled_instance_types import PriceTable, shipped_catalog
+from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.core.provisioning.instance_types import Market as Offers
 from agent.core.provisioning.instance_types import instance_types
-from agent.join.facts import JoinFacts
-from agent.manifests.classes import kubelet_of_type
+from agent.core.state import backoffs
+from agent.join.cluster_info import JoinFacts
+from agent.manifests.kinds.ec2nodeclass_to_model import kubelet_of_type
 from agent.model import names
 from agent.model.ec2 import CapacityReservation, Image, InstanceType, NodeClass, PlacementGroup, Subnet
 from agent.model.kubernetes import Condition

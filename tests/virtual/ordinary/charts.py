@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from agent.groups.memory_floor import memory_floor
+from agent.migration.minimum_node_memory import memory_floor
 from agent.model import names
 from tests.virtual.models import cloud
 from tests.virtual.models.api_server import NODES, POOLS, Json, time_of

@@ -5,8 +5,8 @@ import shlex
 from dataclasses import dataclass, replace
 from functools import partial
 
-from agent.report import workload_edits
-from agent.report.only_replicas import kept_by_only_replicas
+from agent.report.costs import workload_edits
+from agent.report.costs.single_replica_cost import kept_by_only_replicas
 from tests.virtual.models.api_server import Json
 from tests.virtual.models.controllers import IN_DEFAULT
 from tests.virtual.models.workloads import Deployment

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from agent.aws.shipped import shipped_catalog
+from agent.aws.bundled_instance_types import shipped_catalog
 from agent.model import names
-from agent.report.fleet import needs_attention
-from agent.report.webhook import Webhook
+from agent.report.serving.webhook import Webhook
+from agent.report.status_document import needs_attention
 from tests.chat import Chat
 from tests.virtual.checks import history as h
 from tests.virtual.histories.pods import CRITICAL, IN_BUDGETS, apart

@@ -1,0 +1,102 @@
+"""The command line behind `make aws-trial`, `make aws-trial-remove` and `make aws-terminate`."""
+
+import re
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+import click
+
+from agent import __version__
+from agent.aws.errors import AwsError
+from agent.aws.session import AwsSession
+from agent.aws_trial.abandoned_instances import terminate_abandoned
+from agent.aws_trial.account_checks import IDLE_USD_PER_HOUR, make_offer
+from agent.aws_trial.credentials import ask_for_mfa_once, refuse_short_keys
+from agent.aws_trial.errors import TrialError, describe
+from agent.aws_trial.runner import TrialRun
+from agent.aws_trial.state_file import CLONE, Trial, load_trial, removal_command, save_trial
+from agent.aws_trial.terraform import find_terraform
+
+KUBERNETES: Final = "1.35.3"
+LIFE: Final = timedelta(minutes=110)
+"""When the machines shut down. A node that is launched just before needs some minutes more to learn of it."""
+_WHEEL: Final = CLONE / f"dist/joinery_agent-{__version__}-py3-none-any.whl"
+_FOLDER: Final = click.Path(file_okay=False, resolve_path=True, path_type=Path)
+
+
+@contextmanager
+def _errors_as_sentences() -> Iterator[None]:
+    try:
+        yield
+    except (TrialError, AwsError, OSError) as error:
+        raise click.ClickException(describe(error)) from error
+
+
+def _open_session(region: str) -> closing[AwsSession]:
+    if not re.fullmatch(r"[a-z]{2,}(-[a-z]+)+-[0-9]+", region):
+        raise TrialError(f"{region!r} is not an AWS region such as us-east-1")
+    ask_for_mfa_once(region)
+    return closing(AwsSession(region))
+
+
+@click.group()
+def main() -> None:
+    """Try Joinery on AWS, or remove what is left of a cluster."""
+
+
+@main.command("trial")
+@click.argument("region")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--kubernetes", default=KUBERNETES, show_default=True, help="The cluster's version.")
+@click.option("--wheel", type=click.Path(exists=True, dir_okay=False, path_type=Path), default=_WHEEL, help="Joinery.")
+@click.option("--into", type=_FOLDER, default=CLONE / "aws-trials", help="Where the trial gets its folder.")
+def run_trial(region: str, yes: bool, kubernetes: str, wheel: Path, into: Path) -> None:
+    """Create a small cluster, test Joinery on it, and remove it."""
+    with _errors_as_sentences(), _open_session(region) as session:
+        find_terraform()
+        refuse_short_keys()
+        offer = make_offer(session)
+        name = f"trial-{secrets.token_hex(6)}"
+        folder = into / name
+        click.echo(
+            f"{offer.text}\n\n"
+            "The trial removes all of it, also after a failure or Ctrl-C. If this computer sleeps or your login\n"
+            "expires, the machines shut down by themselves within two hours. Their disks and the NAT gateway\n"
+            f"then cost ${24 * IDLE_USD_PER_HOUR:.2f} a day until you run:\n\n  {removal_command(folder)}\n"
+        )
+        if not yes and not click.confirm("Begin?"):
+            sys.exit("Nothing was created.")
+        refuse_short_keys()  # the question may have waited for long
+        deadline = datetime.now(UTC).replace(microsecond=0) + LIFE
+        trial = Trial(name, offer.account, region, offer.zone, offer.instance_type, kubernetes, wheel.name, deadline)
+        folder.mkdir(mode=0o700, parents=True)
+        save_trial(folder, trial)
+        sys.exit(TrialRun(folder, trial).run(session, wheel))
+
+
+@main.command("remove")
+@click.argument("folder", type=_FOLDER)
+def remove_trial(folder: Path) -> None:
+    """Remove what is left of the trial in this folder."""
+    with _errors_as_sentences():
+        trial = load_trial(folder)
+        ask_for_mfa_once(trial.region)
+        sys.exit(TrialRun(folder, trial).remove())
+
+
+@main.command("terminate")
+@click.argument("region")
+@click.argument("cluster")
+def terminate_nodes(region: str, cluster: str) -> None:
+    """Terminate Joinery's instances of a cluster whose control plane is gone."""
+    with _errors_as_sentences(), _open_session(region) as session:
+        terminate_abandoned(session, cluster)
+
+
+if __name__ == "__main__":
+    main()

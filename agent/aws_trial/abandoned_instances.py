@@ -1,0 +1,42 @@
+"""Terminates Joinery's instances of a cluster whose control plane is gone, as after a `terraform destroy` too early."""
+
+from functools import cache, partial
+
+import click
+
+from agent.aws.session import AwsSession
+from agent.aws_trial.account_checks import identify
+from agent.aws_trial.errors import TrialError
+from agent.aws_trial.instances import Instance, list_instances, terminate_all
+from agent.model import names
+
+
+def terminate_abandoned(session: AwsSession, cluster: str) -> None:
+    """List the instances, ask, and terminate them. Clusters that share the name are asked about one by one."""
+    account, _ = identify(session)
+    place = f"cluster {cluster} in {session.region} of account {account}"
+    control_plane = list_instances(session, {names.TAG_CLUSTER: cluster, names.TAG_ROLE: "control-plane"})
+    if running := [one.id for one in control_plane if one.state in {"pending", "running"}]:
+        raise TrialError(
+            f"{place} still has a control plane, which would launch new nodes. "
+            f"To remove them, run on {running[0]}: `kubectl delete nodepools.karpenter.sh --all`"
+        )
+    tags = {names.TAG_CLUSTER: cluster, names.TAG_MANAGED: "true"}
+    say_once = cache(lambda what: click.echo(f"Waiting for {what}"))
+    for uid in sorted({one.tags[names.TAG_CLUSTER_UID] for one in _list_nodes(session, tags)}):
+        find = partial(_list_nodes, session, tags | {names.TAG_CLUSTER_UID: uid})
+        click.echo(f"Joinery's instances of {place}, with the cluster UID {uid}:")
+        for one in find():
+            click.echo(f"  {one.id}  {one.state}  {one.vpc}  {one.tags.get(names.TAG_NAME, '')}")
+        click.echo("Answer no if the cluster still exists. A stopped or hand-made control plane is not detected.")
+        if click.confirm("Terminate them without a drain, and lose the data on their disks?"):
+            terminate_all(session, find, say_once)
+    if left := _list_nodes(session, tags):
+        raise TrialError(f"these instances still cost money: {', '.join(one.id for one in left)}")
+    click.echo(f"Joinery has no instance of {place}.")
+
+
+def _list_nodes(session: AwsSession, tags: dict[str, str]) -> list[Instance]:
+    """Return the instances with these tags that Joinery has launched."""
+    found = list_instances(session, tags)
+    return [one for one in found if names.TAG_CLUSTER_UID in one.tags and names.TAG_ROLE not in one.tags]

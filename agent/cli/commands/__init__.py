@@ -1,0 +1,1 @@
+"""One module for each command of `joinery`, or for a few that belong together."""

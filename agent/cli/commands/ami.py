@@ -1,0 +1,158 @@
+"""`joinery ami`: `bump` pins EC2NodeClasses to their newest images, and `bake` prints a script that prepares one."""
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from agent.aws.errors import AwsError
+from agent.aws.images import Images, ami_statuses
+from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.aws_session import aws_session
+from agent.cli.click_group import Group
+from agent.cli.kubeconfig_options import daemon_kubeconfig_option
+from agent.cli.options import settings_option
+from agent.join.cluster_info import facts_for
+from agent.join.errors import JoinError
+from agent.join.image_builder_script import render_bake
+from agent.join.userdata import RenderOptions, render_options
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.api_server_versions import control_plane_versions, minor_of
+from agent.kube.errors import KubeError, NotFound
+from agent.manifests import ParsedNodeClass, parse_node_class
+from agent.model.ec2 import Image
+from agent.settings import SettingsError, load
+
+_VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+")
+
+
+@click.command(name="bake")
+@click.option(
+    "--family", default="Ubuntu", show_default=True, help="Operating system of the plain image, as in amiFamily."
+)
+@click.option(
+    "--kubernetes-version",
+    "version",
+    metavar="VERSION",
+    help="Kubernetes version, such as 1.36.3.  [default: the cluster's]",
+)
+@click.option(
+    "--image",
+    "images",
+    multiple=True,
+    help="A container image to pull in advance, such as the pod network's. May be repeated.",
+)
+@click.option("--poweroff", is_flag=True, help="Shut the machine down at the end, which gives a clean image.")
+@settings_option
+@daemon_kubeconfig_option
+def bake(
+    family: str, version: str | None, images: tuple[str, ...], poweroff: bool, settings: str, kubeconfig: str | None
+) -> None:
+    """Print a script that prepares a machine to become a node image.
+
+    Run the script as root, or as userData, on a machine launched from the plain image. Then create an image of that
+    machine and select it in spec.amiSelectorTerms, with the same amiFamily. With --kubernetes-version, no cluster is
+    needed.
+
+    Exit codes: 0 the script was printed, 1 it could not be rendered, 64 wrong usage.
+    """
+    if version is not None and not _VERSION.fullmatch(version):
+        raise click.BadParameter("must be a full version, such as 1.36.3", param_hint="--kubernetes-version")
+    try:
+        loaded = load(settings) if version is None or Path(settings).exists() else None
+        if version is None:
+            assert loaded is not None  # the line above read them
+            with KubeApi.from_kubeconfig(kubeconfig or loaded.kubeconfig) as api:
+                version = facts_for(api, loaded).kubernetes_version
+        options = render_options(loaded) if loaded is not None else RenderOptions()
+        script = render_bake(family, f"v{version.removeprefix('v')}", options, images, poweroff=poweroff)
+    except (JoinError, KubeError, SettingsError) as error:
+        raise click.ClickException(str(error)) from error
+    click.echo(script, nl=False)
+
+
+@click.command(name="bump")
+@click.argument("classes", metavar="[EC2NODECLASS]...", nargs=-1)
+@click.option("--dry-run", is_flag=True, help="Show what would change, and change nothing.")
+@settings_option
+@kubeconfig_option
+def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str | None) -> None:
+    """Pin the newest images of the named EC2NodeClasses, or of all of them.
+
+    New nodes use them from now on. Nodes with older images have drifted and are replaced as fast as the disruption
+    budgets of their pools allow.
+    """
+    try:
+        loaded = load(settings)
+        with (
+            closing(aws_session(loaded)) as session,
+            KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api,
+        ):
+            images = Images(session, f"1.{minor_of(control_plane_versions(api)[0])}")
+            moved = [_bump_class(api, images, manifest, dry_run=dry_run) for manifest in _read_classes(api, classes)]
+    except (SettingsError, KubeError, AwsError) as error:
+        raise click.ClickException(str(error)) from error
+    if not moved:
+        click.echo("there is no EC2NodeClass")
+    elif any(moved) and dry_run:
+        click.echo("nothing was changed")
+
+
+@click.group(name="ami", cls=Group)
+def ami() -> None:
+    """Manage the images that nodes are launched from."""
+
+
+ami.add_command(bake)
+ami.add_command(bump)
+
+
+def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClass]:
+    """Yield the named EC2NodeClasses from the cluster. Without names, yield all classes, sorted by name.
+
+    Raises ``ClickException`` if a named class does not exist.
+    """
+    if not names:
+        items = [item for page in api.pages(api_paths.node_classes()) for item in msgspec.json.decode(page)["items"]]
+        yield from sorted(map(parse_node_class, items), key=lambda manifest: manifest.meta.name)
+    for name in names:
+        try:
+            yield parse_node_class(msgspec.json.decode(api.get(api_paths.node_classes(name))))
+        except NotFound as error:
+            raise click.ClickException(f"there is no EC2NodeClass {name}") from error
+
+
+def _bump_class(api: KubeApi, images: Images, manifest: ParsedNodeClass, *, dry_run: bool) -> bool:
+    """Record the class's newest images in its status, so that new nodes use them, and print the outcome.
+
+    Returns whether the images changed. With ``dry_run``, nothing is written, and the result is whether they would.
+    """
+    name = manifest.meta.name
+    if manifest.spec is None:
+        click.echo(f"ec2nodeclass/{name}: skipped, because it has faults: {'; '.join(manifest.faults)}", err=True)
+        return False
+    newest = images.resolve(manifest.spec, ())
+    if not newest:
+        click.echo(f"ec2nodeclass/{name}: skipped, because no image matches its terms", err=True)
+        return False
+    if {i.id for i in newest} == {i.id for i in manifest.pinned}:
+        click.echo(f"ec2nodeclass/{name}: already has the newest images")
+        return False
+    if not dry_run:
+        # Patch only the version that was read, so that two writers do not undo each other's change.
+        body = {
+            "metadata": {"resourceVersion": manifest.meta.resource_version},
+            "status": {"amis": ami_statuses(newest)},
+        }
+        api.merge_patch(api_paths.status(api_paths.node_classes(name)), body)
+    click.echo(f"ec2nodeclass/{name}: {_describe_images(manifest.pinned) or 'no image'} -> {_describe_images(newest)}")
+    return True
+
+
+def _describe_images(images: Sequence[Image]) -> str:
+    return ", ".join(f"{i.id} ({i.name or i.architecture})" for i in sorted(images, key=lambda i: i.architecture))

@@ -1,0 +1,131 @@
+"""`joinery check`: checks the installation or, with -f, manifests and settings (without cluster or AWS)."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agent.cli.file_arguments import expand_folders, read_documents, unusable_class_faults
+from agent.cli.kubeconfig_options import daemon_kubeconfig_option
+from agent.cli.options import settings_option
+from agent.cli.printing import tell
+from agent.manifests import Checked, Document, Documents, check_documents
+from agent.manifests.validation.error_messages import Fault, Note
+from agent.model.reasons import count
+from agent.report.formatting.json_output import API_VERSION, pretty
+from agent.snapshot.from_files.conversion import why_unread
+from agent.snapshot.from_files.ignored_kinds import FOREIGN
+
+
+@click.command(name="check")
+@click.option(
+    "-f",
+    "--filename",
+    "files",
+    multiple=True,
+    metavar="FILE",
+    help="Check this file or folder instead of the installation; - is standard input. May be repeated.",
+)
+@settings_option
+@daemon_kubeconfig_option
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
+@click.option("--send-test", is_flag=True, help="Only post a test message to webhookUrl and request heartbeatUrl.")
+@click.option("-v", "--verbose", is_flag=True, help="Also print the checks that found nothing.")
+def check(
+    *, files: tuple[str, ...], settings: str, kubeconfig: str | None, output: str, send_test: bool, verbose: bool
+) -> None:
+    """Check the installation, or with -f the manifests or settings in files.
+
+    The installation is checked with the daemon's rights; what other AWS credentials cannot show is unknown. Nothing is
+    changed; calls to EC2 use DryRun. Faults in files go to standard error as FILE: KIND/NAME: path: message.
+
+    Exit codes: 0 no faults, 1 faults, 64 wrong usage.
+    """
+    if files and send_test:
+        raise click.UsageError("--send-test checks no files; leave out -f")
+    if files:
+        _check_files(expand_folders(files, also=_is_settings_file), output)
+    else:
+        from agent.cli.check_installation import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
+
+        check_installation(settings, kubeconfig, output, only_test=send_test, verbose=verbose)
+
+
+def _check_files(files: tuple[str, ...], output: str) -> None:
+    """Check the manifests in the files and print notes and faults. Exit with code 1 if there are faults."""
+    faults: list[Fault] = []
+    notes: list[Note] = []
+    objects = 0
+    for name in files:
+        file = read_documents(name)
+        if (settings := _settings_in(file)) is not None:
+            faults += _settings_faults(name, settings)
+            notes += (
+                Note(name, "", "", key, "is empty, so it counts as unset") for key in settings if settings[key] is None
+            )
+            objects += 1
+            continue
+        checked = check_documents(file.documents, advise=True)
+        faults += [*file.faults, *checked.faults, *unusable_class_faults(file.documents)]
+        notes += [*_skipped_notes(file, checked), *checked.notes]
+        objects += sum(document.model is not None for document in file.documents)
+        if not (file.documents or file.faults or file.lists):
+            faults.append(Fault(name, "", "", "", "contains no objects"))
+    for note in notes:
+        tell(f"note: {note}")
+    for fault in faults:
+        click.echo(str(fault), err=True)
+    if output == "json":
+        body = {
+            "apiVersion": API_VERSION,
+            "kind": "Check",
+            "objects": objects,
+            "faults": faults,
+            "notes": notes,
+        }
+        click.echo(pretty(body).decode())
+    elif not faults:
+        click.echo(f"{count(objects, 'object')}, no faults")
+    if faults:
+        raise click.exceptions.Exit(1)
+
+
+def _is_settings_file(name: str) -> bool:
+    """Return whether a file has settings, or their usual name, so that a syntax error in it is still reported."""
+    return Path(name).name == "agent.yaml" or _settings_in(read_documents(name)) is not None
+
+
+def _settings_in(file: Documents) -> dict[str, Any] | None:
+    """Return the content of a settings file: one document that names a setting and is no Kubernetes object."""
+    if file.faults or file.lists or len(file.documents) != 1 or "kind" in (content := file.documents[0].obj):
+        return None
+    from agent.settings import Settings  # noqa: PLC0415 - manifests need no settings
+
+    return content if any((field.alias or name) in content for name, field in Settings.model_fields.items()) else None
+
+
+def _settings_faults(name: str, content: dict[str, Any]) -> list[Fault]:
+    """Return the faults for which the daemon would refuse to start with these settings."""
+    from agent.settings import SettingsError, parse  # noqa: PLC0415 - manifests need no settings
+
+    try:
+        parse(content, name)
+    except SettingsError as error:
+        return [Fault(name, "", "", "", fault.removeprefix(f"{name}: ")) for fault in error.faults]
+    return []
+
+
+def _skipped_notes(file: Documents, checked: Checked) -> list[Note]:
+    """Return a "not checked" note for each object that was skipped, so that nobody assumes it is valid."""
+    faulty = {(f.kind, f.name) for f in checked.faults}
+    return [
+        Note(d.source, d.kind, d.name, "", f"not checked: {_why_skipped(d)}")
+        for d in file.documents
+        if d.model is None and (d.kind, d.name) not in faulty
+    ]
+
+
+def _why_skipped(document: Document) -> str:
+    """Return why a document was skipped: a misspelt kind or API version, or a kind that Joinery does not check."""
+    why = why_unread(document.kind, document.api_version)
+    return "this is not a kind that you write for Joinery" if why == FOREIGN else why

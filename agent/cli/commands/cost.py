@@ -1,0 +1,77 @@
+"""`joinery cost`: what the fleet costs by pool, capacity type and namespace, and what it would cost at best."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from agent.cli.admin_kubeconfig import reader_kubeconfig_option
+from agent.cli.options import Since, record_option, settings_option
+from agent.report.costs import cost_text
+from agent.report.costs.advice import STEPS, WORKLOADS
+
+
+@click.command(name="cost")
+@click.option(
+    "--since",
+    type=Since(),
+    metavar="TIME|DURATION",
+    help="Show what the cluster has cost since then, such as 24h or 30d.",
+)
+@settings_option
+@record_option
+@click.option(
+    "--address", metavar="HOST:PORT", help="Address of the daemon's status page.  [default: from the settings]"
+)
+@reader_kubeconfig_option
+@click.option(
+    "--region", default="", metavar="REGION", help="AWS region.  [default: from the settings, or it is found]"
+)
+@click.option("--step", type=click.Choice(STEPS), help="Print the commands of one step, to read and then run.")
+@click.option("-v", "--verbose", is_flag=True, help="Show the cost by pool, and why each fixed node stays.")
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
+def cost(
+    *,
+    since: datetime | None,
+    settings: str,
+    record: Path | None,
+    address: str | None,
+    kubeconfig: str | None,
+    region: str,
+    step: str | None,
+    verbose: bool,
+    output: str,
+) -> None:
+    """Show what the cluster costs, and what it could safely save.
+
+    Asks the daemon, or reads the cluster if no daemon answers. It writes nothing, and needs nothing installed: a
+    cluster without NodePools counts with those of `joinery import node`. --since adds up the daemon's record.
+
+    Exit codes: 0 shown, 1 neither answers, the step saves nothing, or there is no record of that time, 64 wrong usage.
+    """
+    if step is not None and (since is not None or output == "json"):
+        raise click.UsageError("--step prints a script, and cannot be used with --since or -o json")
+    if since is not None:
+        _print_past_cost(record, settings, since, output)
+        return
+    from agent.cli.fixed_workers import cost_advice  # noqa: PLC0415 - its imports would slow down `joinery cost --help`
+
+    sources = cost_advice.Sources(address, settings, kubeconfig, region)
+    if step == WORKLOADS:
+        cost_advice.print_workload_edits(sources)
+    else:
+        cost_advice.print_cost(sources, output, step, is_verbose=verbose)
+
+
+def _print_past_cost(record: Path | None, settings: str, since: datetime, output: str) -> None:
+    """Print what the cluster has cost since the given time, according to the daemon's history file.
+
+    Raises ``ClickException`` if the file has no entries for that period.
+    """
+    from agent.cli.commands.history import read_history  # noqa: PLC0415 - only the record's place stands in the settings
+    from agent.report.records.cost_history import spent  # noqa: PLC0415
+
+    period = spent(read_history(record, settings), since, datetime.now(UTC))
+    if period is None:
+        raise click.ClickException("the record has no entries for that time")
+    click.echo(cost_text.past_document(period) if output == "json" else cost_text.past(period), nl=output == "json")

@@ -1,0 +1,177 @@
+"""`joinery history`: which nodes were launched and removed, when, why, for which pods and at what price."""
+
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import click
+import msgspec
+
+from agent.cli.history_file_errors import say_torn, unreadable
+from agent.cli.options import SETTINGS, Since, record_option, settings_option
+from agent.model.reasons import count, duration
+from agent.report import status_document as f
+from agent.report.formatting.columns import aligned
+from agent.report.formatting.json_output import API_VERSION, pretty
+from agent.report.formatting.money_and_units import usd
+from agent.report.records.cost_history import Entry, history_path
+from agent.report.records.jsonl_file import LONGEST_GAP, read_lines
+from agent.report.status.status_text import hourly
+from agent.settings import SettingsError, defaults, load
+
+_DOWN = "the daemon did not run"
+
+
+@click.command(name="history")
+@click.option(
+    "--since", type=Since(), metavar="TIME|DURATION", help="Leave out everything before then.  [default: 24h]"
+)
+@settings_option
+@record_option
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True)
+def history(since: datetime | None, settings: str, record: Path | None, output: str) -> None:
+    """List the nodes that were bought and removed, when and why, and what the cluster cost from then on.
+
+    Then follow the troubles, and the times without a daemon. It reads the record that the daemon keeps on its
+    machine, which goes back about a month.
+
+    Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
+    """
+    first = since or datetime.now(UTC) - timedelta(days=1)
+    entries = read_history(record, settings)
+    # The last entry before the period gives the state at its start.
+    before = [entry for entry in entries if entry.at < first][-1:]
+    entries = [*before, *(entry for entry in entries if entry.at >= first)]
+    if not entries:
+        raise click.ClickException("the record has no entries for that time")
+    if output == "json":
+        click.echo(history_json(entries, first))
+    else:
+        click.echo(history_table(entries, first), nl=False)
+
+
+def read_history(record: Path | None, settings: str) -> list[Entry]:
+    """Return the entries of a history file: ``record`` if given, else the local daemon's file.
+
+    Prints a note if lines are damaged. Raises ``ClickException`` if the file cannot be read.
+    """
+    path = record or _daemon_history_path(settings)
+    try:
+        entries, torn = read_lines(path, Entry)
+    except OSError as error:
+        raise unreadable(path, error) from error
+    say_torn(path, torn)
+    return entries
+
+
+def _daemon_history_path(settings: str) -> Path:
+    """Return the path of the daemon's history file, by the default settings if none are named or installed."""
+    try:
+        return history_path(defaults() if settings == SETTINGS and not Path(settings).exists() else load(settings))
+    except SettingsError as error:
+        raise click.ClickException(f"the settings are not valid:\n{error}") from error
+
+
+class Incident(msgspec.Struct, frozen=True):
+    """A time in which something needed attention, or in which no daemon ran."""
+
+    began: datetime
+    ended: datetime | None
+    """None if it lasted until the record's last line."""
+    title: str
+
+
+def incidents(entries: Sequence[Entry], since: datetime) -> list[Incident]:
+    """Return the troubles and the daemon's downtimes that had not ended before ``since``, oldest first."""
+    found = list[Incident]()
+    began = dict[str, datetime]()
+    for before, entry in zip([None, *entries], entries, strict=False):
+        if entry.down_since is not None or (before is not None and entry.at - before.at > LONGEST_GAP):
+            last = entry.down_since or (before or entry).at
+            found.append(Incident(last, entry.at, _DOWN))
+        found += [Incident(at, entry.at, title) for title, at in began.items() if title not in entry.troubles]
+        began = {title: began.get(title, entry.at) for title in entry.troubles}
+    found += [Incident(at, None, title) for title, at in began.items()]
+    return sorted((one for one in found if one.ended is None or one.ended >= since), key=lambda one: one.began)
+
+
+def history_table(entries: Sequence[Entry], since: datetime) -> str:
+    """Return a table of the launches and removals since ``since``, one of the incidents, and a summary line.
+
+    Each row also has the cluster's hourly cost after the change.
+    """
+    rows = [("UTC", "", "NODECLAIM", "INSTANCE", "POOL", "TYPE", "PRICE", "CLUSTER", "WHY")]
+    listed = [(change, entry) for entry in entries for change in entry.changes if change.at >= since]
+    for change, entry in sorted(listed, key=lambda pair: pair[0].at):
+        rows.append(
+            (
+                f"{change.at:%m-%d %H:%M:%S}",
+                change.action,
+                change.node,
+                change.instance or "-",
+                change.node_pool,
+                f"{change.capacity_type} {change.instance_type}",
+                f"{usd(change.price_per_hour)}/h" if change.price_per_hour else "?",
+                hourly(entry.per_hour, entry.unpriced_nodes) if entry.is_known else "?",
+                _reason_text(change),
+            )
+        )
+    lines = aligned(rows) if listed else []
+    if troubles := [_incident_row(one) for one in incidents(entries, since)]:
+        lines += [*[""] * bool(lines), *aligned([("UTC", "FOR", "TROUBLE"), *troubles]), ""]
+    return "\n".join([*lines, _summary_line(entries, [change for change, _ in listed])]) + "\n"
+
+
+def _incident_row(incident: Incident) -> tuple[str, str, str]:
+    lasted = duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
+    # A daemon may have run for a while after its last line.
+    return f"{incident.began:%m-%d %H:%M:%S}", f"up to {lasted}" if incident.title == _DOWN else lasted, incident.title
+
+
+def _reason_text(change: f.Change) -> str:
+    """Return the reason for a change. For a removal, add the node's total cost and lifetime."""
+    if change.bought_at is None:
+        return change.reason
+    lasted = duration((change.at - change.bought_at).total_seconds())
+    cost = f"cost {usd(change.cost)} in" if change.price_per_hour else "ran for"
+    return f"{change.reason}; it {cost} {lasted}"
+
+
+def _summary_line(entries: Sequence[Entry], changes: Sequence[f.Change]) -> str:
+    bought = [change for change in changes if change.action == "bought"]
+    whole = f"{count(len(bought), 'node')} bought, {len(changes) - len(bought)} removed"
+    return f"{whole}. The cluster cost {_cost_text(entries[0])} at first and {_cost_text(entries[-1])} at last."
+
+
+def _cost_text(entry: Entry) -> str:
+    """Return an entry's hourly cost, and say so if it lacks prices. Lines of earlier releases do not count those."""
+    if not entry.is_known:
+        return "an unknown amount"
+    return f"{'more than ' * bool(entry.unpriced_nodes)}{usd(entry.per_hour)}/h"
+
+
+def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
+    """Return the launches and removals since ``since`` as JSON, oldest first."""
+    changes = [
+        {
+            **msgspec.to_builtins(change),
+            "cost": round(change.cost, 9),
+            "clusterPerHour": round(entry.per_hour, 9),
+            "unpricedNodes": entry.unpriced_nodes,
+        }
+        for entry in entries
+        for change in entry.changes
+        if change.at >= since
+    ]
+    body = {
+        "apiVersion": API_VERSION,
+        "kind": "History",
+        "since": since,
+        "perHourBefore": round(entries[0].per_hour, 9),
+        "perHourAfter": round(entries[-1].per_hour, 9),
+        "unpricedNodesBefore": entries[0].unpriced_nodes,
+        "unpricedNodesAfter": entries[-1].unpriced_nodes,
+        "changes": sorted(changes, key=lambda change: str(change["at"])),
+        "troubles": incidents(entries, since),
+    }
+    return pretty(body)

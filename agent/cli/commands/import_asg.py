@@ -1,0 +1,125 @@
+"""`joinery import`, and its command `asg`, which converts Auto Scaling groups to NodePools and EC2NodeClasses."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.click_group import Group
+from agent.cli.commands.import_node import node
+from agent.cli.file_arguments import expand_folders, read_text
+from agent.cli.options import settings_option
+from agent.cli.printing import show
+from agent.manifests.validation.yaml_parser import TextError
+from agent.model.user_messages import Message
+
+if TYPE_CHECKING:  # the import loads bash's grammar, which would slow down `joinery --help`
+    from agent.migration import Descriptions
+
+
+@click.group(name="import", cls=Group)
+def import_() -> None:
+    """Write manifests for what runs today."""
+
+
+import_.add_command(node)
+
+
+@import_.command(name="asg")
+@click.argument("names", metavar="[NAME]...", nargs=-1)
+@click.option(
+    "-f",
+    "--filename",
+    "files",
+    multiple=True,
+    metavar="FILE",
+    help="Read this file or folder with saved answers of the AWS command line instead of asking AWS. May be repeated.",
+)
+@click.option(
+    "--region", metavar="REGION", help="AWS region.  [default: that of the AWS command line, or the settings]"
+)
+@settings_option
+@kubeconfig_option
+def asg(
+    names: tuple[str, ...], files: tuple[str, ...], region: str | None, settings: str, kubeconfig: str | None
+) -> None:
+    """Print the NodePool and EC2NodeClass that do the same as an Auto Scaling group.
+
+    Without a name, all groups are printed. What could not be carried over, and what to look at, goes to standard error.
+    Nothing is changed. The cluster is asked only which target groups have a TargetGroupBinding; with -f, only if
+    --kubeconfig is given.
+
+    With -f, neither AWS nor credentials are needed. The files are those that these commands print, as JSON or YAML:
+    aws autoscaling describe-auto-scaling-groups, aws autoscaling describe-launch-configurations,
+    aws ec2 describe-launch-template-versions and, to know operating systems, aws ec2 describe-images. Answers
+    of aws autoscaling describe-lifecycle-hooks, describe-scheduled-actions and describe-policies are read too.
+    """
+    from agent.migration import Missing, import_group, to_yaml  # noqa: PLC0415 - see above
+
+    known = _describe_from_files(files) if files else _describe_from_aws(names, region, settings)
+    is_balanced = any(group.get("TargetGroupARNs") or group.get("TrafficSources") for group in known.groups)
+    bound = _bound_target_groups(kubeconfig) if is_balanced and (kubeconfig or not files) else None
+    try:
+        imported = [(str(one["AutoScalingGroupName"]), import_group(one, known, bound)) for one in known.chosen(names)]
+    except Missing as error:
+        raise click.ClickException(str(error)) from error
+    if not imported:
+        click.echo("there is no Auto Scaling group", err=True)
+    click.echo("---\n".join(to_yaml(name, group) for name, group in imported), nl=False)
+    show((Message(note, subjects=(name,)) for name, group in imported for note in group.notes), err=True)
+
+
+def _bound_target_groups(kubeconfig: str | None) -> frozenset[str] | None:
+    """Return the target groups that have a TargetGroupBinding, or None with a note if the cluster cannot be asked."""
+    from agent.kube.api import KubeApi  # noqa: PLC0415 - likewise
+    from agent.kube.errors import KubeError  # noqa: PLC0415 - likewise
+    from agent.migration.load_balancers import bound_target_groups  # noqa: PLC0415 - see above
+
+    try:
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+            return bound_target_groups(api)
+    except KubeError as error:
+        show([Message(f"the cluster's TargetGroupBindings cannot be read: {error}")], err=True)
+        return None
+
+
+def _describe_from_files(files: tuple[str, ...]) -> "Descriptions":
+    """Read the descriptions of Auto Scaling groups from files with saved output of the AWS command line."""
+    from agent.migration import Descriptions  # noqa: PLC0415 - see above
+
+    known = Descriptions()
+    for file in expand_folders(files, also=lambda _answer_of_aws: True):
+        try:
+            known.add(read_text(file))
+        except TextError as error:
+            raise click.ClickException(f"{file}: {error}") from error
+    return known
+
+
+def _describe_from_aws(names: tuple[str, ...], region: str | None, settings: str) -> "Descriptions":
+    """Fetch the descriptions of the named Auto Scaling groups from AWS. Without names, fetch all groups.
+
+    If ``region`` is None, the AWS command line's region is used, or failing that the region in the settings file.
+    """
+    import boto3  # noqa: PLC0415 - files need not wait for it
+
+    from agent.aws.errors import AwsError, mapped  # noqa: PLC0415 - likewise
+    from agent.aws.session import AwsSession  # noqa: PLC0415 - likewise
+    from agent.migration.asg_reader import describe_groups  # noqa: PLC0415 - likewise
+    from agent.settings import SettingsError, load  # noqa: PLC0415 - likewise
+
+    try:
+        with mapped("session"):
+            chosen = region or str(boto3.Session().region_name or "")
+        if not chosen and Path(settings).is_file():
+            chosen = load(settings).region
+        if not chosen:
+            raise click.UsageError("the AWS region is not known; add --region, or read saved answers with -f")
+        session = AwsSession(chosen)
+        try:
+            return describe_groups(session, names)
+        finally:
+            session.close()
+    except (AwsError, SettingsError) as error:
+        raise click.ClickException(str(error)) from error

@@ -1,0 +1,109 @@
+"""`joinery logs`: shows why a machine did not become a node."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from agent import wire
+from agent.aws.ec2 import Ec2
+from agent.aws.errors import AwsError
+from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.aws_session import aws_session
+from agent.cli.kubeconfig_options import echo
+from agent.cli.options import settings_option
+from agent.cli.printing import terminal_width
+from agent.cli.ssh_options import PLACE, SshAddressType, SshOptions, ssh_options
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.errors import KubeError
+from agent.kube.installation.object_kinds import items
+from agent.model.user_messages import shell, wrapped
+from agent.report.join_progress import read, redacted
+from agent.settings import SettingsError, load
+from agent.ssh.connection import Address, Machine
+from agent.ssh.errors import SshError
+
+INSTANCE = "i-"
+FROM_MACHINE = {
+    "/var/log/joinery": "cat /var/log/joinery/*.log",
+    "/var/log/cloud-init-output.log": "tail -n 100 /var/log/cloud-init-output.log",
+    "journalctl -u kubelet": "journalctl -u kubelet --no-pager -n 60 -o short-iso",
+}
+"""The logs that are read over SSH, each with the command that prints it."""
+
+
+@click.command(name="logs")
+@click.argument("target", metavar="NODE|INSTANCE|NODECLAIM")
+@click.option(
+    "--ssh", "address", type=SshAddressType(), metavar=PLACE, help="Read the logs on the machine itself, over SSH."
+)
+@ssh_options
+@settings_option
+@kubeconfig_option
+def logs(
+    *,
+    target: str,
+    address: Address | None,
+    way: SshOptions,
+    settings: str,
+    kubeconfig: str | None,
+) -> None:
+    """Show how far a machine got in joining the cluster, and the end of its log.
+
+    Reads EC2's console output. With --ssh it reads the logs of the join script, cloud-init and the kubelet on the
+    machine. Tokens are left out.
+
+    Exit codes: 0 shown, 1 the log cannot be read, 64 wrong usage.
+    """
+    with _as_click_errors():
+        if address is not None:
+            with way.to(address) as machine:
+                _print_machine_logs(machine)
+            return
+        loaded = load(settings)
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+            instance = target if target.startswith(INSTANCE) else _instance_id_of(api, target)
+            uid = wire.uid(api.get(api_paths.namespaces("kube-system")))
+        ec2 = Ec2(aws_session(loaded), loaded.cluster_name, uid)
+        progress = read(ec2.console_output(instance))
+    width = terminal_width()
+    echo("\n".join(wrapped(f"{instance}: {progress.sentence}", width, later="  ")))
+    if progress.lines:
+        click.echo("\n".join(["", *progress.excerpt(width)]))
+
+
+def _print_machine_logs(machine: Machine) -> None:
+    """Read the logs on a machine over SSH, and print its join progress and each log, with tokens removed."""
+    machine.become_root()
+    fetched = {name: machine.as_root("sh", "-c", command) for name, command in FROM_MACHINE.items()}
+    progress = read(next(iter(fetched.values())).output)
+    click.echo(f"{machine.address}: {progress.sentence}")
+    for name, done in fetched.items():
+        click.echo(f"\n== {name}")
+        click.echo(redacted(done.output).rstrip() or "(nothing)")
+
+
+def _instance_id_of(api: KubeApi, name: str) -> str:
+    """Return the instance ID of the NodeClaim or node with this name. Raises ``ClickException`` if there is none."""
+    for path, field in ((api_paths.node_claims(), "status"), (api_paths.nodes(), "spec")):
+        for item in items(api, path):
+            provider = (item.get(field) or {}).get("providerID", "")
+            if item["metadata"]["name"] == name:
+                if not provider:
+                    raise click.ClickException(
+                        f"{name} has no instance yet; `kubectl describe nodeclaim {shell(name)}` shows why"
+                    )
+                return str(provider.rpartition("/")[2])
+    raise click.ClickException(
+        f"there is no NodeClaim or Node {name}; if the instance has neither, name the instance itself: "
+        "`joinery logs i-…`"
+    )
+
+
+@contextmanager
+def _as_click_errors() -> Iterator[None]:
+    try:
+        yield
+    except (AwsError, KubeError, SshError, SettingsError) as error:
+        raise click.ClickException(str(error)) from error

@@ -1,0 +1,113 @@
+"""`joinery sandbox` and `joinery demo`: run Joinery on one machine, with neither AWS nor a cluster."""
+
+import re
+import shlex
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.metadata import requires
+from importlib.util import find_spec
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Final, NoReturn
+
+import click
+
+from agent.sim.credential_isolation import isolate_this_process
+from agent.sim.demo.terminal import Terminal
+
+EXTRA: Final = ("moto", "flask", "flask_cors")
+"""The modules that the extra `sandbox` installs."""
+
+
+@click.command(name="sandbox")
+@click.option("--no-daemon", is_flag=True, help="Do not start the daemon; the output says how to start your own.")
+@click.option("--no-fixed-nodes", is_flag=True, help="Start with an empty cluster instead of eighteen fixed nodes.")
+@click.option("--bare", is_flag=True, help="Rehearse a first saving: oversized workers, and no rights in AWS yet.")
+def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
+    """Run a whole cluster on this machine until Ctrl-C.
+
+    EC2, the Kubernetes API and the machines are simulated; the daemon is the real one.
+
+    It listens only on 127.0.0.1, needs no root and leaves nothing behind. You may kill the daemon: the rest keeps
+    running.
+
+    Exit codes: 0 stopped by Ctrl-C or SIGTERM, 1 it could not start or a part of it failed, 64 wrong usage.
+    """
+    if bare and no_fixed_nodes:
+        raise click.UsageError("--bare needs the fixed nodes, from which `joinery import node` reads")
+    _require_sandbox_packages()
+    isolate_this_process()
+    click.echo("starting; this takes a few seconds ...")
+    serving = _import_serving()
+    with temporary_folder() as folder:
+        try:
+            serving.serve(folder, daemon=not no_daemon, fixed=not no_fixed_nodes, say=click.echo, bare=bare)
+        except serving.SandboxFailed as error:
+            raise click.ClickException(str(error)) from error
+        except KeyboardInterrupt:
+            click.echo("\nending")
+
+
+@click.command(name="demo")
+def demo() -> None:
+    """Show nodes being launched for a queue and removed again, in about a minute.
+
+    Runs on the sandbox: no AWS account, no cluster, no root.
+
+    Exit codes: 0 the cluster ended as it began, 1 it did not, or something could not start, 64 wrong usage.
+    """
+    _require_sandbox_packages()
+    isolate_this_process()
+    terminal = Terminal()
+    terminal.line(terminal.paint("Joinery on this machine alone: no AWS, no cluster, no root.", "bold"))
+    terminal.line()
+    serving = _import_serving()
+    with temporary_folder() as folder:
+        try:
+            ended_well = serving.demonstrate(folder, terminal)
+        except serving.SandboxFailed as error:
+            raise click.ClickException(str(error)) from error
+        except KeyboardInterrupt:
+            raise click.Abort from None
+    sys.exit(0 if ended_well else 1)
+
+
+def _import_serving() -> ModuleType:
+    """Import and return the module that implements both commands. The import takes a second."""
+    from agent.sim import entry_point as serving  # noqa: PLC0415 - after the first line is printed
+
+    return serving
+
+
+def _require_sandbox_packages() -> None:
+    """Raise ``ClickException`` if the sandbox's optional packages are missing.
+
+    The message gives the command that installs them. An installation on a control-plane node does not include them.
+    """
+    if all(find_spec(name) for name in EXTRA):
+        return
+    listed = [r.partition(";") for r in requires("joinery-agent") or ()]
+    wanted = shlex.join(name.strip() for name, _, marker in listed if re.search(r"extra == .sandbox.", marker))
+    python = shlex.quote(sys.executable)
+    pip = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    raise click.ClickException(f"the sandbox needs packages that are not installed. To install them:\n  {pip} {wanted}")
+
+
+@contextmanager
+def temporary_folder() -> Iterator[Path]:
+    """Yield a temporary folder that is removed afterwards, even if a signal ends the process.
+
+    To that end, SIGINT, SIGTERM and SIGHUP raise ``KeyboardInterrupt`` from now on, also after the block.
+    """
+
+    def end(_number: int, _frame: FrameType | None) -> NoReturn:
+        raise KeyboardInterrupt
+
+    # A shell starts background jobs with SIGINT ignored.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, end)
+    with tempfile.TemporaryDirectory(prefix="joinery-sandbox-") as folder:
+        yield Path(folder)

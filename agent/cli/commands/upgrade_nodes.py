@@ -1,0 +1,125 @@
+"""`joinery upgrade-nodes`: replaces the nodes of an older minor version after the control plane was upgraded."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import click
+import msgspec
+
+from agent.cli.admin_kubeconfig import admin_kubeconfig, kubeconfig_option
+from agent.cli.daemon_settings import cluster_settings
+from agent.cli.kubeconfig_options import echo
+from agent.cli.options import settings_option
+from agent.cli.planning.input_and_result import say
+from agent.cli.printing import show, tell
+from agent.core.forecast.effects_on_workloads import answers
+from agent.core.lifecycle.kubelet_upgrades import minor
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.api_server_versions import control_plane_versions
+from agent.kube.errors import KubeError
+from agent.kube.list_objects import workload_snapshot
+from agent.model import names
+from agent.model.user_messages import Message
+from agent.report.plans import workloads_table
+
+
+class _Meta(msgspec.Struct):
+    name: str
+    labels: dict[str, str] = {}
+    annotations: dict[str, str] = {}
+
+
+class _NodeInfo(msgspec.Struct, frozen=True, rename="camel"):
+    kubelet_version: str = ""
+
+
+class _Status(msgspec.Struct, frozen=True, rename="camel"):
+    node_info: _NodeInfo = _NodeInfo()
+
+
+class _Object(msgspec.Struct):
+    """The few fields of a NodePool or node that this command needs. Faults in other fields thus do not matter."""
+
+    metadata: _Meta
+    status: _Status = _Status()
+
+
+class _List(msgspec.Struct):
+    items: tuple[_Object, ...] = ()
+
+
+@click.command(name="upgrade-nodes")
+@click.argument("pools", metavar="[NODEPOOL]...", nargs=-1)
+@click.option(
+    "--dry-run", is_flag=True, help="Say what would be replaced and which workloads that harms; change nothing."
+)
+@settings_option
+@kubeconfig_option
+def upgrade_nodes(pools: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str | None) -> None:
+    """Replace nodes that joined before the control plane was upgraded, of the pools named or of all.
+
+    They drift: new ones come first, and no more go at once than the budgets of their pools allow.
+    """
+    try:
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+            _upgrade_pools(api, pools, settings, dry_run=dry_run)
+    except KubeError as error:
+        raise click.ClickException(str(error)) from error
+
+
+def _upgrade_pools(api: KubeApi, named: Sequence[str], settings: str, *, dry_run: bool) -> None:
+    """Annotate NodePools with the control plane's minor version, so that their older nodes drift and are replaced.
+
+    If ``named`` is empty, all pools are annotated. If the control plane runs several versions, the lowest counts.
+    Prints for each pool how many nodes will be replaced. With ``dry_run``, it only prints.
+    """
+    versions = control_plane_versions(api)
+    wanted = minor(versions[0])
+    if wanted is None:
+        raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
+    if minor(versions[-1]) != wanted:
+        sentence = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
+        tell(f"{sentence}; run this again once all of it is upgraded")
+    pools = {pool.metadata.name: pool for pool in _list_objects(api, api_paths.node_pools())}
+    if unknown := [name for name in named if name not in pools]:
+        raise click.ClickException(f"there is no NodePool {', '.join(unknown)}")
+    nodes = defaultdict[str, dict[str, str]](dict)
+    for node in _list_objects(api, api_paths.nodes()):
+        nodes[node.metadata.labels.get(names.NODEPOOL, "")][node.metadata.name] = node.status.node_info.kubelet_version
+    text = f"{wanted[0]}.{wanted[1]}"
+    replaced = set[str]()
+    for name in named or sorted(pools):
+        # Nodes that are still joining may turn out to be old, so annotate even a pool that has no old nodes now.
+        if not dry_run and pools[name].metadata.annotations.get(names.KUBERNETES_VERSION) != text:
+            api.merge_patch(api_paths.node_pools(name), {"metadata": {"annotations": {names.KUBERNETES_VERSION: text}}})
+        old = {node: version for node, version in nodes[name].items() if (minor(version) or wanted) < wanted}
+        replaced.update(old)
+        echo(f"nodepool/{name}: {_describe_old_nodes([*old.values()], len(nodes[name]), text)}")
+    if dry_run and replaced:
+        _warn_of_moves(api, replaced, settings)
+    if not pools:
+        echo("there is no NodePool")
+    elif dry_run:
+        echo("nothing was changed")
+
+
+def _warn_of_moves(api: KubeApi, nodes: set[str], settings: str) -> None:
+    """Name the workloads on these nodes that may lose data, are interrupted, or keep their node."""
+    base, assumed = cluster_settings(api, settings)
+    snapshot, _ = workload_snapshot(api, base)
+    moving = answers(snapshot, lambda pod: pod.node_name in nodes)
+    lines = [*workloads_table.warnings(moving), *workloads_table.blockers(moving)]
+    show((Message.of(line, level="warn") for line in lines), err=True)
+    say([assumed] if assumed and moving else [])
+
+
+def _list_objects(api: KubeApi, path: str) -> list[_Object]:
+    return [item for page in api.pages(path) for item in msgspec.json.decode(page, type=_List).items]
+
+
+def _describe_old_nodes(old: Sequence[str], total: int, wanted: str) -> str:
+    if not old:
+        return f"no node is older than v{wanted}"
+    verb = "is" if len(old) == 1 else "are"
+    return f"{len(old)} of {total} nodes {verb} older than v{wanted} ({', '.join(sorted({*old}))}) and will be replaced"

@@ -1,0 +1,125 @@
+"""`joinery userdata render`: prints exactly the userData that an instance of a class gets."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+import msgspec
+
+from agent.cli.click_group import Group
+from agent.cli.file_arguments import read_documents, read_text
+from agent.cli.kubeconfig_options import daemon_kubeconfig_option
+from agent.cli.options import settings_option
+from agent.join import ecr_credential_provider
+from agent.join.cluster_info import JoinFacts, facts_for, parse_facts
+from agent.join.errors import JoinError, TemplateFault
+from agent.join.userdata import RenderOptions, render, render_options
+from agent.join.userdata_formats import script_in
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.errors import KubeError, NotFound
+from agent.manifests import ParsedNodeClass, parse_node_class
+from agent.settings import SettingsError, load
+
+_KIND = "EC2NodeClass"
+
+
+@click.group(name="userdata", cls=Group)
+def userdata() -> None:
+    """Show the userData that turns an instance into a node."""
+
+
+@userdata.command(name="render")
+@click.argument("name", metavar="[NODECLASS]", required=False)
+@click.option("-f", "--filename", metavar="FILE", help="Read the EC2NodeClass from this manifest.")
+@click.option(
+    "--facts", "facts_file", metavar="FILE", help="Read the join facts from this JSON file instead of the cluster."
+)
+@click.option("--script", is_flag=True, help="Print only Joinery's script, as it runs once it is unpacked.")
+@settings_option
+@daemon_kubeconfig_option
+def render_command(
+    *,
+    name: str | None,
+    filename: str | None,
+    facts_file: str | None,
+    script: bool,
+    settings: str,
+    kubeconfig: str | None,
+) -> None:
+    """Print the userData of an EC2NodeClass, byte for byte. It contains no secrets, and is mostly compressed.
+
+    The class comes from the cluster, or from a file with -f. With --facts as well, no cluster is needed.
+
+    Exit codes: 0 printed, 1 it could not be rendered, 64 wrong usage.
+    """
+    if name is None and filename is None:
+        raise click.UsageError("name an EC2NodeClass in the cluster, or a manifest with -f")
+    with _as_click_errors():
+        loaded = None if filename is not None and facts_file is not None else load(settings)
+        facts = parse_facts(read_text(facts_file)) if facts_file is not None else None
+        if filename is not None and facts is not None:
+            _print(
+                _render_class(_class_from_file(filename, name), facts, _load_render_options(settings)), script=script
+            )
+            return
+        assert loaded is not None  # only the branch above does without settings
+        with KubeApi.from_kubeconfig(kubeconfig or loaded.kubeconfig) as api:
+            node_class = (
+                _class_from_file(filename, name) if filename is not None else _class_from_cluster(api, name or "")
+            )
+            facts = ecr_credential_provider.with_usage(
+                facts or facts_for(api, loaded), ecr_credential_provider.read_usage(api)
+            )
+            text = _render_class(node_class, facts, _load_render_options(settings))
+        _print(text, script=script)
+
+
+def _print(user_data: str, *, script: bool) -> None:
+    click.echo(script_in(user_data) if script else user_data, nl=False)
+
+
+@contextmanager
+def _as_click_errors() -> Iterator[None]:
+    try:
+        yield
+    except (JoinError, KubeError, SettingsError) as error:
+        raise click.ClickException(str(error)) from error
+
+
+def _load_render_options(settings: str) -> RenderOptions:
+    """Return the userData options from the settings file, or the defaults if there is no such file."""
+    return render_options(load(settings)) if Path(settings).exists() else RenderOptions()
+
+
+def _class_from_cluster(api: KubeApi, name: str) -> ParsedNodeClass:
+    try:
+        raw = api.get(api_paths.node_classes(name))
+    except NotFound as error:
+        raise TemplateFault(f"the cluster has no {_KIND} {name}") from error
+    return parse_node_class(msgspec.json.decode(raw))
+
+
+def _class_from_file(path: str, name: str | None) -> ParsedNodeClass:
+    """Return the EC2NodeClass with this name from a file. ``name`` may be None if the file has only one class.
+
+    Raises ``TemplateFault`` if the file has faults, or unless exactly one class matches.
+    """
+    documents = read_documents(path)
+    if documents.faults:
+        raise TemplateFault("\n".join(str(fault) for fault in documents.faults))
+    classes = [parse_node_class(d.obj) for d in documents.documents if d.obj.get("kind") == _KIND]
+    chosen = [c for c in classes if name is None or c.meta.name == name]
+    if len(chosen) != 1:
+        there = ", ".join(c.meta.name for c in classes) or "none"
+        raise TemplateFault(
+            f"{path} must contain exactly one {_KIND}{f' {name}' if name else ''}; it contains: {there}"
+        )
+    return chosen[0]
+
+
+def _render_class(node_class: ParsedNodeClass, facts: JoinFacts, options: RenderOptions) -> str:
+    if node_class.spec is None or node_class.faults:
+        raise TemplateFault("\n".join(node_class.faults))
+    return render(node_class.spec, facts, node_class.meta.annotations, options)

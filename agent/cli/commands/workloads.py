@@ -1,0 +1,48 @@
+"""`joinery workloads`: what a saving and an upgrade do to each workload, and the edit that helps."""
+
+import click
+
+from agent.cli.admin_kubeconfig import reader_kubeconfig_option
+from agent.cli.options import settings_option
+
+EXAMPLES = """\b
+Examples:
+  joinery workloads -n shop
+  helm template monitoring ./chart | joinery workloads -f -
+"""
+
+
+@click.command(name="workloads", epilog=EXAMPLES)
+@click.option(
+    "-f",
+    "--filename",
+    "files",
+    multiple=True,
+    metavar="FILE",
+    help="File or folder of manifests; - is standard input. May be repeated.  [default: the live cluster]",
+)
+@click.option(
+    "-n",
+    "--namespace",
+    metavar="NAME",
+    help="Show only this namespace. Manifests that name none are put into it.  [default: all]",
+)
+@settings_option
+@reader_kubeconfig_option
+@click.option("-v", "--verbose", is_flag=True, help="Show every workload, with the edits that free its node.")
+@click.option("-o", "--output", type=click.Choice(["text", "wide", "json"]), default="text", show_default=True)
+def workloads(
+    *, files: tuple[str, ...], namespace: str | None, settings: str, kubeconfig: str | None, verbose: bool, output: str
+) -> None:
+    """List what a saving and an upgrade do to each workload, and the edits that help.
+
+    It names the workloads that may lose data or have downtime, and counts the others. -v shows them all, and -o wide
+    shows them as a table. It only reads the cluster, and needs neither AWS nor an installed Joinery.
+
+    It also lists the workloads that use more memory than they request.
+
+    Exit codes: 0 shown, 1 the cluster or the files cannot be read, 64 wrong usage.
+    """
+    from agent.cli.workloads_report import print_workloads  # noqa: PLC0415 - its imports would slow down --help
+
+    print_workloads(files, namespace, settings, kubeconfig, output, is_verbose=verbose)

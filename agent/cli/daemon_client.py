@@ -1,0 +1,48 @@
+"""Asks the daemon, but only that of the cluster which the command line means."""
+
+import os
+from functools import cache
+from pathlib import Path
+
+from agent.cli.options import SETTINGS
+from agent.kube.kubeconfigs.context import context_of
+from agent.report.serving.status_client import Unanswered, ask, listen_address
+
+_THIS_MACHINE = "/etc/kubernetes/admin.conf"
+
+
+def ask_own_daemon(path: str, settings: str, kubeconfig: str | None, address: str | None = None) -> bytes:
+    """Request ``path`` from the daemon at ``address``, or else at the address in the settings, and return the body.
+
+    If a kubeconfig is given, the daemon must be that cluster's. $KUBECONFIG counts as given unless it is this
+    machine's, or the daemon was chosen by an address or by other settings.
+
+    Raises:
+        Unanswered: no daemon answers, it is or may be another cluster's, or the named settings cannot be read.
+    """
+    if address is None and settings == SETTINGS and os.environ.get("KUBECONFIG") != _THIS_MACHINE:
+        kubeconfig = kubeconfig or os.environ.get("KUBECONFIG")
+    if address is None and settings != SETTINGS and not (Path(settings).is_file() and os.access(settings, os.R_OK)):
+        raise Unanswered(f"there is no readable file {settings}, so no daemon is asked")
+    address = address or listen_address(settings)
+    body = ask(address, path)
+    if kubeconfig:
+        name = f"context {context} of {kubeconfig}" if (context := context_of(kubeconfig)) else kubeconfig
+        if ask(address, "/api/v1/cluster").decode(errors="replace") != _cluster_uid(kubeconfig, name):
+            raise Unanswered(f"the daemon at {address} is of another cluster than {name}")
+    return body
+
+
+@cache
+def _cluster_uid(kubeconfig: str, name: str) -> str:
+    """Return the UID of the cluster's namespace kube-system. Raises ``Unanswered`` if it cannot be read."""
+    from agent import wire  # noqa: PLC0415 - slow imports, not needed without a kubeconfig
+    from agent.kube import api_paths  # noqa: PLC0415
+    from agent.kube.api import KubeApi  # noqa: PLC0415
+    from agent.kube.errors import KubeError  # noqa: PLC0415
+
+    try:
+        with KubeApi.from_kubeconfig(kubeconfig, patience_seconds=0) as api:
+            return wire.uid(api.get(api_paths.namespaces("kube-system")))
+    except KubeError as error:
+        raise Unanswered(f"the daemon may be of another cluster than {name}, which cannot be asked") from error

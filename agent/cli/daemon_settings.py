@@ -1,0 +1,57 @@
+"""Finds the settings by which the daemon moves pods, also on a laptop that has no settings file."""
+
+import os
+
+import click
+from msgspec.structs import replace
+
+from agent.cli.admin_kubeconfig import admin_kubeconfig
+from agent.kube.api import KubeApi
+from agent.kube.clock import utc_now
+from agent.kube.errors import Denied, KubeError
+from agent.kube.installation.install import is_hand_over_granted, serves_admission_policies
+from agent.model.plan import Cluster, DecisionSettings, Snapshot
+from agent.settings import SettingsError, load
+
+
+def settings_in(path: str) -> DecisionSettings | None:
+    """Return the settings in the file, or None if it cannot be opened. Raises ``ClickException`` if it has faults."""
+    try:
+        return load(path).for_decisions if os.access(path, os.R_OK) else None
+    except SettingsError as error:
+        raise click.ClickException(str(error)) from error
+
+
+def cluster_settings(api: KubeApi, path: str) -> tuple[Snapshot, str]:
+    """Return a snapshot that has only the daemon's settings, and a note on what is assumed. Raises ``KubeError``.
+
+    Without the file, the daemon's rights show whether it hands pods over. Without those, install.sh's choice counts.
+    """
+    try:
+        is_granted = is_hand_over_granted(api)
+        why = "Joinery is not installed"
+    except Denied:
+        is_granted = None
+        why = "you may not read Joinery's ClusterRole"
+    may_hand_over = serves_admission_policies(api) if is_granted is None else is_granted
+    if (loaded := settings_in(path)) is not None:
+        may_patch_pods = may_hand_over or not loaded.hand_over
+        return Snapshot(utc_now(), Cluster("", ""), loaded, may_patch_pods=may_patch_pods), ""
+    state = f"{'with' if may_hand_over else 'without'} hand-overs"
+    if is_granted is None:
+        note = f"{why}, so this assumes a new installation's settings, {state}"
+    else:
+        note = f"{path} cannot be read here, so this assumes default settings, {state} as the daemon's rights show"
+    return Snapshot(utc_now(), Cluster("", ""), DecisionSettings(hand_over=may_hand_over)), note
+
+
+def with_cluster_settings(snapshot: Snapshot, path: str, kubeconfig: str | None) -> Snapshot:
+    """Return a live cluster's snapshot with handOver as ``cluster_settings`` finds it, if there is no settings file."""
+    if os.access(path, os.R_OK):
+        return snapshot
+    try:
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+            found, _ = cluster_settings(api, path)
+    except KubeError as error:
+        raise click.ClickException(str(error)) from error
+    return replace(snapshot, limits=replace(snapshot.settings, hand_over=found.settings.hand_over))

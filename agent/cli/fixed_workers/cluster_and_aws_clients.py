@@ -1,0 +1,57 @@
+"""Opens the cluster and its region in AWS for the commands about fixed machines, with or without settings."""
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from agent.aws.errors import AwsError
+from agent.aws.session import AwsSession
+from agent.cli.admin_kubeconfig import admin_kubeconfig
+from agent.cli.aws_session import aws_session
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.errors import KubeError
+from agent.kube.installation.object_kinds import items
+from agent.migration.region_detection import named_region, searched_region
+from agent.migration.worker_removal_warnings import cautions
+from agent.model.plan import Snapshot
+from agent.settings import SettingsError, load
+
+
+class NoRegion(Exception):  # noqa: N818 - a state, not a fault
+    """The cluster's region is not known. The message says how to name it."""
+
+
+@contextmanager
+def opened(settings: str, kubeconfig: str | None, region: str = "") -> Iterator[tuple[KubeApi, AwsSession]]:
+    """Yield clients for the cluster and for its region: the given one, that of the settings, or the one found.
+
+    Raises ``KubeError``, ``AwsError``, ``SettingsError`` or ``NoRegion``.
+    """
+    with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        if not region and Path(settings).is_file():
+            session = aws_session(load(settings))
+        else:
+            session = AwsSession(region or _find_region(api))
+        with closing(session):
+            yield api, session
+
+
+def _find_region(api: KubeApi) -> str:
+    nodes = items(api, api_paths.nodes())
+    if region := named_region(nodes, api.server) or (searched_region(nodes) if nodes else ""):
+        return region
+    raise NoRegion("no region of this AWS account has the cluster's machines; see to AWS_PROFILE")
+
+
+def cautions_for(
+    snapshot: Snapshot, nodes: Collection[str], gathered: Sequence[str], settings: str, kubeconfig: str | None
+) -> list[str]:
+    """Return what is lost with these fixed nodes although their pods have a place, as ``cautions`` tells it."""
+    with ExitStack() as stack:
+        try:
+            region = "" if Path(settings).is_file() else snapshot.cluster.region
+            access = stack.enter_context(opened(settings, kubeconfig, region))
+        except (AwsError, KubeError, SettingsError, NoRegion):
+            access = None
+        return cautions(snapshot, nodes, gathered, access)

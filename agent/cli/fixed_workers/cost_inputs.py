@@ -1,0 +1,184 @@
+"""Reads what `joinery cost` needs to know beyond the snapshot: data, disks, addresses and use. It only reads."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from agent.aws.ebs_and_ipv4_prices import Extras, extras
+from agent.aws.errors import AwsError
+from agent.aws.session import AwsSession
+from agent.cli.admin_kubeconfig import admin_kubeconfig
+from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
+from agent.cli.fixed_workers.full_node_taint_status import with_taint_facts
+from agent.cli.fixed_workers.imported_pools_preview import Preview
+from agent.cli.fixed_workers.instances_and_usage import idle_workloads, measured_use
+from agent.cli.planning.input_and_result import say
+from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.core.forecast.fixed_workers.removable_workers import Facts
+from agent.core.forecast.fixed_workers.saving_steps import FirstContainer
+from agent.core.scheduling.pod_classification import is_reschedulable
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.errors import KubeError
+from agent.kube.installation.object_kinds import Manifest, items
+from agent.manifests import parse_node_class
+from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
+from agent.migration.autoscaled_workloads import read_autoscaled
+from agent.migration.containers_to_resize import read_first_containers
+from agent.migration.worker_import import data_of, own_disks
+from agent.migration.worker_inventory import FixedMachine, described_by_nodes, read_machines
+from agent.migration.worker_removal_warnings import own_traffic
+from agent.model.plan import Snapshot
+from agent.model.quantity import parse_amount
+from agent.settings import SettingsError
+
+_IMAGE_DISK: Final = {"Size": 8}
+"""The disk of a class that names none, which is that of the usual images."""
+
+
+class Known(msgspec.Struct, frozen=True):
+    """What `joinery cost` knows of the workers beyond the snapshot."""
+
+    facts: Facts
+    extras: Mapping[str, Extras] | None = None
+    """By node. None if the disks and addresses of some are not known."""
+    containers: Mapping[str, FirstContainer] = {}
+    """By the UID of their workload."""
+
+
+def read_known(
+    snapshot: Snapshot, prices: Mapping[str, int], preview: Preview | None, settings: str, kubeconfig: str | None
+) -> Known:
+    """Return what is known of the workers. ``prices`` has those of the fixed nodes.
+
+    A ``preview`` has the machines and classes already. If the cluster cannot be read, a note says what is lacking.
+    """
+    try:
+        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
+            session = _aws_session(stack, snapshot, settings, kubeconfig)
+            machines = preview.machines if preview is not None else _machines(snapshot, api, session)
+            classes = preview.classes if preview is not None else items(api, api_paths.node_classes())
+            data = _data_by_node(machines)
+            measured, has_metrics_api = measured_use(api, snapshot)
+            measured = with_taint_facts(api, snapshot, measured, settings, is_preview=preview is not None)
+            floors = preview.floors if preview is not None else {}
+            facts = Facts(
+                prices,
+                data,
+                measured,
+                traffic=own_traffic(snapshot, prices, api, session),
+                autoscaled=_autoscaled(api),
+                idle=idle_workloads(api),
+                lacks_metrics_api=snapshot.settings.count_used_memory and not (has_metrics_api or snapshot.used_memory),
+                measured_floors={name: one.measured_mib for name, one in floors.items() if one.mib > one.measured_mib},
+            )
+            containers = read_first_containers(api, snapshot)
+    except KubeError as error:
+        say([f"what the workers hold and use is not known: {error}"])
+        return known_from(snapshot, prices)
+
+    # Disks and addresses count for all nodes or for none, or else old and new nodes could not be compared.
+    are_described_by_ec2 = all("ImageId" in machine.instance for machine in machines)
+    if not are_described_by_ec2 or (preview is not None and not machines):
+        return Known(facts, None, containers)
+    region = snapshot.cluster.region
+    by_node = dict[str, Extras]()
+    for machine in machines:
+        by_node[machine.worker.node] = extras(region, own_disks(machine).values(), _count_addresses(machine))
+    is_public = any(map(_count_addresses, machines))
+    specs = {manifest["metadata"]["name"]: parse_node_class(manifest).spec for manifest in classes}
+    by_class = {name: _class_extras(region, spec, is_public) for name, spec in specs.items() if spec is not None}
+    for claim in snapshot.claims:
+        if claim.node_class not in by_class:
+            return Known(facts, None, containers)
+        by_node[claim.node_name or claim.name] = by_class[claim.node_class]
+    facts = msgspec.structs.replace(
+        facts,
+        node_extras={name: price.total for name, price in by_node.items()},
+        class_extras={name: price.total for name, price in by_class.items()},
+    )
+    return Known(facts, by_node, containers)
+
+
+def known_from(snapshot: Snapshot, prices: Mapping[str, int]) -> Known:
+    """Return what the snapshot alone tells. On a tainted node, any PersistentVolumeClaim then counts as data."""
+    tainted = {node.name for node in snapshot.nodes if node.taints}
+    data = dict[str, str]()
+    for pod in snapshot.pods:
+        if pod.claims and pod.node_name in tainted and is_reschedulable(pod):
+            data[str(pod.node_name)] = f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}"
+    measured = Measured.of(snapshot.used_memory, {})
+    measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
+    return Known(Facts(prices, data, measured, traffic=own_traffic(snapshot, prices), autoscaled=None))
+
+
+def read_deployments_and_services(kubeconfig: str | None) -> tuple[list[Manifest], list[Manifest]]:
+    """Return their manifests, since a snapshot has neither containers nor target ports. Raises ``KubeError``."""
+    with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        return items(api, api_paths.path_of("apps/v1", "deployments")), items(api, api_paths.path_of("v1", "services"))
+
+
+def _data_by_node(machines: Sequence[FixedMachine]) -> dict[str, str]:
+    """Return a clause that names the data of each machine that has some."""
+    clauses = dict[str, str]()
+    for machine in machines:
+        if clause := data_of(machine):
+            clauses[machine.worker.node] = clause
+    return clauses
+
+
+def _aws_session(stack: ExitStack, snapshot: Snapshot, settings: str, kubeconfig: str | None) -> AwsSession | None:
+    """Return a session that ends with the stack, or None if AWS cannot be asked."""
+    if not (snapshot.cluster.region or Path(settings).is_file()):
+        return None
+    region = "" if Path(settings).is_file() else snapshot.cluster.region
+    with suppress(AwsError, SettingsError, NoRegion):
+        return stack.enter_context(opened(settings, kubeconfig, region))[1]
+    return None
+
+
+def _machines(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> Sequence[FixedMachine]:
+    """Return the fixed workers as AWS describes them, or else as their Nodes do. Raises ``KubeError``."""
+    by_nodes = described_by_nodes(api, snapshot.fixed_instances)
+    if by_nodes and session is not None:
+        with suppress(AwsError):
+            described = {machine.worker.node: machine for machine in read_machines(api, session, ()).workers}
+            return [described.get(machine.worker.node, machine) for machine in by_nodes]
+    return by_nodes
+
+
+def _autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None:
+    """Return the workloads that an autoscaler scales, or None with a note if they cannot be read."""
+    try:
+        return read_autoscaled(api)
+    except KubeError as error:
+        say([f"no spread rule is proposed, because one could throttle an autoscaler, and those are not known: {error}"])
+        return None
+
+
+def _count_addresses(machine: FixedMachine) -> int:
+    """Return how many public IPv4 addresses an instance has."""
+    # EC2 may list the same address for the instance, for an interface, and for a private address of that.
+    addresses = {machine.instance.get("PublicIpAddress")}
+    for interface in machine.instance.get("NetworkInterfaces", ()):
+        for holder in (interface, *interface.get("PrivateIpAddresses", ())):
+            association = holder.get("Association") or {}
+            addresses.add(association.get("PublicIp"))
+    return len(addresses - {None, ""})
+
+
+def _class_extras(region: str, spec: EC2NodeClassSpec, is_public: bool) -> Extras:
+    """Return the extras of a class's nodes. If it leaves their address to the subnet, ``is_public`` decides."""
+    volumes: list[dict[str, Any]] = []
+    for mapping in spec.block_device_mappings:
+        ebs = mapping.ebs
+        if ebs is None:
+            continue
+        gib = parse_amount(str(ebs.volume_size)) >> 30 if ebs.volume_size else _IMAGE_DISK["Size"]
+        volumes.append({"Size": gib, "VolumeType": ebs.volume_type, "Iops": ebs.iops, "Throughput": ebs.throughput})
+    has_address = is_public if spec.associate_public_ip_address is None else spec.associate_public_ip_address
+    return extras(region, volumes or [_IMAGE_DISK], has_address)

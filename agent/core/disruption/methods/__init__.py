@@ -1,0 +1,1 @@
+"""One module for each reason for disruption, like Karpenter's disruption methods."""

@@ -1,0 +1,1 @@
+"""Replays the recorded pods of past weeks with other NodePools, for `joinery report`."""

@@ -1,0 +1,1 @@
+"""Packs pods onto the cheapest set of new nodes."""

@@ -1,0 +1,80 @@
+"""Keeps the cluster's CapacityBuffers, with the objects that they refer to.
+
+A periodic job reads the buffers, and a watch triggers that job as soon as a buffer changes. The daemon's cache is not
+used, because it blocks decisions until all its kinds are listed, and the CapacityBuffer CRD may be missing.
+"""
+
+import threading
+from collections.abc import Callable
+
+import msgspec
+import structlog
+
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.capacity_buffers import live_buffers
+from agent.kube.errors import Denied, KubeError
+from agent.kube.watch_cache import Cache, Watched
+from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
+from agent.wire.common_fields import WireMeta
+
+log = structlog.get_logger(__name__)
+
+
+class CapacityBuffers:
+    """Every CapacityBuffer as last read."""
+
+    def __init__(self, api: KubeApi) -> None:
+        self._api = api
+        self._lock = threading.Lock()
+        self._by_uid: dict[str, CapacityBuffer] = {}
+        self._fault = ""
+        """The error of the last read, or empty. It is kept so that it is logged only once."""
+        self.is_known = False
+        """Whether the set of buffers is known yet. Until it is, the nodes that are kept for them look empty."""
+
+    def refresh(self) -> bool:
+        """Read the buffers again and return whether any changed. If the read fails, the old ones are kept."""
+        try:
+            found = {buffer.meta.uid: buffer for buffer in live_buffers(self._api)}
+        except KubeError as error:
+            if str(error) != self._fault:
+                self._fault = str(error)
+                log.warning("buffers.unread", error=self._fault)
+            # The roles of an older release deny this read, and such a cluster has never had buffers.
+            self.is_known |= isinstance(error, Denied)
+            return False
+        self._fault = ""
+        with self._lock:
+            changed = found != self._by_uid
+            self._by_uid = found
+        self.is_known = True
+        return changed
+
+    def models(self) -> tuple[CapacityBuffer, ...]:
+        """Return all buffers as last read."""
+        with self._lock:
+            return tuple(self._by_uid.values())
+
+    def wrote(self, uid: str, status: BufferStatus) -> None:
+        """Remember the status that this process just wrote to a buffer, so that the write is not repeated."""
+        with self._lock:
+            if (buffer := self._by_uid.get(uid)) is not None:
+                self._by_uid[uid] = msgspec.structs.replace(buffer, status=status)
+
+
+class _Buffer(msgspec.Struct):
+    metadata: WireMeta
+
+
+def buffer_watch(api: KubeApi, changed: Callable[[], None]) -> Cache:
+    """Return a watch, not started yet, that calls ``changed`` when a buffer is created, edited or deleted."""
+    kind = Watched("capacitybuffers", api_paths.capacity_buffers(), _spec_version)
+    # The job that reads the buffers reports why they cannot be read.
+    return Cache(api, (kind,), wake=changed, on_fault=lambda _fault: None)
+
+
+def _spec_version(raw: bytes | msgspec.Raw) -> tuple[str | None, int | None]:
+    """Return the buffer's UID and generation. Writing its status changes neither."""
+    metadata = msgspec.json.decode(raw, type=_Buffer).metadata
+    return metadata.uid, metadata.generation

@@ -1,5 +1,0 @@
-"""The trial on AWS (`make aws-trial`), and the removal of what a cluster has left behind.
-
-``steps`` runs on the trial's control plane, and prints its ``results`` to the EC2 console. All other modules run on the
-user's machine, in a clone. So the user needs no connection to the cluster.
-"""

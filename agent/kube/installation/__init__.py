@@ -1,0 +1,1 @@
+"""Installs and removes Joinery's CRDs, rights and admission policies."""

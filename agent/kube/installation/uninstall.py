@@ -1,0 +1,207 @@
+"""Removes Joinery from a cluster. No instance, finalizer or permission is left behind; users' own objects are kept."""
+
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final
+
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.errors import Conflict, NotFound
+from agent.kube.installation.install import InstallError
+from agent.kube.installation.object_kinds import CRD, KINDS, MANAGED_BY, OWNER, Manifest, ObjectKind, is_ours, items
+from agent.kube.lease_holders import running_holders
+from agent.model import names
+from agent.model.user_messages import shell
+
+_CLAIMS: Final = "nodeclaims.karpenter.sh"
+_POOLS: Final = "nodepools.karpenter.sh"
+_CLASSES: Final = "ec2nodeclasses.karpenter.k8s.aws"
+_MARKS = frozenset({names.STARTING, names.CORDONED_AT, names.EXCLUDED_AT, names.FINISHING_SINCE})
+_TAINTS = frozenset({names.IDLE_TAINT, names.FINISHING_TAINT, names.DISRUPTING_TAINT, names.DISRUPTED_TAINT})
+
+
+def uninstall(api: KubeApi, *, delete_crds: Sequence[str] = (), force: bool = False) -> list[str]:
+    """Remove the objects that `install` created, and return a line for each, such as ``type/name deleted``.
+
+    Joinery's finalizers are removed too, so that no deletion hangs. A CRD that Joinery did not install is Karpenter's;
+    the objects of its kind are left alone.
+
+    Args:
+        api: A connection with the rights of a cluster administrator.
+        delete_crds: The CRDs to delete, such as ``nodepools.karpenter.sh``. The others are kept, because deleting a CRD
+            deletes all its objects.
+        force: Proceed even if NodeClaims exist or the daemon is running. Instances keep running and are reported.
+
+    Raises:
+        InstallError: NodeClaims exist, a daemon is running, or a CRD to delete is not Joinery's. Nothing was changed.
+    """
+    crds = [crd for crd in items(api, CRD.path()) if _is_karpenters(crd) or is_ours(crd)]
+    ours = {crd["metadata"]["name"] for crd in crds if is_ours(crd)}
+    _refuse_foreign_crds(ours, delete_crds)
+    claims = items(api, api_paths.node_claims()) if _CLAIMS in ours else []
+    replaced = [node["metadata"]["name"] for node in items(api, api_paths.nodes()) if _is_replaced(node)]
+    if not force:
+        _refuse_in_use(api, claims, replaced)
+    lines = _uncordon_nodes(api, claims) + _lift_memory_taints(api) + _remove_finalizers(api, ours, claims)
+    for kind in reversed(KINDS):
+        if kind is not CRD:
+            lines += _delete_our_objects(api, kind)
+    lines += [_delete_or_keep_crd(api, crd, delete_crds) for crd in crds]
+    for name in replaced:
+        lines.append(
+            f"node/{name} stays as joinery replace left it; to use it again: `joinery replace --undo {shell(name)}`"
+        )
+    return lines
+
+
+def _refuse_foreign_crds(ours: AbstractSet[str], delete_crds: Sequence[str]) -> None:
+    """Raise InstallError if a CRD that is to be deleted is not one of Joinery's."""
+    if unknown := sorted(set(delete_crds) - ours):
+        raise InstallError(
+            f"{', '.join(unknown)} cannot be deleted, because Joinery has no such CRD (it has: "
+            f"{', '.join(sorted(ours)) or 'none'}). Nothing was changed"
+        )
+
+
+def _refuse_in_use(api: KubeApi, claims: Sequence[Manifest], replaced: Sequence[str]) -> None:
+    """Raise InstallError if NodeClaims still exist or a Joinery daemon is running.
+
+    ``replaced`` names the nodes that `joinery replace` keeps pods from.
+    """
+    if claims:
+        listed = ", ".join([claim["metadata"]["name"] for claim in claims])
+        undo = f"; to use those that you emptied: `joinery replace --undo {shell(*replaced)}`" if replaced else ""
+        raise InstallError(
+            f"{len(claims)} NodeClaims still have instances, which cost money ({listed}). First see that your own "
+            f"machines have room for their pods{undo}. Then, while the daemon is running and not paused: "
+            "`kubectl delete nodepools.karpenter.sh --all && kubectl delete nodeclaims.karpenter.sh --all`, and wait "
+            "until both return. A node with data stays until you give that up; to see how: `joinery status`. "
+            "Then: `systemctl disable --now joinery`. To leave the instances running: "
+            "`joinery uninstall --force`. Nothing was changed"
+        )
+    if running := running_holders(api, datetime.now(UTC), namespace=names.NAMESPACE):
+        raise InstallError(
+            f"a Joinery daemon is running: {running[0]}. Stop it on every control-plane node first: "
+            "`systemctl disable --now joinery`. Nothing was changed"
+        )
+
+
+def _uncordon_nodes(api: KubeApi, claims: Sequence[Manifest]) -> list[str]:
+    """Take off the cordons, taints and exclusions by which Joinery keeps pods and requests from its own nodes.
+
+    Returns a line for each node.
+    """
+    is_closed = {
+        (claim.get("status") or {}).get("nodeName"): "deletionTimestamp" in claim["metadata"]
+        or names.BOOKED_FOR in (claim["metadata"].get("annotations") or {})
+        for claim in claims
+    }
+    lines = []
+    for node in items(api, api_paths.nodes()) if claims else ():
+        name = node["metadata"]["name"]
+        marks = _MARKS.intersection(node["metadata"].get("annotations") or ())
+        taints = (node.get("spec") or {}).get("taints") or []
+        kept = [taint for taint in taints if taint["key"] not in _TAINTS]
+        if _is_replaced(node) or not (is_closed.get(name) or marks or kept != taints):
+            continue
+        metadata: dict[str, object] = {"annotations": dict.fromkeys(marks)}
+        spec: dict[str, object] = {"taints": kept} if kept != taints else {}
+        if is_closed.get(name) or marks & {names.STARTING, names.CORDONED_AT}:
+            spec["unschedulable"] = None
+        if names.EXCLUDED_AT in marks:
+            metadata["labels"] = {names.EXCLUDE_FROM_LOAD_BALANCERS: None}
+        with suppress(NotFound):
+            api.merge_patch(api_paths.nodes(name), {"metadata": metadata, "spec": spec})
+            lines.append(f"node/{name} uncordoned")
+    return lines
+
+
+def _lift_memory_taints(api: KubeApi) -> list[str]:
+    """Take the taint of full nodes off every node, also off fixed ones. Returns a line for each."""
+    lines = []
+    for node in items(api, api_paths.nodes()):
+        taints = (node.get("spec") or {}).get("taints") or []
+        if (kept := [taint for taint in taints if taint["key"] != names.MEMORY_TAINT]) != taints:
+            with suppress(NotFound):
+                api.merge_patch(api_paths.nodes(node["metadata"]["name"]), {"spec": {"taints": kept}})
+                lines.append(f"node/{node['metadata']['name']} untainted")
+    return lines
+
+
+def _remove_finalizers(api: KubeApi, ours: AbstractSet[str], claims: Sequence[Manifest]) -> list[str]:
+    """Remove Joinery's finalizers from NodeClaims, nodes, NodePools and node classes. Returns a line for each object.
+
+    After the uninstall nothing would handle the finalizers, so the objects could never be deleted. ``ours`` holds the
+    names of the CRDs that Joinery installed.
+    """
+    lines = []
+    for claim in claims:
+        instance = (claim.get("status") or {}).get("providerID") or "no instance known"
+        _drop_finalizer(api, api_paths.node_claims(), claim, names.TERMINATION_FINALIZER)
+        lines.append(
+            f"nodeclaim.karpenter.sh/{claim['metadata']['name']} released; its instance keeps running ({instance})"
+        )
+    collections = (
+        (_CLAIMS, "node", api_paths.nodes(), names.TERMINATION_FINALIZER),
+        (_POOLS, "nodepool.karpenter.sh", api_paths.node_pools(), names.TERMINATION_FINALIZER),
+        (_CLASSES, "ec2nodeclass.karpenter.k8s.aws", api_paths.node_classes(), names.CLASS_FINALIZER),
+    )
+    for crd, label, path, finalizer in collections:
+        lines += [
+            f"{label}/{item['metadata']['name']} released"
+            for item in (items(api, path) if crd in ours else ())
+            if _drop_finalizer(api, path, item, finalizer)
+        ]
+    return lines
+
+
+def _drop_finalizer(api: KubeApi, collection: str, item: Manifest, finalizer: str) -> bool:
+    """Remove the finalizer from the object. Returns False if the object does not have it or is gone."""
+    metadata = item["metadata"]
+    if finalizer not in metadata.get("finalizers", ()):
+        return False
+    kept = [name for name in metadata["finalizers"] if name != finalizer]
+    body = {"metadata": {"finalizers": kept, "resourceVersion": metadata["resourceVersion"]}}
+    try:
+        api.merge_patch(f"{collection}/{metadata['name']}", body)
+    except NotFound:
+        return False
+    return True
+
+
+def _delete_our_objects(api: KubeApi, kind: ObjectKind) -> list[str]:
+    """Delete all objects of this kind that carry Joinery's label, and return a line about each."""
+    lines = []
+    for item in items(api, kind.path(), {"labelSelector": f"{MANAGED_BY}={OWNER}"}):
+        metadata = item["metadata"]
+        try:
+            api.delete(kind.path(metadata["name"], metadata.get("namespace", "")), uid=metadata["uid"])
+        except (NotFound, Conflict):
+            continue  # gone already, or recreated by somebody else
+        lines.append(f"{kind.label(metadata['name'])} deleted")
+    return lines
+
+
+def _delete_or_keep_crd(api: KubeApi, crd: Manifest, delete_crds: Sequence[str]) -> str:
+    """Delete the CRD if it is Joinery's and named in ``delete_crds``, and return a line about what happened."""
+    name = crd["metadata"]["name"]
+    if not is_ours(crd):
+        return f"{CRD.label(name)} kept: not Joinery's"
+    if name not in delete_crds:
+        why = f"deleting it deletes all of its objects; to do so, add --delete-crd {name}"
+        return f"{CRD.label(name)} kept: {why}"
+    try:
+        api.delete(CRD.path(name), uid=crd["metadata"]["uid"])
+    except NotFound:
+        return f"{CRD.label(name)} was already gone"
+    return f"{CRD.label(name)} deleted, with all of its objects"
+
+
+def _is_replaced(node: Manifest) -> bool:
+    return names.REPLACE in (node["metadata"].get("labels") or ())
+
+
+def _is_karpenters(crd: Manifest) -> bool:
+    return crd["spec"]["group"] in (names.KARPENTER_GROUP, names.AWS_GROUP)

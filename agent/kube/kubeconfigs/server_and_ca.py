@@ -1,0 +1,96 @@
+"""Reads the API server's address and CA from a kubeconfig, and writes a kubeconfig for them."""
+
+import base64
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agent.kube.kubeconfigs.parsing import read_yaml
+
+
+class EndpointError(Exception):
+    """A kubeconfig names no API server. The message names the file and the problem."""
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """An API server. ``authority`` is its CA bundle in base64, as ``certificate-authority-data`` has it."""
+
+    server: str
+    authority: str = ""
+
+
+class Cluster(msgspec.Struct, rename="kebab"):
+    """A ``cluster`` entry of a kubeconfig."""
+
+    server: str
+    certificate_authority_data: str = ""
+    certificate_authority: str = ""
+
+
+class _NamedCluster(msgspec.Struct):
+    cluster: Cluster
+    name: str = ""
+
+
+class _Context(msgspec.Struct):
+    cluster: str
+
+
+class _NamedContext(msgspec.Struct):
+    name: str
+    context: _Context
+
+
+class Kubeconfig(msgspec.Struct, rename="kebab"):
+    """The clusters and contexts of a kubeconfig. Kubernetes writes null for an empty list, as in cluster-info."""
+
+    current_context: str = ""
+    clusters: list[_NamedCluster] | None = None
+    contexts: list[_NamedContext] | None = None
+
+
+def read_endpoint(kubeconfig: Path) -> Endpoint | None:
+    """Return the API server of the kubeconfig's current context, or None if the file does not exist.
+
+    Raises:
+        EndpointError: The file cannot be read, or names no API server.
+    """
+    try:
+        read = msgspec.convert(read_yaml(kubeconfig), type=Kubeconfig)
+        return _current_endpoint(read, kubeconfig.parent)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, StopIteration) as error:
+        why = " ".join(str(error).split()) or "its current context names no cluster"
+        raise EndpointError(f"{kubeconfig} does not name an API server: {why}") from error
+
+
+def _current_endpoint(kubeconfig: Kubeconfig, folder: Path) -> Endpoint:
+    """Return the API server of the current context. Raises StopIteration if the context or its cluster is missing."""
+    context = next(c.context for c in kubeconfig.contexts or () if c.name == kubeconfig.current_context)
+    cluster = next(c.cluster for c in kubeconfig.clusters or () if c.name == context.cluster)
+    if cluster.certificate_authority_data or not cluster.certificate_authority:
+        return Endpoint(cluster.server, cluster.certificate_authority_data)
+    # A relative path starts at the kubeconfig's folder, as in client-go.
+    bundle = (folder / cluster.certificate_authority).read_bytes()
+    return Endpoint(cluster.server, base64.b64encode(bundle).decode())
+
+
+def render_kubeconfig(endpoint: Endpoint, token_file: Path) -> str:
+    """Return a kubeconfig that authenticates with the token in ``token_file``.
+
+    It is written as JSON, which is valid YAML, and contains no secrets.
+    """
+    cluster: dict[str, Any] = {"server": endpoint.server}
+    if endpoint.authority:
+        cluster["certificate-authority-data"] = endpoint.authority
+    document = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": "joinery", "cluster": cluster}],
+        "users": [{"name": "joinery", "user": {"tokenFile": str(token_file)}}],
+        "contexts": [{"name": "joinery", "context": {"cluster": "joinery", "user": "joinery"}}],
+        "current-context": "joinery",
+    }
+    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode() + "\n"

@@ -1,1 +1,0 @@
-"""Converts Kubernetes' own objects in users' files to the model values that a plan needs."""

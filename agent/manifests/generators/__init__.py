@@ -1,0 +1,1 @@
+"""Generates the CRDs, the reference pages and other files, for `make generate`."""

@@ -1,0 +1,99 @@
+"""CapacityBuffer, autoscaling.x-k8s.io/v1beta1: the API of SIG Autoscaling for room ahead of need."""
+
+from typing import Annotated, Final, Literal
+
+from pydantic import AfterValidator, Field
+
+from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, ObjectMeta
+from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.string_formats import Between, NonEmpty, Quantity, Whole
+
+ACTIVE: Final = "buffer.x-k8s.io/active-capacity"
+"""The strategy that keeps room on running nodes. Other strategies belong to other autoscalers."""
+VERSIONS: Final = ("v1beta1", "v1alpha1")
+"""API versions, newest first. Both have the same fields; Cluster Autoscaler 1.34 knows only the older."""
+Count = Annotated[Whole, Between(0, 2**31 - 1)]
+
+
+class LocalObjectRef(Written):
+    """An object of the same namespace."""
+
+    name: NonEmpty
+    """Its name."""
+
+
+class ScalableRef(Written):
+    """A workload of the same namespace."""
+
+    api_group: str = ""
+    """Its API group. Not needed for the kinds that Kubernetes has itself."""
+    kind: NonEmpty
+    """Deployment, StatefulSet, ReplicaSet, ReplicationController, Job, or any kind with a scale subresource. Of such a
+    kind at least one pod must exist, which shows what its pods are like, and you must give the ServiceAccount joinery
+    the right to get that subresource."""
+    name: NonEmpty
+    """Its name."""
+
+
+class CapacityBufferSpec(Written):
+    """For which pods room is kept, and for how many."""
+
+    provisioning_strategy: Annotated[str, AfterValidator(lambda strategy: strategy or ACTIVE)] = ACTIVE
+    """How room is kept; empty means the default. Joinery ignores buffers with any other strategy."""
+    pod_template_ref: LocalObjectRef | None = None
+    """PodTemplate that says what the pods are like. Exactly one of this and scalableRef must be set."""
+    scalable_ref: ScalableRef | None = None
+    """Workload for whose pods room is kept."""
+    replicas: Count | None = Field(None, json_schema_extra={"format": "int32"})
+    """For how many pods. No room is kept for pods whose requests a ResourceQuota of the namespace would refuse."""
+    percentage: Count | None = Field(None, json_schema_extra={"format": "int32"})
+    """For how many pods, in percent of the workload's replicas (a Job's parallelism), rounded up. If replicas is set
+    too, the larger number counts."""
+    limits: dict[str, Quantity] = Field(default_factory=dict)
+    """What the pods may request together, by resource. Without replicas and percentage, room is kept for as many pods
+    as this allows."""
+
+    RULES = (
+        Rule(
+            "exactly one of podTemplateRef and scalableRef must be set",
+            holds=lambda spec: (spec.pod_template_ref is None) != (spec.scalable_ref is None),
+            reads=("podTemplateRef", "scalableRef"),
+            cel="has(self.podTemplateRef) != has(self.scalableRef)",
+        ),
+        Rule(
+            "podTemplateRef needs replicas or limits",
+            holds=lambda spec: spec.pod_template_ref is None or spec.replicas is not None or bool(spec.limits),
+            reads=("podTemplateRef", "replicas", "limits"),
+            cel="!has(self.podTemplateRef) || has(self.replicas) || has(self.limits)",
+        ),
+    )
+
+
+class CapacityBufferStatus(Observed):
+    """What became of the buffer; written by the daemon."""
+
+    pod_template_ref: LocalObjectRef | None = None
+    """PodTemplate in use."""
+    pod_template_generation: Whole | None = Field(None, json_schema_extra={"format": "int64"})
+    """Its generation."""
+    replicas: Count | None = Field(None, json_schema_extra={"format": "int32"})
+    """For how many pods room is kept."""
+    provisioning_strategy: str | None = None
+    """Strategy in use."""
+    conditions: Conditions = CONDITION_LIST
+    """ReadyForProvisioning: whether the pods are known. Provisioning: whether nodes have room for all of them."""
+
+
+class CapacityBufferManifest(Written):
+    """A CapacityBuffer keeps room for pods that do not exist yet, so that they need not wait for machines."""
+
+    api_version: Literal["autoscaling.x-k8s.io/v1beta1", "autoscaling.x-k8s.io/v1alpha1"]
+    """autoscaling.x-k8s.io/v1beta1, or v1alpha1 in a cluster that has the CRD of Cluster Autoscaler."""
+    kind: Literal["CapacityBuffer"]
+    """CapacityBuffer."""
+    metadata: ObjectMeta
+    """Name, namespace, labels, annotations."""
+    spec: CapacityBufferSpec
+    """For which pods room is kept."""
+    status: CapacityBufferStatus = CapacityBufferStatus.model_construct()
+    """What became of it."""

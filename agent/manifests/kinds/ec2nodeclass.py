@@ -1,0 +1,274 @@
+"""EC2NodeClass, karpenter.k8s.aws/v1: how the machines are made."""
+
+from typing import Annotated, Final, Literal
+
+from pydantic import AfterValidator, Field
+
+from agent.manifests.kinds.ec2nodeclass_hardware import (
+    BlockDeviceMapping,
+    ConnectionTracking,
+    CpuOptions,
+    EnclaveOptions,
+    MetadataOptions,
+    NetworkInterface,
+)
+from agent.manifests.kinds.ec2nodeclass_rules import CLASS_RULES
+from agent.manifests.kinds.ec2nodeclass_selectors import (
+    INSTANCE_TAGS_RULE,
+    AmiSelectorTerm,
+    CapacityReservationSelectorTerm,
+    PlacementGroupSelector,
+    SecurityGroupSelectorTerm,
+    SubnetSelectorTerm,
+    instance_tag,
+    instance_tag_value,
+)
+from agent.manifests.kinds.kubelet_config import Kubelet
+from agent.manifests.kinds.metadata import CONDITION_LIST, SHORT_NAME, Conditions, ObjectMeta
+from agent.manifests.userdata_checks.ami_families import BY_ALIAS, FamilyName
+from agent.manifests.validation.aws_names import InstanceProfileName, RoleName
+from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.cron_schedules import Schedule
+from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Whole
+from agent.model import names
+from agent.model.target_groups import ARN, split_arns
+
+InstanceTag = Annotated[str, AfterValidator(instance_tag)]
+InstanceTagValue = Annotated[str, AfterValidator(instance_tag_value)]
+MAX_TERMS: Final = 30
+
+
+class EC2NodeClassSpec(Written):
+    """How the class's machines are made."""
+
+    ami_family: FamilyName | None = None
+    """Operating system of the nodes. Ubuntu, Debian, RHEL and Flatcar are Joinery's extensions. Not needed with an
+    alias."""
+    ami_selector_terms: tuple[AmiSelectorTerm, ...] = Field(default=(), max_length=MAX_TERMS)
+    """Which images to use; for each architecture, the newest match. Unset: the newest image of the family, which is
+    looked up once and pinned in the status. Required for Custom."""
+    ami_refresh: Schedule | None = None
+    """Joinery's extension: when to switch to the newest matching image, as a cron schedule in UTC. Unset: when the
+    terms change, or with `joinery ami bump`. A time at which no daemon runs is missed."""
+    ami_drift_action: Literal["ReplaceNode"] | None = None
+    """What happens to a node whose image is no longer selected. It is always replaced, which is Karpenter's default."""
+    bake: Flag | None = None
+    """Joinery's extension: whether the class's images are baked, if the setting bakeImages is on. Unset: only if the
+    class has the distribution's own image and joins by Joinery's script. Changing it replaces no node."""
+    subnet_selector_terms: tuple[SubnetSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
+    """Where nodes are launched. If a zone has several matching subnets, the one with the most free addresses is
+    used."""
+    security_group_selector_terms: tuple[SecurityGroupSelectorTerm, ...] = Field(min_length=1, max_length=MAX_TERMS)
+    """Security groups of the nodes: all that match any of the terms."""
+    capacity_reservation_selector_terms: tuple[CapacityReservationSelectorTerm, ...] = Field(
+        default=(), max_length=MAX_TERMS
+    )
+    """Capacity reservations that may be used."""
+    placement_group_selector: PlacementGroupSelector | None = None
+    """Placement group of the nodes."""
+    role: RoleName | None = None
+    """Name of the nodes' IAM role. Its existing instance profile is used."""
+    instance_profile: InstanceProfileName | None = None
+    """Name of the nodes' instance profile. Exactly one of this and role must be set."""
+    user_data: str | None = None
+    """Your own script or configuration, in addition to Joinery's standard script. Your script runs before the node
+    joins, with CLUSTER_ENDPOINT, BOOTSTRAP_TOKEN and CA_CERT_HASH in its environment. If it calls kubeadm join, Joinery
+    leaves out its own join. With apt or dnf, your script must then install containerd, the kubelet and kubeadm, unless
+    the image has them. With Custom, Joinery adds neither its script nor these variables. EC2 allows 16 KiB in total."""
+    tags: dict[InstanceTag, InstanceTagValue] = Field(
+        default_factory=dict, max_length=40, json_schema_extra={"x-kubernetes-validations": [INSTANCE_TAGS_RULE]}
+    )
+    """Additional tags for instances, volumes and launch templates."""
+    kubelet: Kubelet = Field(default_factory=dict)
+    """Fields of KubeletConfiguration v1beta1, which override the cluster's own. maxPods, podsPerCore, kubeReserved,
+    systemReserved and evictionHard also affect how many pods are planned for a node. maxPods and the values of
+    kubeReserved and systemReserved may be CEL expressions, which are evaluated for each instance type. Their variables
+    are instance_type, vcpus, memory_mib, default_enis, ips_per_eni and max_pods. Results are in millicores for cpu, MiB
+    for memory and GiB for ephemeral-storage. A type without a result is not bought. One launch can only choose among
+    types with equal results."""
+    block_device_mappings: tuple[BlockDeviceMapping, ...] = Field(default=(), max_length=50)
+    """Disks of the nodes. Unset: the image's own, with at least 20 GiB for the kubelet's directory."""
+    instance_store_policy: Literal["RAID0"] | None = None
+    """RAID0: local disks become one file system for the kubelet and the container runtime. With Custom, your own
+    script must mount them. Unset: they are not used."""
+    network_interfaces: tuple[NetworkInterface, ...] = Field(default=(), max_length=150)
+    """Network cards of the nodes. Unset: one, and the EFA adapters that pods ask for. List them all for EFA on types
+    whose first card cannot take an adapter, such as p6-b300.48xlarge and hpc6id.32xlarge."""
+    detailed_monitoring: Flag | None = None
+    """Whether to have CloudWatch metrics every minute instead of every five, which costs extra. Unset: no."""
+    associate_public_ip_address: Flag | None = Field(None, alias="associatePublicIPAddress")
+    """Whether nodes get a public address. Unset: as the subnet says."""
+    ip_prefix_count: Annotated[Whole, Between(0)] | None = Field(
+        None, alias="ipPrefixCount", json_schema_extra={"format": "int32"}
+    )
+    """IPv4 prefixes for the first network card. Ignored where nodes have an IPv6 address: EC2 does not launch an
+    interface with both an IPv6 address and IPv6 prefixes, and the AWS VPC CNI asks for its prefix itself."""
+    metadata_options: MetadataOptions = Field(
+        default=MetadataOptions.model_construct(),
+        json_schema_extra={
+            "default": {
+                "httpEndpoint": "enabled",
+                "httpProtocolIPv6": "disabled",
+                "httpPutResponseHopLimit": 1,
+                "httpTokens": "required",
+            }
+        },
+    )
+    """The nodes' metadata service."""
+    source_dest_check: Flag | None = None
+    """Joinery's extension: false turns EC2's source/destination check off before a node takes pods, as pod networks
+    without a tunnel need. Unset: it stays on."""
+    key_name: Annotated[NonEmpty, Field(max_length=255)] | None = None
+    """Joinery's extension: name of the EC2 key pair for SSH. Unset: none."""
+    ecr_credential_provider: Flag | None = None
+    """Joinery's extension: whether nodes install the program by which the kubelet pulls from ECR with the node's role.
+    Unset: once a pod of the cluster has an image from ECR."""
+    connection_tracking: ConnectionTracking | None = None
+    """Idle timeouts of tracked connections."""
+    context: NonEmpty | None = None
+    """Context of CreateFleet requests, which EC2 reserves for uses of its own."""
+    cpu_options: CpuOptions | None = None
+    """Processor options."""
+    enclave_options: EnclaveOptions | None = None
+    """Nitro Enclaves."""
+
+    RULES = CLASS_RULES
+
+    @property
+    def family(self) -> str:
+        """The family in effect: amiFamily, else that of the alias, else Custom."""
+        if self.ami_family is not None:
+            return self.ami_family
+        alias = next((term.alias for term in self.ami_selector_terms if term.alias), "")
+        return BY_ALIAS[alias.partition("@")[0]].name if alias else "Custom"
+
+
+class SubnetStatus(Observed):
+    """A subnet that the terms found."""
+
+    id: str
+    """Subnet id."""
+    zone: str
+    """Availability zone."""
+    zone_id: str | None = Field(None, alias="zoneID")
+    """The zone's id, which is the same in all accounts."""
+
+
+class SecurityGroupStatus(Observed):
+    """A security group that the terms found."""
+
+    id: str
+    """Group id."""
+    name: str | None = None
+    """Group name."""
+
+
+class StatusRequirement(Observed):
+    """A label that nodes of the image must have."""
+
+    key: str
+    """The label."""
+    operator: Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt", "Gte", "Lte"]
+    """How it is compared."""
+    values: tuple[str, ...] = ()
+    """What it is compared with."""
+
+
+class AmiStatus(Observed):
+    """An image that the class launches: pinned until the pin is moved."""
+
+    id: str
+    """Image id."""
+    name: str | None = None
+    """Image name."""
+    deprecated: bool | None = None
+    """Whether its owner has deprecated it."""
+    requirements: tuple[StatusRequirement, ...] = ()
+    """Which types it fits."""
+
+
+class CapacityReservationStatus(Observed):
+    """A reservation that the terms found."""
+
+    id: str
+    """Reservation id."""
+    availability_zone: str | None = None
+    """Its zone."""
+    instance_type: str | None = None
+    """Its type."""
+    instance_match_criteria: str | None = None
+    """open or targeted."""
+    owner_id: str | None = Field(None, alias="ownerID")
+    """Account that owns it."""
+    reservation_type: str | None = None
+    """default or capacity-block."""
+    state: str | None = None
+    """active or expiring."""
+    interruptible: bool | None = None
+    """Whether EC2 may interrupt it."""
+    end_time: str | None = Field(None, json_schema_extra={"format": "date-time"})
+    """When it ends."""
+
+
+class PlacementGroupStatus(Observed):
+    """The placement group that the selector found."""
+
+    id: str
+    """Group id."""
+    name: str | None = None
+    """Group name."""
+    strategy: str | None = None
+    """cluster, partition or spread."""
+    partition_count: int | None = None
+    """How many partitions it has, if its strategy is partition."""
+
+
+class EC2NodeClassStatus(Observed):
+    """What the class's terms were resolved to; written by the daemon."""
+
+    subnets: tuple[SubnetStatus, ...] = ()
+    """Subnets found."""
+    security_groups: tuple[SecurityGroupStatus, ...] = ()
+    """Security groups found."""
+    amis: tuple[AmiStatus, ...] = ()
+    """Pinned images."""
+    capacity_reservations: tuple[CapacityReservationStatus, ...] = ()
+    """Reservations found."""
+    placement_group: PlacementGroupStatus | None = None
+    """Placement group found."""
+    instance_profile: str | None = None
+    """Instance profile in use."""
+    conditions: Conditions = CONDITION_LIST
+    """Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,
+    PlacementGroupReady, ValidationSucceeded, Baked, ClusterUsesECR."""
+
+
+class EC2NodeClassManifest(Written):
+    """An EC2NodeClass says how machines are made: image, network, disks, role, and how they join."""
+
+    api_version: Literal["karpenter.k8s.aws/v1"]
+    """karpenter.k8s.aws/v1."""
+    kind: Literal["EC2NodeClass"]
+    """EC2NodeClass."""
+    metadata: ObjectMeta
+    """Name, labels, annotations."""
+    spec: EC2NodeClassSpec
+    """How machines are made."""
+    status: EC2NodeClassStatus = EC2NodeClassStatus.model_construct()
+    """What its terms were resolved to."""
+
+    RULES = (
+        SHORT_NAME,
+        Rule(
+            f"{names.USERDATA_MODE} must be jinja or left out",
+            holds=lambda manifest: manifest.metadata.annotations.get(names.USERDATA_MODE, "") in {"", "jinja"},
+            reads=("metadata",),
+            at="metadata.annotations",
+        ),
+        Rule(
+            f"{names.TARGET_GROUPS} must be ARNs of target groups, separated by commas",
+            holds=lambda m: all(map(ARN.fullmatch, split_arns(m.metadata.annotations.get(names.TARGET_GROUPS, "")))),
+            reads=("metadata",),
+            at="metadata.annotations",
+        ),
+    )

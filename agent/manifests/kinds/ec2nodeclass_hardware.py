@@ -1,0 +1,162 @@
+"""Disks, network cards, metadata service and processor options of a class's instances."""
+
+from typing import Annotated, Final, Literal
+
+from pydantic import Field
+
+from agent.manifests.validation.aws_names import resource_id
+from agent.manifests.validation.base_models import Rule, Written
+from agent.manifests.validation.string_formats import Between, Flag, Matching, NonEmpty, Whole
+
+VOLUME_LIMITS: Final = {"Gi": 65536, "G": 70368, "Ti": 64, "T": 70}
+"""The largest volume that EC2 has, 64 TiB, in each unit that Karpenter's schema allows."""
+
+
+def one_to(limit: int) -> str:
+    """Return a regular expression that matches the integers from 1 to ``limit``, without leading zeroes."""
+    digits = str(limit)
+    parts = [f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if len(digits) > 1 else []
+    for i, digit in enumerate(digits):
+        low = 1 if i == 0 else 0
+        if int(digit) > low:
+            rest = len(digits) - i - 1
+            parts.append(f"{digits[:i]}[{low}-{int(digit) - 1}]" + (f"[0-9]{{{rest}}}" if rest else ""))
+    return f"({'|'.join([*parts, digits])})"
+
+
+VOLUME_SIZE: Final = "|".join(f"{one_to(limit)}{unit}" for unit, limit in VOLUME_LIMITS.items())
+_SIZE_NOUN: Final = f"a volume size such as 40Gi ({', '.join(f'1..{n}{u}' for u, n in VOLUME_LIMITS.items())})"
+USUAL_ROOT_DEVICES: Final = ("/dev/sda1", "/dev/xvda")
+"""The usual device names of an image's first disk."""
+
+
+class Ebs(Written):
+    """An EBS volume. The ranges of iops and throughput depend on the type and are EC2's to check."""
+
+    delete_on_termination: Flag | None = None
+    """Whether to delete the volume with its instance. Unset: yes."""
+    encrypted: Flag | None = None
+    """Whether to encrypt the volume. Unset: the account's default."""
+    iops: Annotated[Whole, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
+    """I/O operations per second: gp3 3000..80000, io1 100..64000, io2 100..256000."""
+    kms_key_id: NonEmpty | None = Field(None, alias="kmsKeyID")
+    """KMS key (id, alias or ARN) to encrypt with. Unset: the account's key for EBS."""
+    snapshot_id: Annotated[str, resource_id("snap", "a snapshot")] | None = Field(None, alias="snapshotID")
+    """Snapshot that the volume starts from."""
+    throughput: Annotated[Whole, Between(1)] | None = Field(None, json_schema_extra={"format": "int64"})
+    """MiB per second, gp3 only: 125..2000."""
+    volume_initialization_rate: Annotated[Whole, Between(100, 300)] | None = Field(
+        None, json_schema_extra={"format": "int32"}
+    )
+    """MiB per second at which EBS fetches the volume's snapshot, for a fee. For the root disk, that is the image."""
+    volume_size: Annotated[str, Matching(VOLUME_SIZE, _SIZE_NOUN, unit="Gi")] | None = None
+    """Size with its unit: Gi, G, Ti or T. It is rounded up to GiB."""
+    volume_type: Literal["standard", "io1", "io2", "gp2", "sc1", "st1", "gp3"] | None = None
+    """EBS volume type. Unset: the account's default."""
+
+    RULES = (
+        Rule(
+            "needs snapshotID or volumeSize",
+            holds=lambda ebs: ebs.snapshot_id is not None or ebs.volume_size is not None,
+            reads=("snapshotID", "volumeSize"),
+            cel="has(self.snapshotID) || has(self.volumeSize)",
+        ),
+        Rule(
+            "io1 and io2 need iops",
+            holds=lambda ebs: ebs.volume_type not in {"io1", "io2"} or ebs.iops is not None,
+            reads=("volumeType", "iops"),
+            at="iops",
+        ),
+    )
+
+
+class BlockDeviceMapping(Written):
+    """A disk of the instance."""
+
+    device_name: NonEmpty | None = None
+    """Device name, such as /dev/sda1 (Ubuntu, RHEL) or /dev/xvda (Debian, Amazon Linux, Flatcar, Bottlerocket)."""
+    ebs: Ebs | None = None
+    """The EBS volume behind it."""
+    root_volume: Flag = False
+    """Marks the disk that contains the kubelet's directory and therefore determines ephemeral-storage."""
+
+    RULES = (
+        Rule(
+            "volumeInitializationRate needs snapshotID, except on the root disk",
+            holds=lambda disk: (
+                disk.ebs is None
+                or disk.ebs.volume_initialization_rate is None
+                or disk.ebs.snapshot_id is not None
+                or disk.root_volume
+                or disk.device_name in USUAL_ROOT_DEVICES
+            ),
+            reads=("deviceName", "ebs", "rootVolume"),
+            at="ebs",
+            cel="!has(self.ebs) || !has(self.ebs.volumeInitializationRate) || has(self.ebs.snapshotID) || "
+            "(has(self.rootVolume) && self.rootVolume) || "
+            f"(has(self.deviceName) && self.deviceName in {list(USUAL_ROOT_DEVICES)})",
+        ),
+    )
+
+
+class MetadataOptions(Written):
+    """The instance's metadata service (IMDS)."""
+
+    http_endpoint: Literal["enabled", "disabled"] = "enabled"
+    """Whether it is on. A node needs it to read its join token."""
+    http_protocol_ipv6: Literal["enabled", "disabled"] = Field("disabled", alias="httpProtocolIPv6")
+    """Whether it can be reached by IPv6."""
+    http_put_response_hop_limit: Annotated[Whole, Between(1, 64)] = Field(1, json_schema_extra={"format": "int64"})
+    """How many network hops its answers may take. With 1, pods cannot use the node's role."""
+    http_tokens: Literal["required", "optional"] = "required"
+    """required: IMDSv2 only."""
+
+
+class NetworkInterface(Written):
+    """A network interface of the nodes."""
+
+    network_card_index: Annotated[Whole, Between(0)] = Field(json_schema_extra={"format": "int32"})
+    """Which card of the instance."""
+    device_index: Annotated[Whole, Between(0)] = Field(json_schema_extra={"format": "int32"})
+    """Which device of the card."""
+    interface_type: Literal["interface", "efa-only"]
+    """An ordinary interface, or one for EFA traffic only."""
+
+
+class ConnectionTracking(Written):
+    """Idle timeouts after which security groups forget a connection; instances on Nitro only."""
+
+    tcp_established_timeout: Annotated[Whole, Between(60, 432000)] | None = Field(
+        None, json_schema_extra={"format": "int32"}
+    )
+    """Seconds for established TCP connections. Unset: 350 on Nitro v6 types (most of the eighth generation) and five
+    days on others, so the type that was cheapest decides whether idle connections survive. Set it if pods keep
+    connections idle, as pools of database connections do."""
+    udp_stream_timeout: Annotated[Whole, Between(60, 180)] | None = Field(None, json_schema_extra={"format": "int32"})
+    """Seconds for UDP flows with several packets each way."""
+    udp_timeout: Annotated[Whole, Between(30, 60)] | None = Field(None, json_schema_extra={"format": "int32"})
+    """Seconds for other UDP flows."""
+
+    RULES = (
+        Rule(
+            "needs at least one timeout",
+            holds=lambda t: any((t.tcp_established_timeout, t.udp_stream_timeout, t.udp_timeout)),
+            reads=("tcpEstablishedTimeout", "udpStreamTimeout", "udpTimeout"),
+            cel="has(self.tcpEstablishedTimeout) || has(self.udpStreamTimeout) || has(self.udpTimeout)",
+        ),
+    )
+
+
+class EnclaveOptions(Written):
+    """Options of Nitro Enclaves."""
+
+    enabled: Flag | None = None
+    """true: instances can run enclaves, and only types that support them are bought. Your image or userData must give
+    the enclaves their processors and memory; put that amount into kubelet.systemReserved."""
+
+
+class CpuOptions(Written):
+    """Options of the processor."""
+
+    nested_virtualization: Literal["enabled", "disabled"] | None = None
+    """enabled: only instance types that can run virtual machines are bought."""

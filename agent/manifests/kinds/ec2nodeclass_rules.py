@@ -1,0 +1,151 @@
+"""Rules across the fields of an EC2NodeClass."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from agent.manifests.kinds.ec2nodeclass_hardware import NetworkInterface
+from agent.manifests.kinds.ec2nodeclass_selectors import AmiSelectorTerm
+from agent.manifests.kinds.kubelet_config import HIGH_THRESHOLD, LOW_THRESHOLD
+from agent.manifests.userdata_checks.ami_families import BY_ALIAS
+from agent.manifests.userdata_checks.shell_scripts import missing_interpreter
+from agent.manifests.validation.base_models import Rule
+
+
+def _aliases(terms: Sequence[AmiSelectorTerm]) -> list[str]:
+    return [term.alias for term in terms if term.alias]
+
+
+def _family_matches_alias(family: str | None, terms: Sequence[AmiSelectorTerm]) -> bool:
+    families = {BY_ALIAS[alias.partition("@")[0]].name for alias in _aliases(terms)}
+    return not families or family in {None, "Custom", *families}
+
+
+def _interfaces_are_distinct(interfaces: Sequence[NetworkInterface]) -> bool:
+    places = [(nic.network_card_index, nic.device_index) for nic in interfaces]
+    return len(places) == len(set(places))
+
+
+def _one_efa_per_card(interfaces: Sequence[NetworkInterface]) -> bool:
+    cards = [nic.network_card_index for nic in interfaces if nic.interface_type == "efa-only"]
+    return len(cards) == len(set(cards))
+
+
+def _has_primary_interface(interfaces: Sequence[NetworkInterface]) -> bool:
+    return not interfaces or any(
+        (nic.network_card_index, nic.device_index, nic.interface_type) == (0, 0, "interface") for nic in interfaces
+    )
+
+
+def _interpreter_fault(family: str, terms: Sequence[AmiSelectorTerm], user_data: str | None) -> str:
+    """Return why the #! line of the userData script would fail, or "" if no problem is found.
+
+    Only a family's standard images are checked, because the contents of the user's own images are unknown.
+    """
+    own_image = any(not term.alias for term in terms)
+    text = user_data or ""
+    return missing_interpreter(family, text) if text.startswith("#!") and not own_image else ""
+
+
+_CEL_ALIAS_FAMILIES: Final = " && ".join(
+    f"(term.alias.startsWith('{alias}@') ? self.amiFamily == '{family.name}' : true)"
+    for alias, family in BY_ALIAS.items()
+)
+
+CLASS_RULES: Final = (
+    Rule(
+        "needs exactly one of role and instanceProfile",
+        holds=lambda spec: (spec.role is None) != (spec.instance_profile is None),
+        reads=("role", "instanceProfile"),
+        cel="has(self.role) != has(self.instanceProfile)",
+    ),
+    Rule(
+        "amiFamily is required when no term of amiSelectorTerms has an alias",
+        holds=lambda spec: spec.ami_family is not None or bool(_aliases(spec.ami_selector_terms)),
+        reads=("amiFamily", "amiSelectorTerms"),
+        at="amiFamily",
+        cel="has(self.amiFamily) || "
+        "(has(self.amiSelectorTerms) && self.amiSelectorTerms.exists(term, has(term.alias)))",
+    ),
+    Rule(
+        "amiFamily must be that of the alias, or Custom",
+        holds=lambda spec: _family_matches_alias(spec.ami_family, spec.ami_selector_terms),
+        reads=("amiFamily", "amiSelectorTerms"),
+        at="amiFamily",
+        cel="!has(self.amiFamily) || self.amiFamily == 'Custom' || !has(self.amiSelectorTerms) || "
+        f"self.amiSelectorTerms.all(term, !has(term.alias) || ({_CEL_ALIAS_FAMILIES}))",
+    ),
+    Rule(
+        "a term with an alias must be the only term",
+        holds=lambda spec: not _aliases(spec.ami_selector_terms) or len(spec.ami_selector_terms) == 1,
+        reads=("amiSelectorTerms",),
+        at="amiSelectorTerms",
+        cel="!has(self.amiSelectorTerms) || self.amiSelectorTerms.size() == 1 || "
+        "!self.amiSelectorTerms.exists(term, has(term.alias))",
+    ),
+    Rule(
+        "Custom needs amiSelectorTerms: there is no default image",
+        holds=lambda spec: spec.ami_family != "Custom" or bool(spec.ami_selector_terms),
+        reads=("amiFamily", "amiSelectorTerms"),
+        at="amiSelectorTerms",
+        cel="!has(self.amiFamily) || self.amiFamily != 'Custom' || "
+        "(has(self.amiSelectorTerms) && self.amiSelectorTerms.size() > 0)",
+    ),
+    Rule(
+        "only one disk can be the rootVolume",
+        holds=lambda spec: sum(disk.root_volume for disk in spec.block_device_mappings) <= 1,
+        reads=("blockDeviceMappings",),
+        at="blockDeviceMappings",
+        cel="!has(self.blockDeviceMappings) || "
+        "self.blockDeviceMappings.filter(disk, has(disk.rootVolume) && disk.rootVolume).size() <= 1",
+    ),
+    Rule(
+        "networkInterfaces must contain card 0, device 0 of type interface",
+        holds=lambda spec: _has_primary_interface(spec.network_interfaces),
+        reads=("networkInterfaces",),
+        at="networkInterfaces",
+        cel="!has(self.networkInterfaces) || self.networkInterfaces.size() == 0 || self.networkInterfaces.exists(nic, "
+        "nic.networkCardIndex == 0 && nic.deviceIndex == 0 && nic.interfaceType == 'interface')",
+    ),
+    Rule(
+        "no two networkInterfaces may share card and device",
+        holds=lambda spec: _interfaces_are_distinct(spec.network_interfaces),
+        reads=("networkInterfaces",),
+        at="networkInterfaces",
+    ),
+    Rule(
+        "a network card can have one efa-only interface",
+        holds=lambda spec: _one_efa_per_card(spec.network_interfaces),
+        reads=("networkInterfaces",),
+        at="networkInterfaces",
+    ),
+    Rule(
+        "sourceDestCheck cannot be false with several networkInterfaces: EC2 sets it only for an instance with one",
+        holds=lambda spec: spec.source_dest_check is not False or len(spec.network_interfaces) <= 1,
+        reads=("networkInterfaces", "sourceDestCheck"),
+        at="sourceDestCheck",
+    ),
+    Rule(
+        "the script needs an interpreter that the image has",
+        holds=lambda spec: not _interpreter_fault(spec.family, spec.ami_selector_terms, spec.user_data),
+        reads=("amiFamily", "amiSelectorTerms", "userData"),
+        at="userData",
+        exactly=lambda spec: _interpreter_fault(spec.family, spec.ami_selector_terms, spec.user_data),
+    ),
+    Rule(
+        "evictionSoft and evictionSoftGracePeriod must name the same signals",
+        holds=lambda spec: (
+            set(spec.kubelet.get("evictionSoft", ())) == set(spec.kubelet.get("evictionSoftGracePeriod", ()))
+        ),
+        reads=("kubelet",),
+        at="kubelet.evictionSoft",
+    ),
+    Rule(
+        "imageGCHighThresholdPercent must be greater than imageGCLowThresholdPercent",
+        holds=lambda spec: (
+            spec.kubelet.get("imageGCHighThresholdPercent", HIGH_THRESHOLD)
+            > spec.kubelet.get("imageGCLowThresholdPercent", LOW_THRESHOLD)
+        ),
+        reads=("kubelet",),
+        at="kubelet.imageGCHighThresholdPercent",
+    ),
+)

@@ -1,0 +1,210 @@
+"""Selector terms by which a class finds its images, subnets, security groups and reservations.
+
+A resource is selected if it matches any term of the list. To match a term, it must match every field of that term.
+"""
+
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import Field, JsonValue
+
+from agent.manifests.userdata_checks.ami_families import BY_ALIAS
+from agent.manifests.validation.aws_names import (
+    TAG_KEY_LENGTH,
+    TAG_VALUE_LENGTH,
+    ImageOwner,
+    SecurityGroupName,
+    resource_id,
+)
+from agent.manifests.validation.base_models import Rule, Written
+from agent.manifests.validation.string_formats import Matching, NonEmpty, fault, reject_placeholder
+
+ALIAS: Final = f"({'|'.join(BY_ALIAS)})@[A-Za-z0-9._-]+"
+
+Tags = Annotated[
+    dict[NonEmpty, NonEmpty],
+    Field(
+        max_length=20,
+        json_schema_extra={
+            "x-kubernetes-validations": [
+                {
+                    "rule": "self.all(key, key != '' && self[key] != '')",
+                    "message": "tags must not have empty keys or values",
+                }
+            ]
+        },
+    ),
+]
+
+
+def _cel_has_any(*fields: str) -> str:
+    return " || ".join(f"has(self.{field})" for field in fields)
+
+
+def _is_set(term: Any, field: str) -> bool:  # noqa: ANN401  any kind of term
+    attribute = next(name for name, info in type(term).model_fields.items() if info.alias == field)
+    return bool(getattr(term, attribute))
+
+
+def _requires_any(*fields: str) -> Rule:
+    """Return the rule that a term must set at least one of these fields."""
+
+    def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
+        return any(_is_set(term, field) for field in fields)
+
+    *first, last = fields
+    return Rule(f"needs {', '.join(first)} or {last}", holds=holds, reads=fields, cel=_cel_has_any(*fields))
+
+
+def _excludes(field: str, *others: str) -> Rule:
+    """Return a validation rule that forbids setting ``field`` together with any of ``others``."""
+
+    def holds(term: Any) -> bool:  # noqa: ANN401  any kind of term
+        return not (_is_set(term, field) and any(_is_set(term, other) for other in others))
+
+    *first, last = others
+    names = f"{', '.join(first)} or {last}" if first else last
+    return Rule(
+        f"{field} cannot stand together with {names}",
+        holds=holds,
+        reads=(field, *others),
+        cel=f"!has(self.{field}) || !({_cel_has_any(*others)})",
+    )
+
+
+class AmiSelectorTerm(Written):
+    """One way to find images."""
+
+    alias: Annotated[str, Matching(ALIAS, 'an image alias such as "ubuntu@latest"', 30)] | None = None
+    """family@version, with the family in lower case. "latest" is looked up once and pinned in the status. This is the
+    distribution's own image, not one optimized for EKS."""
+    tags: Tags = Field(default_factory=dict)
+    """Tags that the image has; the value * means that the key exists."""
+    id: Annotated[str, Matching("ami-[0-9a-z]+", "an image id (ami-…)", 30)] | None = None
+    """Image id."""
+    name: NonEmpty | None = None
+    """Image name; * and ? are EC2's wildcards."""
+    owner: ImageOwner | None = None
+    """Account id, self, amazon or aws-marketplace; restricts the other fields. With only a name, the default is self
+    and amazon."""
+    ssm_parameter: NonEmpty | None = None
+    """Name or ARN of an SSM parameter that holds the image id."""
+
+    RULES = (
+        _requires_any("tags", "id", "name", "alias", "ssmParameter"),
+        _excludes("id", "alias", "tags", "name", "owner"),
+        _excludes("alias", "tags", "name", "owner"),
+    )
+
+
+class SubnetSelectorTerm(Written):
+    """One way to find subnets."""
+
+    tags: Tags = Field(default_factory=dict)
+    """Tags that the subnet has; the value * means that the key exists."""
+    id: Annotated[str, resource_id("subnet", "a subnet")] | None = None
+    """Subnet id."""
+
+    RULES = (_requires_any("tags", "id"), _excludes("id", "tags"))
+
+
+class SecurityGroupSelectorTerm(Written):
+    """One way to find security groups."""
+
+    tags: Tags = Field(default_factory=dict)
+    """Tags that the group has; the value * means that the key exists."""
+    id: Annotated[str, resource_id("sg", "a security group")] | None = None
+    """Group id."""
+    name: SecurityGroupName | None = None
+    """The group's own name (GroupName), not its Name tag."""
+
+    RULES = (
+        _requires_any("tags", "id", "name"),
+        _excludes("id", "tags", "name"),
+        _excludes("name", "tags"),
+        Rule(
+            "names do not begin with sg-; write an id as id",
+            holds=lambda term: term.name is None or not term.name.startswith("sg-"),
+            reads=("name",),
+            at="name",
+            cel="!has(self.name) || !self.name.startsWith('sg-')",
+        ),
+    )
+
+
+class CapacityReservationSelectorTerm(Written):
+    """One way to find capacity reservations."""
+
+    tags: Tags = Field(default_factory=dict)
+    """Tags that the reservation has; the value * means that the key exists."""
+    id: Annotated[str, resource_id("cr", "a capacity reservation")] | None = None
+    """Reservation id."""
+    owner_id: Annotated[str, Matching("[0-9]{12}", "an account id of twelve digits")] | None = Field(
+        None, alias="ownerID"
+    )
+    """Account that owns the reservation; restricts the other fields."""
+    instance_match_criteria: Literal["open", "targeted"] | None = None
+    """Whether instances that do not name the reservation may use it."""
+
+    RULES = (
+        _requires_any("tags", "id", "instanceMatchCriteria"),
+        _excludes("id", "tags", "ownerID", "instanceMatchCriteria"),
+    )
+
+
+class PlacementGroupSelector(Written):
+    """The placement group that instances go into."""
+
+    name: NonEmpty | None = None
+    """Group name."""
+    id: Annotated[str, resource_id("pg", "a placement group")] | None = None
+    """Group id."""
+
+    RULES = (
+        Rule(
+            "needs exactly one of name and id",
+            holds=lambda group: (group.name is None) != (group.id is None),
+            reads=("name", "id"),
+            cel="has(self.name) != has(self.id)",
+        ),
+    )
+
+
+RESERVED_TAGS: Final = (
+    "eks:eks-cluster-name",
+    "karpenter.sh/nodepool",
+    "karpenter.sh/nodeclaim",
+    "karpenter.k8s.aws/ec2nodeclass",
+)
+
+
+def instance_tag(key: str) -> str:
+    """Return the tag key unchanged. Raises a validation error if the key is invalid or reserved.
+
+    Reserved keys are AWS's own (``aws:``) and those that record who owns an instance.
+    """
+    if not key:
+        raise fault("a tag's key must not be empty")
+    if key in RESERVED_TAGS or key.startswith(("kubernetes.io/cluster", "joinery.sh/")):
+        raise fault(f'"{key}" is restricted: it marks who owns a machine')
+    if key.lower().startswith("aws:"):
+        raise fault(f'"{key}" is restricted: EC2 keeps tags that begin with aws: for itself')
+    if len(key) > TAG_KEY_LENGTH:
+        raise fault(f"a tag's key may have {TAG_KEY_LENGTH} characters, not {len(key)}")
+    return reject_placeholder(key)
+
+
+def instance_tag_value(value: str) -> str:
+    """Return the tag value; raise a validation error if it is too long for EC2 or contains a placeholder."""
+    if len(value) > TAG_VALUE_LENGTH:
+        raise fault(f"a tag's value may have {TAG_VALUE_LENGTH} characters, not {len(value)}")
+    return reject_placeholder(value)
+
+
+INSTANCE_TAGS_RULE: Final[dict[str, JsonValue]] = {
+    "rule": "self.all(key, key != '' && !(key in ["
+    + ", ".join(f"'{tag}'" for tag in RESERVED_TAGS)
+    + "]) && !key.startsWith('kubernetes.io/cluster') && !key.startsWith('joinery.sh/') && "
+    f"!key.startsWith('aws:') && key.size() <= {TAG_KEY_LENGTH} && self[key].size() <= {TAG_VALUE_LENGTH})",
+    "message": "tags must have keys of 1 to 127 and values of up to 256 characters; those that identify a machine's "
+    "owner, and EC2's own (aws:), are reserved",
+}

@@ -1,0 +1,77 @@
+"""NodeClaim, karpenter.sh/v1: the intent to have one node. Written by the daemon, seldom by hand."""
+
+from typing import Literal
+
+from pydantic import Field
+
+from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, NodeClassRef, ObjectMeta
+from agent.manifests.kinds.requirements_and_taints import DISTINCT_TAINTS, ClaimRequirement, Taint
+from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.string_formats import Duration, DurationOrNever, Quantity
+
+
+class ResourceRequests(Written):
+    """How much room the node must have."""
+
+    requests: dict[str, Quantity] = Field(default_factory=dict)
+    """Amount by resource: the requests of the pods that it was bought for, including DaemonSets."""
+
+
+class NodeClaimSpec(Written):
+    """What the node must be. It cannot be changed."""
+
+    node_class_ref: NodeClassRef
+    """The class that says how the node is launched."""
+    requirements: tuple[ClaimRequirement, ...] = Field(max_length=100)
+    """Which node may be bought, by label."""
+    resources: ResourceRequests = Field(default_factory=ResourceRequests)
+    """How much capacity it must have."""
+    taints: tuple[Taint, ...] = ()
+    """Permanent taints of the node."""
+    startup_taints: tuple[Taint, ...] = ()
+    """Taints that something else removes once the node is prepared."""
+    expire_after: DurationOrNever = "720h"
+    """Age at which the node is replaced. Never: it does not expire."""
+    termination_grace_period: Duration | None = None
+    """How long pods may keep the node once it has to go, as in its NodePool. After that, the remaining pods are
+    deleted, regardless of PodDisruptionBudgets."""
+
+    RULES = (DISTINCT_TAINTS, Rule("a NodeClaim's spec cannot be changed", cel="self == oldSelf"))
+
+
+class NodeClaimStatus(Observed):
+    """What came of the claim; written by the daemon."""
+
+    node_name: str | None = None
+    """Name of its Node: the EC2 instance ID, unless the settings say otherwise."""
+    provider_id: str | None = Field(None, alias="providerID")
+    """aws:///<zone>/<instance id>."""
+    image_id: str | None = Field(None, alias="imageID")
+    """Image that its instance was launched from."""
+    capacity: dict[str, Quantity] = Field(default_factory=dict)
+    """What the node has, by resource."""
+    allocatable: dict[str, Quantity] = Field(default_factory=dict)
+    """What is available to pods, by resource."""
+    last_pod_event_time: str | None = Field(None, json_schema_extra={"format": "date-time"})
+    """When a pod was last added to or removed from the node. consolidateAfter starts then."""
+    conditions: Conditions = CONDITION_LIST
+    """Launched, Registered and Initialized, and Ready once all three hold. Drifted and Consolidatable while they hold.
+
+    PodStarted once a pod that waited for its node has run.
+    On its way out: DisruptionReason, Drained, VolumesDetached and InstanceTerminating.
+    """
+
+
+class NodeClaimManifest(Written):
+    """A NodeClaim records one node, from the decision to buy it until its instance is gone."""
+
+    api_version: Literal["karpenter.sh/v1"]
+    """karpenter.sh/v1."""
+    kind: Literal["NodeClaim"]
+    """NodeClaim."""
+    metadata: ObjectMeta
+    """Name, labels, annotations."""
+    spec: NodeClaimSpec
+    """What the node must be."""
+    status: NodeClaimStatus = NodeClaimStatus.model_construct()
+    """What came of it."""

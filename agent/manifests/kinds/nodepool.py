@@ -1,0 +1,198 @@
+"""NodePool, karpenter.sh/v1: what may be bought, and when it may go."""
+
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from agent.manifests.kinds.metadata import CONDITION_LIST, SHORT_NAME, Conditions, NodeClassRef, ObjectMeta
+from agent.manifests.kinds.requirements_and_taints import (
+    DISTINCT_TAINTS,
+    RESTRICTED,
+    PoolLabel,
+    PoolRequirement,
+    Taint,
+    allowed_key_cel,
+    possible_labels,
+)
+from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.cron_schedules import Schedule, is_time_zone
+from agent.manifests.validation.string_formats import (
+    Between,
+    BudgetDuration,
+    Duration,
+    DurationOrNever,
+    LabelValue,
+    Matching,
+    Quantity,
+    Whole,
+)
+from agent.model import names
+
+BUDGET_NODES = "((100|[0-9]{1,2})%|[0-9]+)"
+BudgetReason = Literal["Underutilized", "Empty", "Drifted", "Unhealthy"]
+
+
+class Budget(Written):
+    """How many nodes may be in disruption at once, always or within a window."""
+
+    nodes: Annotated[str, Matching(BUDGET_NODES, "a number of nodes or a percentage of 0%..100%")] = "10%"
+    """A count such as "5", or a percentage such as "10%", which rounds up. "0" forbids disruption."""
+    schedule: Schedule | None = None
+    """When the window opens: five cron fields or a macro such as @daily, in UTC unless the pool's annotation
+    joinery.sh/time-zone says otherwise. Unset: the budget always applies."""
+    duration: BudgetDuration | None = None
+    """How long the window stays open each time, in hours and minutes."""
+    reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
+    """Reasons to which the budget applies. Unset: all, repairs (Unhealthy) included. An empty list: none."""
+
+    RULES = (
+        Rule(
+            "schedule and duration must be set together",
+            holds=lambda budget: (budget.schedule is None) == (budget.duration is None),
+            reads=("schedule", "duration"),
+            cel="has(self.schedule) == has(self.duration)",
+        ),
+    )
+
+
+class Disruption(Written):
+    """When nodes may be removed or replaced to save money, and how many at once."""
+
+    consolidate_after: DurationOrNever = "0s"
+    """How long no pod may have been added to or removed from a node before it is considered. Never turns
+    consolidation off."""
+    consolidation_policy: Literal["WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"] = "WhenEmptyOrUnderutilized"
+    """WhenEmpty: remove nodes without pods. WhenEmptyOrUnderutilized: also move pods to cheaper nodes. Balanced: the
+    same, but only for larger savings."""
+    budgets: tuple[Budget, ...] = Field(
+        default_factory=lambda: (Budget(),), max_length=50, json_schema_extra={"default": [{"nodes": "10%"}]}
+    )
+    """Limits on voluntary disruption. If several apply, the smallest counts. An empty list means no limit."""
+
+
+class TemplateMetadata(Written):
+    """Labels and annotations that every node of the pool gets."""
+
+    labels: Annotated[dict[PoolLabel, LabelValue], Field(max_length=100), AfterValidator(possible_labels)] = Field(
+        default_factory=dict,
+        json_schema_extra={
+            "x-kubernetes-validations": [{"rule": f"self.all(key, {allowed_key_cel('key')})", "message": RESTRICTED}]
+        },
+    )
+    """Labels of the nodes. Pods may select them. A change makes the nodes drift."""
+    annotations: dict[str, str] = Field(default_factory=dict)
+    """Annotations of the nodes. A change makes the nodes drift, as in Karpenter."""
+
+
+class TemplateSpec(Written):
+    """What every node of the pool is."""
+
+    node_class_ref: NodeClassRef
+    """The class that says how nodes are launched."""
+    requirements: tuple[PoolRequirement, ...] = Field(max_length=100)
+    """Which nodes may be bought, by label. Required, but may be empty."""
+    taints: tuple[Taint, ...] = Field(default=(), max_length=100)
+    """Permanent taints of the nodes."""
+    startup_taints: tuple[Taint, ...] = Field(default=(), max_length=100)
+    """Taints that something else removes once the node is prepared. Pods are planned as if they were already gone."""
+    expire_after: DurationOrNever = "720h"
+    """Age at which a node is replaced, regardless of disruption budgets, so that images and kubelets stay up to date.
+    Never: nodes do not expire. An edit makes the existing nodes drift, and they keep the old value."""
+    termination_grace_period: Duration | None = None
+    """How long pods may keep a node that has to go, counted from its drift or expiry, or else from the start of its
+    drain. After that, the remaining pods are deleted, regardless of PodDisruptionBudgets. Unset: no limit. An edit
+    makes the existing nodes drift, and they keep the old value."""
+
+    RULES = (DISTINCT_TAINTS,)
+
+
+class Template(Written):
+    """What every node of the pool looks like."""
+
+    metadata: TemplateMetadata = Field(default_factory=TemplateMetadata)
+    """Labels and annotations of the nodes."""
+    spec: TemplateSpec
+    """Everything else."""
+
+
+class NodePoolSpec(Written):
+    """What the pool may buy and when its nodes may go."""
+
+    template: Template
+    """Template for its nodes."""
+    disruption: Disruption = Field(
+        default_factory=Disruption, json_schema_extra={"default": {"consolidateAfter": "0s"}}
+    )
+    """When its nodes may be disrupted."""
+    limits: dict[str, Quantity] = Field(default_factory=dict)
+    """The most that the pool's nodes may have in total, by resource: cpu, memory, nodes or any other. Unset: only the
+    settings maxNodes and maxPricePerHour apply."""
+    weight: Annotated[Whole, Between(1, 100)] | None = Field(None, json_schema_extra={"format": "int32"})
+    """If several pools suit a pod, the one with the highest weight is used first. Unset: 0."""
+    replicas: Annotated[Whole, Between(0)] | None = Field(None, json_schema_extra={"format": "int64"})
+    """Makes the pool static: it always has this many nodes, whether pods need them or not."""
+
+    RULES = (
+        Rule(
+            "weight is not allowed with replicas",
+            holds=lambda spec: spec.replicas is None or spec.weight is None,
+            reads=("replicas", "weight"),
+            at="weight",
+            cel="!has(self.replicas) || !has(self.weight)",
+        ),
+        Rule(
+            "with replicas, only nodes can be limited",
+            holds=lambda spec: spec.replicas is None or set(spec.limits) <= {"nodes"},
+            reads=("replicas", "limits"),
+            at="limits",
+            cel="!has(self.replicas) || !has(self.limits) || self.limits.all(name, name == 'nodes')",
+        ),
+        Rule(
+            "replicas cannot be added or removed later",
+            cel="has(self.replicas) == has(oldSelf.replicas)",
+        ),
+    )
+
+
+class NodePoolStatus(Observed):
+    """What is known of the pool; written by the daemon."""
+
+    resources: dict[str, Quantity] = Field(default_factory=dict)
+    """Total capacity of the pool's nodes."""
+    nodes: Whole = Field(0, json_schema_extra={"format": "int64", "default": 0})
+    """How many nodes the pool has."""
+    node_class_observed_generation: Whole | None = Field(None, json_schema_extra={"format": "int64"})
+    """The generation of the class to which the conditions refer."""
+    conditions: Conditions = CONDITION_LIST
+    """Ready, ValidationSucceeded, NodeClassReady, NodeRegistrationHealthy."""
+
+
+class NodePoolManifest(Written):
+    """A NodePool says which nodes may be bought for pods, within which limits, and when they may be disrupted."""
+
+    api_version: Literal["karpenter.sh/v1"]
+    """karpenter.sh/v1."""
+    kind: Literal["NodePool"]
+    """NodePool."""
+    metadata: ObjectMeta
+    """Name, labels, annotations."""
+    spec: NodePoolSpec
+    """What it may buy and when its nodes may go."""
+    status: NodePoolStatus = NodePoolStatus.model_construct()
+    """What is known of it."""
+
+    RULES = (
+        SHORT_NAME,
+        Rule(
+            f"{names.TIME_ZONE} is not a time zone that this system knows (one is Asia/Seoul)",
+            holds=lambda pool: (zone := pool.metadata.annotations.get(names.TIME_ZONE)) is None or is_time_zone(zone),
+            reads=("metadata",),
+            at="metadata.annotations",
+        ),
+        Rule(
+            f'{names.ALLOW_DOWNTIME} must be "true" or "false"',
+            holds=lambda pool: pool.metadata.annotations.get(names.ALLOW_DOWNTIME, "false") in {"true", "false"},
+            reads=("metadata",),
+            at="metadata.annotations",
+        ),
+    )

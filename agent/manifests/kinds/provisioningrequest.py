@@ -1,0 +1,68 @@
+"""ProvisioningRequest, autoscaling.x-k8s.io/v1: the API of SIG Autoscaling for room for all pods of a job."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from agent.manifests.kinds.metadata import CONDITION_LIST, Conditions, ObjectMeta
+from agent.manifests.validation.base_models import Observed, Rule, Written
+from agent.manifests.validation.string_formats import Between, ObjectName, Whole
+
+
+class PodTemplateRef(Written):
+    """A PodTemplate of the same namespace."""
+
+    name: ObjectName
+    """Its name."""
+
+
+class PodSet(Written):
+    """A number of equal pods."""
+
+    pod_template_ref: PodTemplateRef
+    """PodTemplate that says what the pods are like."""
+    count: Annotated[Whole, Between(1, 2**31 - 1)] = Field(json_schema_extra={"format": "int32"})
+    """How many pods."""
+
+
+class ProvisioningRequestSpec(Written):
+    """Which pods need room, and whether nodes are bought for them."""
+
+    pod_sets: Annotated[tuple[PodSet, ...], Field(min_length=1, max_length=32)]
+    """The pods that start together."""
+    provisioning_class_name: ObjectName
+    """best-effort-atomic-scale-up.autoscaling.x-k8s.io buys all missing nodes or none.
+    check-capacity.autoscaling.x-k8s.io only looks for room on ready nodes. Joinery ignores any other class."""
+    parameters: Annotated[dict[str, Annotated[str, Field(max_length=255)]], Field(max_length=100)] = Field(
+        default_factory=dict
+    )
+    """ValidUntilSeconds: the request fails if it is not provisioned this many seconds after its creation. noRetry:
+    "true" lets a request of the class check-capacity fail if there is no room at once. processorInstance: the request
+    is meant for another autoscaler. Other parameters are ignored."""
+
+    RULES = (Rule("spec cannot be changed; create a new request instead", cel="self == oldSelf"),)
+
+
+class ProvisioningRequestStatus(Observed):
+    """How far the request is; written by the daemon."""
+
+    conditions: Conditions = CONDITION_LIST
+    """Accepted: Joinery answers the request. Provisioned: ready nodes have room for all pods; if not, the message says
+    why. BookingExpired: the room is no longer kept. Failed: a parameter has ended the wait."""
+    provisioning_class_details: dict[str, str] = Field(default_factory=dict)
+    """Values that a class passes on to the job. Joinery writes none."""
+
+
+class ProvisioningRequestManifest(Written):
+    """A ProvisioningRequest asks for room for all pods of a job before the job starts."""
+
+    api_version: Literal["autoscaling.x-k8s.io/v1"]
+    """autoscaling.x-k8s.io/v1."""
+    kind: Literal["ProvisioningRequest"]
+    """ProvisioningRequest."""
+    metadata: ObjectMeta
+    """Name, namespace, labels, annotations."""
+    spec: ProvisioningRequestSpec
+    """Which pods need room."""
+    status: ProvisioningRequestStatus = ProvisioningRequestStatus.model_construct()
+    """How far it is."""

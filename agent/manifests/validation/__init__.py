@@ -1,0 +1,1 @@
+"""Parses and validates what people write, and reports all errors at once with suggestions."""

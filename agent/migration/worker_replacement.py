@@ -1,0 +1,295 @@
+"""Has nodes emptied that Joinery did not launch, and builds the commands that remove them, for `joinery replace`.
+
+The nodes get a label here. The daemon then launches nodes for their pods and drains them like its own. No instance is
+ever terminated.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final, cast
+
+from msgspec.structs import replace
+
+from agent import wire
+from agent.aws.errors import AwsError, mapped
+from agent.aws.session import AwsSession
+from agent.core.decide import decide
+from agent.core.draining.eviction_order import patience
+from agent.core.draining.fixed_workers import is_emptied
+from agent.core.draining.halted_moves import halted_moves
+from agent.core.draining.single_replica_hand_over import cancellations
+from agent.core.state.cluster import ClusterState
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.clock import utc_now
+from agent.kube.errors import Denied, Retryable
+from agent.kube.eviction import evict
+from agent.kube.installation.object_kinds import raw_items
+from agent.kube.list_objects import collection_paths
+from agent.migration.load_balancers import elastic_addresses
+from agent.model import names
+from agent.model.actions import Action, BeginTermination, CordonNode, EvictPod, RelabelNode, ReturnPod
+from agent.model.kubernetes import Node
+from agent.model.plan import Approvals, FixedInstance, Snapshot
+from agent.model.user_messages import shell
+from agent.snapshot.builder import build_snapshot
+from agent.snapshot.watched_kinds import CLASSES, REQUESTS, Kind
+
+LOOK_SECONDS: Final = 3.0
+_LABELS_AT_ONCE: Final = 16
+_IF_TERRAFORM: Final = (
+    "# If Terraform made a machine, it would make it again. Instead of the aws command,",
+    "# take it out of your configuration and inventory, and run terraform apply. See that",
+    "# the plan destroys no other machine, as a shifted count would.",
+)
+
+
+class Halted(Exception):  # noqa: N818 - a state, not a fault
+    """A drain cannot go on without a person; the text says why."""
+
+
+class Replacing:
+    """One run of `joinery replace`, which empties nodes that Joinery did not launch."""
+
+    def __init__(self, api: KubeApi, snapshot: Snapshot, say: Callable[[str], None]) -> None:
+        """Prepare a run. Settings and what is known of EC2 come from ``snapshot``; ``say`` gets each message once."""
+        self._api = api
+        self.snapshot = snapshot
+        self._say = say
+        self._said = set[str]()
+        self.has_labelled_all = False
+        """Whether ``run`` has labelled all its nodes, so that a daemon would empty them without this process."""
+
+    def run(
+        self,
+        chosen: Sequence[str],
+        *,
+        has_daemon: bool = True,
+        ask_daemon: Callable[[], Snapshot | None] = lambda: None,
+    ) -> Iterator[Node]:
+        """Mark the chosen nodes, say what their drains wait for, and yield each node once it is drained.
+
+        Without a daemon, the steps of the drains are carried out here. ``ask_daemon`` returns the daemon's snapshot,
+        or None if it does not answer. Raises ``Halted``.
+        """
+        self._mark(chosen)
+        left = list(chosen)
+        moved_at = utc_now()
+        while left:
+            snapshot = self._current_snapshot(ask_daemon() if has_daemon else None)
+            nodes = {node.name: node for node in snapshot.nodes if names.REPLACE in node.meta.labels}
+            for name in left[:]:
+                if (node := nodes.get(names.NodeName(name))) is None:
+                    raise Halted(f"node {name} is gone, or no longer has the label {names.REPLACE}")
+                if node.meta.labels[names.REPLACE] == names.DRAINED:
+                    left.remove(name)
+                    yield node
+            plan = decide(snapshot)
+            if not has_daemon:
+                for action in plan.actions:
+                    self._carry_out(action, left, snapshot.now)
+            waits = [notice for notice in plan.notices if notice.kind == "Node" and notice.name in left]
+            for notice in waits:
+                if notice.warning:
+                    raise Halted(notice.reason.message)
+                self._say_once(notice.reason.message)
+            cluster = ClusterState.of(snapshot)
+            for due, notice in halted_moves(cluster, with_pending=True) if waits else ():
+                if due <= snapshot.now:
+                    raise Halted(f"{notice.reason.message}. Keep the machines")
+            moved_at = snapshot.now if waits else moved_at
+            if left and snapshot.now - moved_at > patience(cluster):
+                raise Halted(f"node {left[0]} is not drained yet; to see why: `joinery explain node/{shell(left[0])}`")
+            time.sleep(LOOK_SECONDS if left else 0)
+
+    def _mark(self, chosen: Collection[str]) -> None:
+        """Cordon all chosen nodes, and only then label them.
+
+        The daemon acts on the first label that it sees, and would count on any open node for that one's pods. It sees
+        the writes to Nodes in their order, however late. So this may be slow, or end after any write.
+        """
+        before = self._current_snapshot(None)
+        in_use = {pod.node_name for pod in before.pods if not (pod.goes_with_node or pod.is_finished)}
+        unlabelled = list[str]()
+        for node in (node for node in before.nodes if node.name in chosen):
+            label = node.meta.labels.get(names.REPLACE)
+            if label == names.WAITING or (is_emptied(node) and node.name not in in_use):
+                continue  # a new drain would make an emptied machine seem freshly emptied
+            if not node.unschedulable:
+                # With the marks of an earlier run, the cordon alone would begin a drain.
+                stale = {"labels": {names.REPLACE: None}, "annotations": {names.CORDONED_AT: None}}
+                self._patch_node(node.name, {"unschedulable": True}, **stale)
+            if label != "" or not node.unschedulable:
+                unlabelled.append(node.name)
+        # Labels that arrive together fall into one batch of the daemon, which buys shared nodes for their pods.
+        with ThreadPoolExecutor(_LABELS_AT_ONCE) as threads:
+            writes = [threads.submit(self._patch_node, name, labels={names.REPLACE: ""}) for name in unlabelled]
+        for write in writes:
+            write.result()
+        self.has_labelled_all = True
+
+    def undo(self, node: Node, *others: Node) -> None:
+        """End the drains of the nodes, uncordon them, and give pods that are being handed over back to their owners.
+
+        All drains end before the first node opens, or the daemon would move the pods of the others to that one.
+        """
+        marks = {"labels": {names.REPLACE: None}, "annotations": dict.fromkeys((names.CORDONED_AT, names.DRAINED_AT))}
+        ended = {one.name: wire.node(self._patch_node(one.name, **marks)) for one in (node, *others)}
+        for one in ended.values():
+            labels = {names.EXCLUDE_FROM_LOAD_BALANCERS: None} if names.EXCLUDED_AT in one.meta.annotations else {}
+            self._patch_node(one.name, {"unschedulable": None}, labels=labels, annotations={names.EXCLUDED_AT: None})
+        # The daemon would do the same, but it may be down.
+        for action in cancellations(ClusterState.of(self._current_snapshot(None))):
+            if isinstance(action, ReturnPod) and action.node in ended:
+                self._api.merge_patch(
+                    api_paths.pods(action.pod.namespace, action.pod.name), {"metadata": action.metadata}
+                )
+
+    def _patch_node(self, name: str, spec: object = None, **metadata: object) -> bytes:
+        return self._api.merge_patch(api_paths.nodes(name), {"metadata": metadata, "spec": spec or {}})
+
+    def _current_snapshot(self, daemons: Snapshot | None) -> Snapshot:
+        """Return the snapshot with the cluster's objects read again. Hand-overs are the daemon's.
+
+        What only the daemon knows, such as EC2's refusals, comes from its snapshot ``daemons``.
+        """
+        first = self.snapshot
+
+        def read(kind: Kind) -> tuple[Any, ...] | None:
+            if kind in {CLASSES, REQUESTS}:
+                return first.classes if kind is CLASSES else ()
+            with suppress(*[Denied] * kind.is_optional):
+                return tuple(map(kind.decode, raw_items(self._api, *collection_paths(kind))))
+            return None
+
+        base = replace(first, now=utc_now(), busy=(), approvals=Approvals(), target_groups=None, disrupt=False)
+        base = replace(base, limits=replace(first.settings, hand_over=False), provision=True)
+        if daemons is not None:
+            base = replace(base, target_groups=daemons.target_groups, approvals=Approvals(holds=daemons.stored))
+            refusals, answers = daemons.memory.capacity_errors, daemons.memory.answers
+            base = replace(base, memory=replace(base.memory, capacity_errors=refusals, answers=answers))
+        return build_snapshot(base, read, lambda _: first.instance_types, {})
+
+    def _carry_out(self, action: Action, nodes: Collection[str], now: datetime) -> None:
+        """Carry out an action if it belongs to the drain of one of these nodes."""
+        time = now.isoformat(timespec="seconds")
+        match action:
+            case CordonNode(node=node) if node.name in nodes:
+                spec = {"unschedulable": True if action.at else None}
+                self._patch_node(node.name, spec, annotations={names.CORDONED_AT: action.at and time})
+            case BeginTermination(node=node) if node is not None and node.name in nodes:
+                labels = {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}
+                self._patch_node(node.name, labels=labels, annotations={names.EXCLUDED_AT: time})
+            case RelabelNode(node=node) if node.name in nodes:
+                self._patch_node(node.name, labels=action.labels, annotations=action.annotations)
+            case EvictPod() if action.node in nodes:
+                with suppress(Retryable):
+                    if not (answer := evict(self._api, action.pod)).done:
+                        self._say_once(f"pod {action.pod.namespace}/{action.pod.name} waits: {answer.message}")
+
+    def _say_once(self, sentence: str) -> None:
+        if sentence not in self._said:
+            self._said.add(sentence)
+            self._say(sentence)
+
+
+def instance_of(node: Node, found: FixedInstance | None = None) -> str:
+    """Return the ID of a node's instance, as it was ``found`` in EC2 or else by the provider ID; "" if not known."""
+    instance = found.id if found is not None else (node.provider_id or "").rpartition("/")[2]
+    return instance if instance.startswith("i-") else ""
+
+
+def removal_commands(
+    node: Node,
+    session: AwsSession | None,
+    before: Collection[str] = (),
+    found: FixedInstance | None = None,
+    described: Mapping[str, Any] | None = None,
+) -> list[str]:
+    """Return the shell commands that terminate an empty node's instance and delete the node.
+
+    The commands also shrink the instance's Auto Scaling group, so that it launches no replacement. For an instance
+    without a group, they have a comment on Terraform, which would make it again.
+
+    Args:
+        node: The empty node.
+        session: Used to look up the instance's group. Without an answer from AWS, the instance is assumed to have a
+            group.
+        before: IDs of instances for which commands were printed earlier. The group's size may still include them.
+        found: The node's instance, if it was found in EC2. Its tags then tell whether it has a group.
+        described: EC2's description of the instance, which names its spot request and its Elastic IP addresses.
+    """
+    instance, forget = instance_of(node, found), f"kubectl delete node {shell(node.name)}"
+    if not instance:
+        return ["# Its instance was not found. Terminate the machine first, or you go on paying for it.", forget]
+    # Another account may have a machine with the same address.
+    doubt = [f"# {instance} was found by the node's address; see that it is this machine."] * (not instance_of(node))
+    described = dict(described or {})
+    ending = _termination_commands(instance, session, before, found, described.get("SpotInstanceRequestId", ""))
+    releases = (line for address in elastic_addresses(described) for line in _release_comment(address, session))
+    return [*doubt, *ending, forget, *releases]
+
+
+def _region_option(session: AwsSession | None) -> str:
+    return f" --region {session.region}" if session is not None else ""
+
+
+def _release_comment(address: str, session: AwsSession | None) -> list[str]:
+    """Return a comment on how to release an Elastic IP address. It is no command, since others may rely on the address.
+
+    DescribeInstances does not tell the allocation's ID, which ReleaseAddress needs.
+    """
+    region = _region_option(session)
+    allocation = f"aws ec2 describe-addresses{region} --public-ips {shell(address)} --query 'Addresses[0].AllocationId'"
+    return [
+        f"# Its Elastic IP address {address} is still billed afterwards. If nobody needs it, release it then:",
+        f'# aws ec2 release-address{region} --allocation-id "$({allocation} --output text)"',
+    ]
+
+
+def _termination_commands(
+    instance: str, session: AwsSession | None, before: Collection[str], found: FixedInstance | None, spot_request: str
+) -> list[str]:
+    """Return the commands that terminate an instance so that nothing makes it again. See ``removal_commands``."""
+    region = _region_option(session)
+    end = (
+        f"aws autoscaling terminate-instance-in-auto-scaling-group{region} --instance-id {shell(instance)} "
+        "--should-decrement-desired-capacity"
+    )
+    try:
+        if found is not None and not found.auto_scaling_group:
+            group = None
+        else:
+            group = _describe_group_of(session, instance) if session is not None else {}
+    except AwsError:
+        return [end]  # the user may be allowed to empty nodes but not to read groups
+    if group is None:
+        # A persistent request would launch another machine. Cancelling a request leaves its instance running:
+        # https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/using-spot-instances-cancel.html
+        cancel = f"aws ec2 cancel-spot-instance-requests{region} --spot-instance-request-ids {shell(spot_request)}"
+        first = [cancel] if spot_request else []
+        return [*_IF_TERRAFORM, *first, f"aws ec2 terminate-instances{region} --instance-ids {shell(instance)}"]
+    going = {member.get("InstanceId") for member in group.get("Instances") or ()} & {instance, *before}
+    left = int(group.get("DesiredCapacity") or 0) - len(going)
+    if not group or left >= int(group.get("MinSize") or 0):
+        return [end]
+    # AWS refuses to shrink a group below its minimum size.
+    name = group["AutoScalingGroupName"]
+    smaller = f"aws autoscaling update-auto-scaling-group{region} --auto-scaling-group-name {shell(name)}"
+    return [f"{smaller} --min-size {max(0, left)}", end]
+
+
+def _describe_group_of(session: AwsSession, instance: str) -> dict[str, Any] | None:
+    """Return the description of the instance's Auto Scaling group, or None if it is in no group."""
+    scaling = cast(Any, session).client("autoscaling")
+    with mapped("DescribeAutoScalingInstances"):
+        members = scaling.describe_auto_scaling_instances(InstanceIds=[instance])["AutoScalingInstances"]
+    if not members:
+        return None
+    with mapped("DescribeAutoScalingGroups"):
+        names = [members[0]["AutoScalingGroupName"]]
+        groups = scaling.describe_auto_scaling_groups(AutoScalingGroupNames=names)["AutoScalingGroups"]
+    return dict(groups[0]) if groups else None

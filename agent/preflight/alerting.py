@@ -1,0 +1,53 @@
+"""Checks that somebody would be told of trouble, and sends a test message on request."""
+
+import socket
+from collections.abc import Iterator
+from typing import Final
+
+from agent.preflight.check_context import Site
+from agent.preflight.finding import Finding
+from agent.report.serving import webhook
+from agent.report.status_document import Trouble
+from agent.settings import Settings
+
+CHECK: Final = "messages"
+
+
+def check_messages(site: Site) -> Iterator[Finding]:
+    """Check that the settings name a webhook and a heartbeat URL. Nothing is sent."""
+    urls = _urls(site.settings)
+    for name, url in urls.items():
+        if not webhook.host_of(url):
+            yield Finding(CHECK, "fail", f"{name} is not a URL that begins with https:// or http://")
+    if "webhookUrl" not in urls:
+        who = "only a daemon that is down is noticed" if urls else "nobody is notified when something fails"
+        message = f"{who}, unless Prometheus alerts on the daemon's metrics"
+        yield Finding(CHECK, "warn", message, "set webhookUrl in the settings to a webhook of your chat")
+    elif "heartbeatUrl" not in urls:
+        message = "trouble is posted to webhookUrl, but nobody is notified if the machine dies or loses its network"
+        yield Finding(CHECK, "warn", message, "set heartbeatUrl in the settings to a monitor that expects requests")
+    elif all(map(webhook.host_of, urls.values())):
+        chat, monitor = map(webhook.host_of, urls.values())
+        yield Finding(CHECK, "ok", f"trouble goes to {chat} and a heartbeat to {monitor}; --send-test tries both")
+
+
+def send_test(settings: Settings) -> Iterator[Finding]:
+    """Post a test message and send one heartbeat, and yield what became of each. It is a failure if neither is set."""
+    urls = _urls(settings)
+    if not urls:
+        yield Finding(CHECK, "fail", "no test was sent: the settings have neither webhookUrl nor heartbeatUrl")
+    test = Trouble("", "", "", f"this is a test from joinery check on {socket.gethostname()}; nothing needs to be done")
+    for name, url in urls.items():
+        is_chat = name == "webhookUrl"
+        why = webhook.post(url, webhook.message(settings.cluster_name, [test])) if is_chat else webhook.ping(url)
+        what = "the test message" if is_chat else "a heartbeat"
+        if why:
+            yield Finding(CHECK, "fail", f"{what} could not be sent to {name}: {why}")
+        else:
+            yield Finding(CHECK, "ok", f"{webhook.host_of(url)} has accepted {what}")
+
+
+def _urls(settings: Settings) -> dict[str, str]:
+    """Return the URLs that are set, by the name of their setting."""
+    both = {"webhookUrl": settings.webhook_url, "heartbeatUrl": settings.heartbeat_url}
+    return {name: url for name, url in both.items() if url is not None}

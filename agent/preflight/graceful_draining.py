@@ -1,0 +1,154 @@
+"""Checks that requests are answered while a node goes: single replicas, and the target groups of the classes."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from agent.aws.errors import AwsError, Denied, Gone, NoCredentials, mapped
+from agent.aws.target_groups import READS, WRITES, TargetGroups
+from agent.core.draining.workloads.downtime_causes import Cause
+from agent.core.forecast.effects_on_workloads import answers
+from agent.kube.installation.install import serves_admission_policies
+from agent.kube.list_objects import workload_snapshot
+from agent.model import names
+from agent.model.ec2 import Subnet
+from agent.model.plan import Cluster, Snapshot
+from agent.model.target_groups import group_name, target_groups_in
+from agent.model.user_messages import shell
+from agent.preflight.check_context import Site
+from agent.preflight.finding import Finding, Remark
+from agent.preflight.iam_simulation import is_allowed, own_role
+from agent.preflight.iam_statements import allowing
+from agent.preflight.list_formatting import listing
+from agent.report.plans.workloads_table import harms
+
+REPLICAS: Final = "replicas"
+GROUPS: Final = "target-groups"
+_ROUTINE: Final = {Cause.NO_SERVICE, Cause.EXPENDABLE}
+_CROSS_ZONE: Final = "load_balancing.cross_zone.enabled"
+_CONNECTION_TERMINATION: Final = "deregistration_delay.connection_termination.enabled"
+_NETWORK_PROTOCOLS: Final = {"TCP", "TLS", "UDP", "TCP_UDP", "QUIC", "TCP_QUIC"}
+
+
+def check_single_replicas(site: Site) -> Iterator[Finding]:
+    """Name the workloads that may lose their data in a move, or are down during it, as `joinery workloads` does."""
+    base = Snapshot(site.clock(), Cluster("", ""), site.settings.for_decisions)
+    if site.settings.hand_over and not serves_admission_policies(site.api):
+        message = "handOver needs an admission policy, which came with Kubernetes 1.30, so no pod is handed over"
+        yield Finding(REPLICAS, "warn", message, "upgrade Kubernetes, then: `joinery install`")
+        base = msgspec.structs.replace(base, may_patch_pods=False)
+    snapshot, _ = workload_snapshot(site.api, base)
+    movable = {pod.model.key for pod in site.pods if any(site.may_run_on(pod, name) for name in site.specs)}
+    found = answers(snapshot, lambda pod: pod.key in movable and pod.restart_policy == "Always")
+    # Nearly every cluster has workers without a Service, so they get no warning unless they may have data.
+    at_risk = [one for one in found if one.data.may_be_lost or one.upgrade.cause not in _ROUTINE]
+    findings = [Finding(REPLICAS, "warn", *harm) for harm in harms(at_risk)]
+    yield from findings or [Finding(REPLICAS, "ok", "no move takes a Service down, or loses data that Joinery can see")]
+
+    clauses = list[str]()
+    if unprobed := [one.workload.key for one in found if one.saving.cause is Cause.NO_PROBE]:
+        clauses.append(f"without a readiness probe, no saving moves {listing(unprobed)}")
+    if workers := [one.workload.key for one in found if one.saving.cause is Cause.NO_SERVICE]:
+        clauses.append(f"any saving may restart {listing(workers)}")
+    if clauses:
+        yield Remark(REPLICAS, "ok", "; ".join(clauses), "to see what helps: `joinery workloads -v`")
+
+
+def check_target_groups(site: Site) -> Iterator[Finding]:
+    """Check that the nodes of each class can join the target groups that it names, and would get requests there."""
+    for manifest, resolved in site.resolved if any(target_groups_in(one.meta) for one in site.classes) else ():
+        for arn in target_groups_in(manifest.meta):
+            about = f"target group {group_name(arn)} of EC2NodeClass {manifest.meta.name}"
+            try:
+                faults = list(_faults(site, arn, resolved.subnets))
+            except Gone:
+                faults = [("does not exist", f"correct the annotation {names.TARGET_GROUPS}")]
+            except NoCredentials:
+                raise
+            except Denied as error:
+                faults = [(f"cannot be read: {error}", f"add to this machine's role: `{allowing(READS, ['*'])}`")]
+            yield from (Finding(GROUPS, "fail", f"{about} {fault}", fix) for fault, fix in faults)
+            if not faults:
+                yield _rights(site, arn, about)
+                yield from _check_attributes(site, arn, about)
+
+
+def _faults(site: Site, arn: str, subnets: tuple[Subnet, ...]) -> Iterator[tuple[str, str]]:
+    """Yield what keeps nodes in these subnets from serving in the group, each with its fix. Raises ``AwsError``."""
+    api = TargetGroups(site.session)
+    group, _ = api.described(arn), api.targets(arn)
+    if group["TargetType"] != "instance":
+        yield f"takes targets of the type {group['TargetType']}", "name a group of the type instance"
+        return
+    if subnets:
+        with mapped("ec2:DescribeSubnets"):
+            listed = site.session.client("ec2").describe_subnets(SubnetIds=[subnet.id for subnet in subnets])
+        if others := {subnet["VpcId"] for subnet in listed["Subnets"]} - {group["VpcId"]}:
+            yield f"is in {group['VpcId']}, but its nodes are in {listing(others)}", "name a group of their VPC"
+            return
+    if not group.get("LoadBalancerArns"):
+        yield "belongs to no load balancer, so its nodes get no requests", "add it to a listener"
+    elif unserved := {subnet.zone for subnet in subnets} - api.zones(group["LoadBalancerArns"]):
+        fault = f"gets no requests in {listing(unserved)}, where its load balancer has no subnet"
+        yield fault, "add that zone to the load balancer, or take it out of the class"
+
+
+def _check_attributes(site: Site, arn: str, about: str) -> Iterator[Finding]:
+    """Warn of two defaults of network load balancers by which requests fail when a node goes."""
+
+    def turn_on(attribute: str) -> str:
+        return (
+            f"`aws elbv2 modify-target-group-attributes --region {shell(site.settings.region)} "
+            f"--target-group-arn {shell(arn)} --attributes Key={shell(attribute)},Value=true`"
+        )
+
+    try:
+        if _stays_in_zone(site, arn):
+            message = f"{about} has no cross-zone load balancing, so requests fail when a zone's last node goes"
+            yield Finding(GROUPS, "warn", message, turn_on(_CROSS_ZONE))
+        if _keeps_connections(site, arn):
+            message = f"{about} keeps a deregistered node's connections open, so they hang when its machine ends"
+            yield Finding(GROUPS, "warn", message, turn_on(_CONNECTION_TERMINATION))
+    except AwsError as error:
+        message = f"whether {about} has cross-zone load balancing and connection termination is not known: {error}"
+        yield Finding(GROUPS, "unknown", message)
+
+
+def _keeps_connections(site: Site, arn: str) -> bool:
+    """Return whether a network load balancer goes on using connections to a drained target. Raises ``AwsError``."""
+    if TargetGroups(site.session).described(arn).get("Protocol") not in _NETWORK_PROTOCOLS:
+        return False  # an application load balancer sends each request to a registered target
+    with mapped("elasticloadbalancing:DescribeTargetGroupAttributes"):
+        attributes = site.session.client("elbv2").describe_target_group_attributes(TargetGroupArn=arn)
+    return _attribute(attributes, _CONNECTION_TERMINATION) != "true"
+
+
+def _stays_in_zone(site: Site, arn: str) -> bool:
+    """Return whether the group gets requests in several zones, each only for its own targets. Raises ``AwsError``."""
+    api = TargetGroups(site.session)
+    elbv2 = site.session.client("elbv2")
+    with mapped("elasticloadbalancing:DescribeTargetGroupAttributes"):
+        own = _attribute(elbv2.describe_target_group_attributes(TargetGroupArn=arn), _CROSS_ZONE)
+    for balancer in api.described(arn)["LoadBalancerArns"] if own != "true" else ():
+        with mapped("elasticloadbalancing:DescribeLoadBalancerAttributes"):
+            inherited = _attribute(elbv2.describe_load_balancer_attributes(LoadBalancerArn=balancer), _CROSS_ZONE)
+        if "false" in {own, inherited} and len(api.zones([balancer])) > 1:
+            return True
+    return False
+
+
+def _attribute(answer: Mapping[str, Any], key: str) -> str:
+    return next((one["Value"] for one in answer["Attributes"] if one["Key"] == key), "")
+
+
+def _rights(site: Site, arn: str, about: str) -> Finding:
+    """Return whether IAM's simulator lets this machine change the group's targets."""
+    try:
+        refused = [action for action in WRITES if not is_allowed(site, own_role(site), action, arn)]
+    except AwsError as error:
+        return Finding(GROUPS, "unknown", f"{about} suits its nodes; the right to register them is not known: {error}")
+    if refused:
+        fix = f"add it to target_group_arns in Terraform, or add to this machine's role: `{allowing(WRITES, [arn])}`"
+        return Finding(GROUPS, "fail", f"{about}: {refused[0]} is not allowed", fix)
+    return Finding(GROUPS, "ok", f"{about} takes its nodes")

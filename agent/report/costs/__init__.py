@@ -1,0 +1,1 @@
+"""Works out and prints what `joinery cost` and `joinery prices` say."""

@@ -1,0 +1,1 @@
+"""Formats numbers, tables and JSON alike for all output."""

@@ -1,0 +1,1 @@
+"""Prints plans and what follows from them: `joinery plan`, `explain`, `workloads` and `types`."""

@@ -1,0 +1,86 @@
+"""Describes builders and failed bakes for the plan and the status."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.actions import LaunchBuilder
+from agent.model.baking import WARNINGS, bake_records
+from agent.model.plan import Plan, Snapshot
+from agent.report import status_document as f
+from agent.report.formatting.json_output import Json, dollars
+
+BUILDERS: Final = "(builders)"
+"""Shown instead of a NodePool for builders. No NodePool can have this name."""
+PHASE: Final = "Baking"
+"""The phase of a builder in the list of nodes."""
+TOO_MANY_BAKES: Final = 2
+"""Baking needs attention after this many failed bakes in a row."""
+
+
+def builder_launches(plan: Plan) -> tuple[LaunchBuilder, ...]:
+    """Return the plan's launches of builders."""
+    return tuple(action for action in plan.actions if isinstance(action, LaunchBuilder))
+
+
+def describe_builder(launch: LaunchBuilder) -> str:
+    """Describe the builder that a launch is expected to give: its cheapest offering."""
+    return f"on-demand {launch.candidates[0].instance_type} {launch.candidates[0].zone}"
+
+
+def builder_json(launch: LaunchBuilder) -> Json:
+    """Return a launch of a builder as an entry of the plan's ``builders``."""
+    return {
+        "nodeClass": launch.name,
+        "architecture": launch.architecture,
+        "instanceTypes": list(dict.fromkeys(one.instance_type for one in launch.candidates)),
+        "maxPrice": dollars(launch.price_nano_usd),
+        "containerImages": launch.containers,
+        "message": launch.reason.message,
+    }
+
+
+def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) -> Iterator[f.FleetNode]:
+    """Yield an entry for the list of nodes for each live builder, so that its cost is counted.
+
+    ``price_of`` returns the hourly price of an instance type in a zone. A builder that has stopped costs only its disk.
+    """
+    for machine in cluster.machine.values():
+        if machine.bake and machine.alive:
+            is_stopped = machine.state in {"stopping", "stopped"}
+            price = price_of(machine.instance_type, machine.zone)
+            doing = "has finished" if is_stopped else "prepares"
+            yield f.FleetNode(
+                name=machine.id,
+                phase=PHASE,
+                since=machine.launched_at,
+                reason=f"no node: it {doing} the image of EC2NodeClass {machine.tags.get(names.TAG_CLASS, '')}",
+                node_pool=BUILDERS,
+                instance_type=machine.instance_type,
+                capacity_type=machine.capacity_type,
+                zone=machine.zone,
+                price_per_hour=0.0 if is_stopped else dollars(price) if price else None,
+                idle_per_hour=0.0 if is_stopped else dollars(price),
+                created_at=machine.launched_at,
+            )
+
+
+def baking_troubles(snapshot: Snapshot) -> Iterator[f.Trouble]:
+    """Yield a trouble for each class whose baking fails, also while the next bake is being tried.
+
+    One failed bake needs no action, because it is repeated and nodes start all the same.
+    """
+    for name, known in sorted(snapshot.baking.classes.items()) if snapshot.baking is not None else ():
+        if known.condition is None:
+            continue
+        records = (r for c in snapshot.classes if c.name == name for r in bake_records(c.meta.annotations).values())
+        # ``tries`` counts a bake that is still running.
+        failed = max((r.tries if r.failure else r.tries - 1 for r in records if r.failure or not r.image), default=0)
+        code = known.condition.reason
+        keeps_failing = failed >= TOO_MANY_BAKES and code in {"BakeFailed", "ImageRejected", "Baking"}
+        if code in WARNINGS or keeps_failing:
+            title = f"baking fails for EC2NodeClass {name}"
+            message = f"{title}: {known.condition.message}"
+            handled = not keeps_failing and code in {"BakeFailed", "ImageRejected"}
+            yield f.Trouble("EC2NodeClass", name, code, message, title, handled, topic=f"baking/{name}")

@@ -1,0 +1,1 @@
+"""Finds what needs a person, for `joinery status`, the status page, the webhook and the alerts."""

@@ -1,0 +1,88 @@
+"""Tells of the fixed machines that `joinery replace` has emptied. Only giving them back lowers the bill."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
+from typing import Final
+
+from agent.core.draining.fixed_workers import emptied_at, is_emptied
+from agent.model import names
+from agent.model.kubernetes import Node
+from agent.model.plan import Snapshot
+from agent.model.reasons import count
+from agent.model.user_messages import shell
+from agent.report.status_document import HOURS_PER_MONTH, FleetNode, Trouble
+
+WAY_BACK_FOR: Final = timedelta(days=2)
+"""How long an emptied machine counts as the way back. After that, it seems forgotten."""
+MOST_NAMES: Final = 12
+"""The most nodes in one command, so that it fits into a chat's message."""
+
+
+def running_emptied_nodes(snapshot: Snapshot) -> list[Node]:
+    """Return the emptied nodes whose machines are known to run: their kubelets report, or EC2 says so."""
+    emptied = filter(is_emptied, snapshot.nodes)
+    return [node for node in emptied if node.ready == "True" or node.name in snapshot.fixed_instances]
+
+
+def emptied_troubles(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> Iterator[Trouble]:
+    """Yield at most one trouble each for the emptied machines that run, that are kept on purpose, and that are off.
+
+    Only the first kind ever needs somebody. All of them are then named, so that a team gets one warning.
+    """
+    emptied = sorted(filter(is_emptied, snapshot.nodes), key=lambda node: node.name)
+    if not emptied:
+        return
+    prices = {node.name: node.price_per_hour for node in fleet_nodes}
+    running = {node.name for node in running_emptied_nodes(snapshot)}
+    kept = {node.name for node in emptied if node.meta.annotations.get(names.DO_NOT_DISRUPT) == "true"}
+    cluster = snapshot.cluster.name
+
+    if nodes := [node for node in emptied if node.name in running and node.name not in kept]:
+        is_recent = all(snapshot.now - (emptied_at(node) or snapshot.now) < WAY_BACK_FOR for node in nodes)
+        state = (
+            _agreeing(nodes, "still runs", "still run")
+            if is_recent
+            else _agreeing(nodes, "seems", "seem") + " forgotten"
+        )
+        title = f"{count(len(nodes), 'emptied machine')} {state}, {_cost(nodes, prices)}"
+        them = _agreeing(nodes, "it", "them")
+        message = (
+            f"{title}; the bill falls only when you terminate {them}; {_give_back(nodes)}; "
+            f"to keep {them} as your way back, without a warning: "
+            f"`kubectl annotate node {shell(*_names(nodes))} {names.DO_NOT_DISRUPT}=true`"
+        )
+        yield Trouble("Cluster", cluster, "MachinesEmptied", message, title, handled=is_recent)
+    if nodes := [node for node in emptied if node.name in running and node.name in kept]:
+        title = f"you keep {count(len(nodes), 'emptied machine')} as your way back, {_cost(nodes, prices)}"
+        yield Trouble("Cluster", cluster, "MachinesKept", f"{title}; {_give_back(nodes)}", title, handled=True)
+    if nodes := [node for node in emptied if node.name not in running]:
+        title = (
+            f"{count(len(nodes), 'emptied machine')} {_agreeing(nodes, 'seems', 'seem')} to be stopped or terminated"
+        )
+        counted = "; the cluster's cost counts a machine until its Node is deleted"
+        message = (
+            f"{title}; a stopped machine still costs its disks{counted * any(prices[node.name] for node in nodes)}; "
+            f"once {_agreeing(nodes, 'it is', 'they are')} terminated: `kubectl delete node {shell(*_names(nodes))}`"
+        )
+        yield Trouble("Cluster", cluster, "MachinesOff", message, title, handled=True)
+
+
+def _cost(nodes: Sequence[Node], prices: dict[str, float | None]) -> str:
+    """Return a phrase for what these machines cost a month, without their disks."""
+    known = [price for node in nodes if (price := prices[node.name])]
+    if not known:
+        return "at a price that is not known"
+    return f"for {'more than ' * (len(known) < len(nodes))}${sum(known) * HOURS_PER_MONTH:,.0f} a month"
+
+
+def _give_back(nodes: Sequence[Node]) -> str:
+    which = _agreeing(nodes, "it", "them") if len(nodes) <= MOST_NAMES else f"the first {MOST_NAMES}"
+    return f"to print the commands that give {which} back: `joinery replace {shell(*_names(nodes))}`"
+
+
+def _names(nodes: Sequence[Node]) -> list[str]:
+    return [node.name for node in nodes[:MOST_NAMES]]
+
+
+def _agreeing(nodes: Sequence[Node], singular: str, plural: str) -> str:
+    return singular if len(nodes) == 1 else plural

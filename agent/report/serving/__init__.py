@@ -1,0 +1,1 @@
+"""What the running daemon publishes: the status page, the metrics and the webhook."""

@@ -1,0 +1,1 @@
+"""Reads Kubernetes' objects from users' files, and fills in what a cluster would add."""

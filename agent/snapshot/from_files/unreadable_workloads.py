@@ -1,0 +1,67 @@
+"""Finds what `joinery workloads` cannot read in manifests, where leaving it out would change an answer."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from agent.manifests import Document
+from agent.manifests.validation.did_you_mean import alike
+from agent.manifests.validation.error_messages import Fault
+from agent.manifests.validation.yaml_parser import TextError
+from agent.snapshot import watched_kinds
+from agent.snapshot.from_files.conversion import why_unread
+from agent.snapshot.from_files.decoding_errors import decoding_faults
+from agent.snapshot.from_files.ignored_kinds import FOREIGN, UNRENDERED, may_make_pods
+from agent.snapshot.pod_templates import mapping
+from agent.snapshot.server_defaults import encoded, inside_namespace
+from agent.wire import WireFault
+
+_SERVICE: Final = ("v1", "Service")
+_TYPO_SIMILARITY: Final = 0.8
+
+
+def service_faults(documents: Iterable[Document]) -> Iterator[Fault]:
+    """Yield the faults of the Services. A server whose Service was dropped would seem to have no users."""
+    for document in documents:
+        if (document.api_version, document.kind) == _SERVICE:
+            try:
+                yield from (document.fault(*fault) for fault in _faults_of_service(document))
+            except (WireFault, TextError) as error:
+                yield document.fault("", str(error))
+        elif document.api_version and "." not in document.group and document.kind.lower() == "service":
+            yield document.fault("", "a Service has apiVersion: v1 and kind: Service")
+
+
+def _faults_of_service(document: Document) -> Sequence[tuple[str, str]]:
+    """Return the path and the message of each fault, including a selector that is misspelt."""
+    if faults := decoding_faults(encoded(inside_namespace(document.obj)), watched_kinds.SERVICES.decode):
+        return faults
+    spec = mapping(document.obj, "spec")
+    meant = None if "selector" in spec else alike("selector", map(str, spec), _TYPO_SIMILARITY)
+    return [(f"spec.{meant}", "unknown field (did you mean selector?)")] if meant else []
+
+
+def ignored_hints(ignored: Iterable[Document]) -> Iterator[str]:
+    """Yield a note on the ignored objects that are misspelt, must be rendered first, or may make pods."""
+    by_reason, makers = defaultdict[str, list[str]](list), list[str]()
+    for document in ignored:
+        name = f"{document.kind} {document.name}".strip()
+        if why := _why_ignored(document):
+            by_reason[why].append(name)
+        elif may_make_pods(document):
+            makers.append(name)
+    for why, named in by_reason.items():
+        yield f"{', '.join(named)} {'are' if named[1:] else 'is'} ignored: {why}"
+    if makers:
+        yield f"the pods of {', '.join(makers)} are not known; once they run, use this command without -f"
+
+
+def _why_ignored(document: Document) -> str:
+    """Return what to change so that the object is read, or "" if it is simply of another kind."""
+    if command := UNRENDERED.get((document.group, document.kind)):
+        return f"the workloads are in other manifests; render those first, as in: `{command} | joinery workloads -f -`"
+    if (why := why_unread(document.kind, document.api_version)) != FOREIGN:
+        return why
+    if "." not in document.group and alike(document.kind, ["Service"], _TYPO_SIMILARITY):
+        return "there is no such kind (did you mean Service?)"
+    return ""
