@@ -9,7 +9,7 @@ WORKERS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # Where the environment forbids bytecode, each of the many processes would compile all of its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 # Tests that take long, or need more than Python, have targets of their own.
-APART  := migration real virtual
+APART  := guides real virtual
 # These cluster tests need Kueue, hollow nodes, or features of the newest Kubernetes. test_oldest.py has its own target.
 NEWEST_ONLY := trying kueue story hollow devices allocation_agrees
 QUICK  := core manifests model snapshot released report test_settings.py
@@ -146,11 +146,11 @@ test-karpenter: $(STAMP)  ## Run Karpenter's end-to-end suite, whose regression.
 	tests/real/machine/alone.sh $(BIN)/python -m tests.real.karpenter $(KARPENTER) $(ARGS)
 
 test-migration: $(STAMP)  ## Play the pages From fixed machines and From Cluster Autoscaler on the sandbox, to the end and back
-	$(PYTEST) tests/migration
+	$(PYTEST) tests/guides
 
 .PHONY: test-from-fixed
 test-from-fixed: $(STAMP)  ## Play only the first of them
-	$(PYTEST) tests/migration/test_from_fixed_machines.py
+	$(PYTEST) tests/guides/test_from_fixed_machines.py
 
 TERRAFORM = folder=$$(tests/real/terraform/fetch.sh) && PATH=$$folder/bin:$$PATH TERRAFORM_MIRROR=$$folder/plugins
 

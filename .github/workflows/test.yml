@@ -28,4 +28,4 @@ jobs:
     - run: make demo
     - run: make bundle wheel
     - run: make test-quick
-    - run: .venv/bin/python -m pytest tests/first_day tests/cli/test_laptop.py
+    - run: .venv/bin/python -m pytest tests/aws_trial tests/cli/test_laptop.py

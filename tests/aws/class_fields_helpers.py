@@ -6,7 +6,7 @@ from agent.aws.launch_templates import launch_template_data, template_content
 from agent.aws.nodeclass_resolution import ResolvedClass
 from agent.model.ec2 import Image
 from agent.model.names import ClassName
-from tests.sim.server import class_spec
+from tests.sim.aws.server import class_spec
 
 
 def template(**spec: object) -> object:

@@ -12,7 +12,7 @@ from agent.aws.tags import tag_list
 from agent.model import names
 from agent.sim.aws.process import AdminClient
 from tests.real.cluster.processes import wait_until
-from tests.sim.server import CLUSTER, UBUNTU, World, class_spec
+from tests.sim.aws.server import CLUSTER, UBUNTU, World, class_spec
 
 BAKE = "base-containers-20261125090000"
 TAGS = {names.TAG_CLASS: "default", "team": "ml"}

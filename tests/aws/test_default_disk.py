@@ -7,7 +7,7 @@ from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
 from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes
 from agent.model.ec2 import Image
 from agent.model.names import ClassName
-from tests.sim.server import World, class_spec
+from tests.sim.aws.server import World, class_spec
 
 SDA, XVDA = "/dev/sda1", "/dev/xvda"
 

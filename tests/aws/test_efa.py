@@ -12,7 +12,7 @@ from agent.model import names
 from agent.model.names import ClassName
 from agent.sim.machines.hardware import capacity_of
 from tests.build import node_class
-from tests.sim.server import World, class_spec
+from tests.sim.aws.server import World, class_spec
 
 Listed = list[dict[str, object]]
 PRIMARY = {"networkCardIndex": 0, "deviceIndex": 0, "interfaceType": "interface"}

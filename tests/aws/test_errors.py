@@ -21,7 +21,7 @@ from agent.aws.errors import AwsError, from_code, kind_of, mapped
 from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
 from tests.loopback import Loopback
-from tests.sim.server import CLUSTER, CLUSTER_UID, REGION, World
+from tests.sim.aws.server import CLUSTER, CLUSTER_UID, REGION, World
 
 CAPACITY = [
     "InsufficientInstanceCapacity",

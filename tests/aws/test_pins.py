@@ -15,7 +15,7 @@ from agent.manifests import ParsedNodeClass, parse_node_class
 from agent.model.actions import WriteClassStatus
 from tests.aws.pins_helpers import NAME, NEW, OLD, OLDER
 from tests.join.classes import FACTS
-from tests.sim.server import UBUNTU, UBUNTU_ARM, World, class_spec
+from tests.sim.aws.server import UBUNTU, UBUNTU_ARM, World, class_spec
 
 ARM_NAME = "ubuntu/images/hvm-ssd-gp3/ubuntu-noble-24.04-arm64-server-20261101"
 

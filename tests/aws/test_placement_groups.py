@@ -11,7 +11,7 @@ from agent.aws.launch_templates import template_content
 from agent.aws.nodeclass_resolution import ResolvedClass, Resolver
 from agent.model.ec2 import LaunchRequest, PlacementGroup
 from agent.model.names import ClassName
-from tests.sim.server import ZONE_A, ZONE_C, World, class_spec
+from tests.sim.aws.server import ZONE_A, ZONE_C, World, class_spec
 
 NOW = datetime(2026, 12, 21, 9, 0, tzinfo=UTC)
 

@@ -15,7 +15,7 @@ from agent.aws.prices import Prices, nano_dollars
 from agent.aws.session import AwsSession, pricing_region
 from agent.model.names import InstanceTypeName, Zone
 from tests.loopback import Loopback
-from tests.sim.server import REGION, ZONE_A, ZONE_C, World
+from tests.sim.aws.server import REGION, ZONE_A, ZONE_C, World
 
 MEDIUM = InstanceTypeName("t3.medium")
 NOW = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)

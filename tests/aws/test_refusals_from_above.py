@@ -8,8 +8,8 @@ from botocore.exceptions import ClientError
 
 from agent.aws.errors import Denied, from_code, mapped
 from agent.aws.session import AwsSession
+from tests.sim.aws.server import REGION, World
 from tests.sim.conftest import server, session, world
-from tests.sim.server import REGION, World
 
 __all__ = ["server", "session", "world"]
 ALL = {"Effect": "Allow", "Action": "*", "Resource": "*"}

@@ -4,7 +4,7 @@ import pytest
 
 from agent.aws import errors
 from agent.aws.ssm import Parameter, Ssm
-from tests.sim.server import World
+from tests.sim.aws.server import World
 
 NAME = "/joinery/team/bootstrap-token"
 

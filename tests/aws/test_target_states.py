@@ -8,8 +8,8 @@ import pytest
 from agent.aws.session import AwsSession
 from agent.aws.target_groups import TargetGroups
 from tests.loopback import Loopback
+from tests.sim.aws.server import REGION
 from tests.sim.conftest import set_environment
-from tests.sim.server import REGION
 
 STATES = {"i-1": "healthy", "i-2": "unhealthy.draining", "i-3": "draining", "i-4": "unused", "i-5": "unavailable"}
 

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 from agent.daemon.price_poller import Market
-from tests.sim.server import World
+from tests.sim.aws.server import World
 
 
 def test_prices_that_were_denied_are_asked_for_again_within_two_minutes(world: World) -> None:

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from agent.sim.sandbox import Sandbox, fixed_machines
-from tests.first_day.profiles import write_profiles
+from tests.aws_trial.profiles import write_profiles
 from tests.real.cluster.processes import wait_until
-from tests.sim.server import SharedEc2
+from tests.sim.aws.server import SharedEc2
 
 ROOT = Path(__file__).parents[2]
 AS_ON_MACOS = """

@@ -29,7 +29,7 @@ from tests.build import CLUSTER
 from tests.device_objects import claiming, request, resource, resource_claim, selectors
 from tests.kube.apiserver import ApiServer
 from tests.real.cluster.processes import wait_until
-from tests.report.plans import T0, claim, node, pod, pool, running
+from tests.report.example_plans import T0, claim, node, pod, pool, running
 from tests.virtual.models.world import Market, Resolver
 
 NOW = datetime.fromisoformat(T0)

@@ -5,7 +5,7 @@ from typing import Any
 
 from agent.model import names
 from agent.model.kubernetes import CertificateRequest, Meta
-from tests.core.lifecycle.admission_helpers import NOW, OURS, request
+from tests.core.admission.admission_helpers import NOW, OURS, request
 
 ATTESTED = OURS | {names.TAG_ATTESTED: "true"}
 PROOF = f"ASIAEXAMPLEEXAMPLE {NOW:%Y%m%dT%H%M%SZ} {'a' * 64} token"

@@ -24,7 +24,7 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import Clock
 from agent.kube.lease import LeaseLock
 from tests.join.cluster import Cluster, Time
-from tests.sim.server import Server
+from tests.sim.aws.server import Server
 
 REGION = "ap-northeast-2"
 

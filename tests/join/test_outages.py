@@ -16,12 +16,12 @@ from agent.daemon.csr_reviews import AdmissionHealth
 from agent.join.sts_caller_identity import REFRESH, Callers, NotAccepted
 from agent.join.userdata import RenderOptions, render
 from agent.sim.apiserver.certificates import Authority
-from tests.core.lifecycle.admission_helpers import ID, machine
-from tests.join.caller_helpers import CLUSTER, KEY, aws_session, signed, stand_in
+from tests.core.admission.admission_helpers import ID, machine
 from tests.join.classes import ATTESTED, node_class
 from tests.join.cluster import Time
 from tests.join.conftest import REGION
-from tests.sim.server import Server
+from tests.join.sts_caller_identity_helpers import CLUSTER, KEY, aws_session, signed, stand_in
+from tests.sim.aws.server import Server
 
 __all__ = ["aws_session"]
 PROFILE, ROLE = "karpenter-node-profile", "joinery-node"

@@ -11,9 +11,9 @@ from agent.preflight import nodepool_readiness
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
 from agent.sim.aws.iam_policy_evaluation import several
-from tests.preflight.launching_helpers import site
+from tests.preflight.nodepool_readiness_helpers import site
+from tests.sim.aws.server import World, class_spec
 from tests.sim.conftest import server, session, world
-from tests.sim.server import World, class_spec
 
 __all__ = ["server", "session", "site", "world"]
 

@@ -16,9 +16,9 @@ from agent.preflight.check_context import Site
 from agent.preflight.scheduling import check_default_spread, check_taints
 from agent.settings import Settings
 from tests.build import NOW
-from tests.core.provisioning.runaway_helpers import world
+from tests.core.provisioning.runaway_launches_helpers import world
 from tests.kube.install_server import InstallServer
-from tests.report.plans import pool
+from tests.report.example_plans import pool
 
 Looked = tuple[InstallServer, Site]
 

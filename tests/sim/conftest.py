@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from agent.aws.session import AwsSession
-from tests.sim.server import REGION, Server, World
+from tests.sim.aws.server import REGION, Server, World
 
 ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": "AKIAEXAMPLE",

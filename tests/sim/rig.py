@@ -23,7 +23,7 @@ from agent.sim.machines.runner import Machine, MachineRoom
 from agent.sim.sandbox import FixedMachine, Sandbox, fixed_machines
 from tests.join.classes import node_class
 from tests.real.cluster.processes import wait_until
-from tests.sim.server import REGION, UBUNTU, ZONE_A, Server, SharedEc2, World
+from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, Server, SharedEc2, World
 
 PARAMETER = "/joinery/team/bootstrap-token"
 QUICK = Pace(look=0.0, phase=0.0, network=0.0, retry=0.02, pod_start=0.0, pod_stop=0.0, certificate_wait=0.5)

@@ -1,6 +1,6 @@
 """A machine of the sandbox that asks for its certificate again."""
 
-from tests.sim.machines_helpers import api, rig
+from tests.sim.machines.machines_helpers import api, rig
 from tests.sim.rig import Rig
 
 __all__ = ["api", "rig"]

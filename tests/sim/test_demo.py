@@ -18,8 +18,8 @@ from agent.sim.demo.picture import svg
 from agent.sim.demo.story import Script, Story
 from agent.sim.demo.terminal import Terminal
 from agent.sim.example_manifests import example
+from tests.sim.aws.server import Server
 from tests.sim.rig import FEW, brisk_sandbox
-from tests.sim.server import Server
 
 
 def script(**more: Any) -> Script:

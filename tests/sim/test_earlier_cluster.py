@@ -5,8 +5,8 @@ from click.testing import CliRunner
 from agent.cli import root
 from agent.model import names
 from agent.settings import load
+from tests.sim.aws.server import UBUNTU
 from tests.sim.rig import brisk_sandbox
-from tests.sim.server import UBUNTU
 
 
 def test_check_and_sweep_give_the_price_and_the_command_unless_the_other_cluster_is_known(world, tmp_path):

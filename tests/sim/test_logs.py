@@ -14,7 +14,7 @@ from agent.cli import root
 from agent.kube import api_paths
 from agent.sim.apiserver import ADMIN, ApiServer, Request
 from agent.sim.aws.process import AdminClient
-from tests.sim.server import REGION, UBUNTU, ZONE_A, World
+from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, World
 
 FAILED = "joinery: phase=begin\njoinery: phase=failed at=identity status=1 reason=no instance metadata\n"
 

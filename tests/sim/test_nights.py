@@ -16,8 +16,8 @@ from agent.settings import load
 from agent.sim.example_manifests import example
 from agent.sim.sandbox import Sandbox, apply, claims
 from tests.real.cluster.processes import wait_until
+from tests.sim.aws.server import Server
 from tests.sim.rig import brisk_sandbox
-from tests.sim.server import Server
 
 pytestmark = pytest.mark.slow
 

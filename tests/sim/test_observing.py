@@ -14,8 +14,8 @@ from agent.sim.daemon_process import DaemonProcess
 from agent.sim.example_manifests import example
 from agent.sim.sandbox import apply
 from tests.real.cluster.processes import wait_until
+from tests.sim.aws.server import Server
 from tests.sim.rig import FEW, brisk_sandbox
-from tests.sim.server import Server
 
 pytestmark = pytest.mark.slow
 

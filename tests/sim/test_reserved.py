@@ -15,8 +15,8 @@ from agent.kube.installation.object_kinds import items
 from agent.model import names
 from agent.sim.sandbox import apply
 from tests.real.cluster.processes import wait_until
+from tests.sim.aws.server import Server
 from tests.sim.rig import brisk_sandbox
-from tests.sim.server import Server
 
 pytestmark = pytest.mark.slow
 

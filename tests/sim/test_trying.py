@@ -15,10 +15,10 @@ from agent.sim.example_manifests import example
 from agent.sim.machines.boot import Boot, BootFailed, Pauses
 from agent.sim.sandbox import Sandbox, apply, claims
 from tests.real.cluster.processes import wait_until
+from tests.sim.aws.server import Server
 from tests.sim.rig import brisk_sandbox
-from tests.sim.server import Server
 from tests.sim.trying_helpers import POOL, trying
-from tests.trial.command import WHOLE
+from tests.try_node.command import WHOLE
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from agent.sim.aws.iam import CONTROL_PLANE
 from agent.sim.sandbox import Sandbox
-from tests.trial.command import Trying
+from tests.try_node.command import Trying
 
 POOL = "worker-scalable"
 

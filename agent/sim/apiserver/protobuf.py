@@ -1,7 +1,7 @@
 """Decodes objects that kubectl sends as protobuf, as `kubectl create deployment` does, into their JSON form.
 
 Format: kubernetes.io/docs/reference/using-api/api-concepts/#protobuf-encoding. `protobuf.json` lists the fields and is
-written by tests/sim/protobuf_fields.py. Responses are always JSON, which every client accepts.
+written by tests/sim/apiserver/protobuf_fields.py. Responses are always JSON, which every client accepts.
 """
 
 import base64

@@ -32,7 +32,7 @@ from tests.aws.iam.policies_helpers import (
     parameter,
 )
 from tests.aws.iam.policy import Call, place
-from tests.sim.server import CLUSTER, REGION, World, class_spec
+from tests.sim.aws.server import CLUSTER, REGION, World, class_spec
 
 NO_OPERATION = {"iam:PassRole", "kms:ReEncryptFrom", "kms:ReEncryptTo", "sqs:*"}
 """Actions that no API call has the name of, and the one wildcard, which denies."""

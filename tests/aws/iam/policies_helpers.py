@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.model import names
 from agent.sim.aws.iam_policy_evaluation import Request
 from tests.aws.iam.policy import MODULES, rendered
-from tests.sim.server import CLUSTER, REGION
+from tests.sim.aws.server import CLUSTER, REGION
 
 ACCOUNT = "123456789012"
 NODE_ROLE = f"arn:aws:iam::{ACCOUNT}:role/joinery-node"

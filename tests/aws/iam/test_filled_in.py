@@ -13,10 +13,10 @@ from agent.sim.aws.required_permissions import IamScope
 from tests.aws.iam.calls_helpers import NOT_FOR_NODES, recorded, unknown_actions, unknown_keys
 from tests.aws.iam.policies_helpers import ACCOUNT, FORBIDDEN, KEY, PREFIX, arn, on, parameter
 from tests.aws.iam.policy import Call, needs, refused
-from tests.groups.commands_helpers import attached_policies, run_aws_calls
-from tests.groups.fixed_helpers import grant, import_node, manifests
-from tests.preflight.needs.making import CLASS, Cluster, Running, made
-from tests.sim.server import CLUSTER, REGION, ZONE_A, ZONE_C, World
+from tests.migration.commands_helpers import attached_policies, run_aws_calls
+from tests.migration.fixed_helpers import grant, import_node, manifests
+from tests.preflight.node_prerequisites.making import CLASS, Cluster, Running, made
+from tests.sim.aws.server import CLUSTER, REGION, ZONE_A, ZONE_C, World
 
 pytestmark = pytest.mark.slow
 

@@ -35,7 +35,7 @@ from tests.aws.iam.policies_helpers import (
     parameter,
 )
 from tests.aws.iam.policy import ROOT, Call, needs, refused
-from tests.sim.server import REGION
+from tests.sim.aws.server import REGION
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from agent.model import names
 from tests.device_objects import NVIDIA, Json, claiming, gpu_slice
-from tests.report.plans import claim, node, planned, pool, running, written
+from tests.report.example_plans import claim, node, planned, pool, running, written
 
 EFA = "efa.networking.k8s.aws"
 ATTRIBUTES = f"device.attributes['{NVIDIA}']"

@@ -29,7 +29,7 @@ from tests.device_objects import (
     selectors,
     template,
 )
-from tests.report.plans import catalogue, examples, planned, pod, pool, run, world, written
+from tests.report.example_plans import catalogue, examples, planned, pod, pool, run, world, written
 
 NEURON = "device.attributes['neuron.aws.com']"
 

@@ -20,7 +20,7 @@ from tests.device_objects import (
     request,
     template,
 )
-from tests.report.plans import pod
+from tests.report.example_plans import pod
 
 WANTED = (template("t", request()), claiming("p", template="t"))
 TAINT = {"key": "gpu", "effect": "NoSchedule"}

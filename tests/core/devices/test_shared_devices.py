@@ -12,7 +12,7 @@ from agent.model.devices import DeviceRequest
 from agent.wire.devices import resource_slice
 from tests.core.devices.device_plans import actions, bought, gpu_node, gpu_pool, plan, user
 from tests.device_objects import SHARING, Json, claiming, gpu_slice, request, resource_claim, shared_by, template
-from tests.report.plans import run, written
+from tests.report.example_plans import run, written
 
 
 def node_class(mode: str) -> Json:

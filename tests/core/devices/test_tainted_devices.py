@@ -18,7 +18,7 @@ from tests.device_objects import (
     template,
     tolerating,
 )
-from tests.report.plans import planned, written
+from tests.report.example_plans import planned, written
 
 
 def wanting(pods: str = "p", **fields: object) -> list[Json]:

@@ -7,7 +7,7 @@ from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import Plan
 from tests.build import conditions, pool
-from tests.core.disruption.repair_helpers import reporting
+from tests.core.disruption.methods.repair_helpers import reporting
 from tests.core.disruption.rules_disruption_helpers import OLD, OPEN, READY, Own, world
 
 DRIFTED = (*conditions(*READY, at=OLD), Condition("Drifted", "True"))

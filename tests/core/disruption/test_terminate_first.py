@@ -13,11 +13,11 @@ from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Budget
 from agent.model.plan import DecisionSettings, Memory, Plan
 from tests.build import NOW, conditions, machine, pod, pool
-from tests.core.disruption.repair_helpers import full, marked, sick, unready
+from tests.core.disruption.methods.repair_helpers import full, marked, sick, unready
 from tests.core.disruption.replacement_helpers import coming
 from tests.core.disruption.rules_disruption_helpers import OPEN, READY, Own, going, guard, world
 from tests.core.disruption.terminate_first_helpers import DRIFTED, REASONS, first, static
-from tests.core.provisioning.reservations_helpers import DEFAULT, LARGE, reserved
+from tests.core.provisioning.capacity_reservations_helpers import DEFAULT, LARGE, reserved
 
 IN_RESERVATION = {names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"}
 

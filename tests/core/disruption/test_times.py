@@ -8,7 +8,7 @@ from agent.model import actions as a
 from agent.model import names
 from agent.model.kubernetes import Pod
 from tests.build import NOW, meta, pod
-from tests.core.lifecycle.termination_helpers import ID, leaving, steps, world
+from tests.core.draining.termination_helpers import ID, leaving, steps, world
 
 MINUTE = timedelta(minutes=1)
 

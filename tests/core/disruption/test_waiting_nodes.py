@@ -13,7 +13,7 @@ from agent.model.kubernetes import DISRUPTED, DISRUPTING, Budget, Closed, Condit
 from agent.report.status.document_builder import summary
 from agent.report.status_document import needs_attention
 from tests.build import NOW, after_failed_replacement, amounts, conditions, meta, pod
-from tests.core.disruption.repair_helpers import unready
+from tests.core.disruption.methods.repair_helpers import unready
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, gone, guard, own, running, small, world
 
 ONE_AT_A_TIME = (replace(ANY, budgets=(Budget(nodes="1"),)),)

@@ -32,7 +32,7 @@ from tests.core.disruption.rules_disruption_helpers import (
     small,
     world,
 )
-from tests.core.disruption.work_finishes_helpers import DRIFTED, draining
+from tests.core.disruption.unfinished_job_nodes_helpers import DRIFTED, draining
 
 replace = msgspec.structs.replace
 ONE = (replace(ANY, budgets=(Budget(nodes="1"),)),)

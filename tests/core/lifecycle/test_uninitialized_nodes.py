@@ -8,7 +8,7 @@ from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Taint
 from tests.build import conditions
-from tests.core.disruption.repair_helpers import reporting
+from tests.core.disruption.methods.repair_helpers import reporting
 from tests.core.disruption.rules_disruption_helpers import OLD, guard, own, running, world
 from tests.core.disruption.stuck_nodes_helpers import with_local_volume
 

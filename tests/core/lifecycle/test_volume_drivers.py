@@ -11,9 +11,9 @@ from agent.model.actions import DeletePod, EvictPod, OpenNode, RegisterNode
 from agent.model.kubernetes import DISRUPTED, Condition, Taint, Toleration, VolumeAttachment, Workload
 from agent.model.volumes import StorageClass, VolumeClaim
 from tests.build import conditions, meta, pod
-from tests.core.disruption.repair_helpers import reporting
+from tests.core.disruption.methods.repair_helpers import reporting
 from tests.core.disruption.rules_disruption_helpers import READY, going, kept, own, small
-from tests.core.volume_drivers_helpers import DB, EBS, EFS, SECRETS, ago, cluster, controller, read
+from tests.core.lifecycle.volume_drivers_helpers import DB, EBS, EFS, SECRETS, ago, cluster, controller, read
 
 OUT_OF_SERVICE = Taint("node.kubernetes.io/out-of-service", "NoExecute", "nodeshutdown")
 

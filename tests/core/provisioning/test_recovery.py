@@ -14,7 +14,7 @@ from agent.model.plan import Approvals, Memory
 from agent.wire.jobs import job
 from tests.build import NOW, claim, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import OLD, own, world
-from tests.core.provisioning import runaway_helpers
+from tests.core.provisioning import runaway_launches_helpers
 
 NO_IMAGE = {"waiting": "ErrImagePull: not found"}
 CRASHES = {"crash": "OOMKilled"}
@@ -66,7 +66,7 @@ def test_resume_forgives_earlier_failures_of_pods_and_lifts_no_limit():
 
 
 def test_resume_forgives_nodes_whose_taint_kept_their_pod_off():
-    tainted = runaway_helpers.world(2)
+    tainted = runaway_launches_helpers.world(2)
     assert "joinery resume" in str(decide(tainted).refusals)
     assert decide(replace(tainted, approvals=RESUMED)).launches
 

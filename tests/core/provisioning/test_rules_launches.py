@@ -14,7 +14,7 @@ from agent.model.kubernetes import DaemonSet, Meta, Taint, Toleration
 from agent.model.names import ClassName
 from agent.model.plan import Plan
 from tests.build import TYPES, ZONE_A, ZONE_C, instance_type, node_class, pod, pool, snapshot
-from tests.report import plans
+from tests.report import example_plans
 
 DEFAULT = ClassName("default")
 
@@ -116,9 +116,12 @@ def test_pods_of_another_revision_do_not_count_where_the_revision_is_a_label_key
         "labelSelector": {"matchLabels": {"app": "web"}},
         "matchLabelKeys": keys,
     }
-    fixed = [plans.node("first", None, **{names.ZONE: ZONE_A}), plans.node("second", None, **{names.ZONE: ZONE_C})]
-    old = labelled(plans.running("old", "first"), "1")
+    fixed = [
+        example_plans.node("first", None, **{names.ZONE: ZONE_A}),
+        example_plans.node("second", None, **{names.ZONE: ZONE_C}),
+    ]
+    old = labelled(example_plans.running("old", "first"), "1")
     old["spec"]["containers"][0]["resources"]["requests"] = {"cpu": "100m"}
-    new = labelled(plans.pod("new", topologySpreadConstraints=[spread]), "2")
-    found = plans.planned(plans.world(tmp_path, *fixed, old, new))
+    new = labelled(example_plans.pod("new", topologySpreadConstraints=[spread]), "2")
+    found = example_plans.planned(example_plans.world(tmp_path, *fixed, old, new))
     assert found["placements"] == {"default/new": {"node": where}}

@@ -13,7 +13,7 @@ from agent.model.actions import InitializeNode
 from agent.model.kubernetes import Taint
 from agent.model.plan import Approvals, Plan, Snapshot
 from tests.build import NOW, conditions, meta, pod, pool
-from tests.core.provisioning.runaway_helpers import world
+from tests.core.provisioning.runaway_launches_helpers import world
 
 CILIUM = Taint("node.cilium.io/agent-not-ready", "NoSchedule")
 WELL_KNOWN = (

@@ -19,7 +19,7 @@ from tests.core.checker.worlds import JOINED, reservation_of, reserved_by
 from tests.core.checker.worlds import World as Indexed
 from tests.core.random_clusters import World, objects
 from tests.core.random_clusters.objects import CAPACITY_TYPE, NOW, ZONE
-from tests.report.plans import run, written
+from tests.report.example_plans import run, written
 
 Json = dict[str, Any]
 STAGES = ("joined", "launched", "asked")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
-from tests.core.provisioning.packing_helpers import with_claims
+from tests.core.provisioning.bin_packing.packing_helpers import with_claims
 from tests.core.scheduling.laws_topology_helpers import LAWS, worlds
 from tests.core.scheduling.neighbours import app
 

@@ -12,7 +12,7 @@ from agent.kube import api_paths
 from agent.sim.sandbox import Sandbox, SandboxFailed, apply, is_ours
 from tests.daemon.crashes.crash_helpers import EXAMPLES, QUICK
 from tests.real.cluster.processes import wait_until
-from tests.sim.server import Server, SharedEc2
+from tests.sim.aws.server import Server, SharedEc2
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from agent.sim.aws.process import ListedInstance
 from agent.sim.sandbox import Sandbox, apply, claims, is_ours
 from tests.daemon.crashes.crash_helpers import EXAMPLES, QUICK
 from tests.real.cluster.processes import wait_until
-from tests.sim.server import Server, SharedEc2
+from tests.sim.aws.server import Server, SharedEc2
 
 pytestmark = pytest.mark.slow
 

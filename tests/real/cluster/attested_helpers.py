@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from tests.join.caller_helpers import signed
+from tests.join.sts_caller_identity_helpers import signed
 from tests.real.cluster.stack import Stack
 
 

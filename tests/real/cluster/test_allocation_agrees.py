@@ -27,7 +27,7 @@ from tests.device_objects import (
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.processes import wait_until
 from tests.real.cluster.scheduler import CONTROLLERS
-from tests.report.plans import node, planned, written
+from tests.report.example_plans import node, planned, written
 
 ANY = resource("DeviceClass", NVIDIA, {})
 ATTRIBUTES = f"device.attributes['{NVIDIA}']"

@@ -31,7 +31,7 @@ from tests.device_objects import (
 )
 from tests.real.cluster.stack import Stack
 from tests.real.karpenter.cluster import NODE_CLASS, cluster
-from tests.report.plans import pool
+from tests.report.example_plans import pool
 
 TYPES = ["m5.large", "g4dn.xlarge", "g4dn.2xlarge", "g5.xlarge"]
 

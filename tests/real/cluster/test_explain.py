@@ -14,7 +14,7 @@ from agent.sim.daemon_process import JOINERY
 from tests.real.cluster.access import Json
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.processes import wait_until
-from tests.report.plans import pod, pool
+from tests.report.example_plans import pod, pool
 
 ROOT = Path(__file__).parents[3]
 NAMESPACE = "explained"

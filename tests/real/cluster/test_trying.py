@@ -20,7 +20,7 @@ from agent.model import names
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.instance import Image, Instance, InstanceFacts
 from tests.real.cluster.stack import Stack
-from tests.trial.command import WHOLE, Trying, free_address
+from tests.try_node.command import WHOLE, Trying, free_address
 
 EXAMPLE = Path(__file__).parents[3] / "examples/worker-scalable.yaml"
 TOKEN = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")

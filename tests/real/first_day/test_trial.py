@@ -15,7 +15,7 @@ from agent.aws_trial.step_results import STEPS
 from agent.model import names
 from agent.sim.aws.interruption_notices import ACCOUNT
 from agent.sim.aws.process import REGION
-from tests.first_day.profiles import write_profiles
+from tests.aws_trial.profiles import write_profiles
 from tests.real.first_day.account import open_account
 from tests.real.first_day.laptop import Laptop
 from tests.real.nodes import aws, images

@@ -32,7 +32,7 @@ from tests.real.cluster.stack import Stack
 from tests.real.machine import image
 from tests.real.machine.site import Site
 from tests.real.machine.virtual import DISK, GATEWAY, METADATA, PATIENCE, VirtualMachine
-from tests.trial.command import WHOLE, Trying, free_address
+from tests.try_node.command import WHOLE, Trying, free_address
 
 EXAMPLE = Path(__file__).parents[3] / "examples/worker-scalable.yaml"
 API_SERVER = "172.30.9.10"

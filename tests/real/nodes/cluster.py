@@ -17,7 +17,7 @@ import yaml
 from agent.sim.aws import iam
 from agent.sim.aws.process import REGION
 from agent.sim.controllers.view import is_true
-from tests.groups.commands_helpers import run_aws_calls
+from tests.migration.commands_helpers import run_aws_calls
 from tests.real.cluster.processes import ClusterError
 from tests.real.nodes import aws, flannel, haproxy, images, isolation, kubeadm, mirror
 from tests.real.nodes.balancer import LoadBalancer

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.groups.commands_helpers import attached_policies
-from tests.groups.fixed_helpers import import_node
-from tests.preflight.needs.making import made
+from tests.migration.commands_helpers import attached_policies
+from tests.migration.fixed_helpers import import_node
+from tests.preflight.node_prerequisites.making import made
 from tests.real.terraform.tool import Terraform
-from tests.sim.server import REGION, World
+from tests.sim.aws.server import REGION, World
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -21,7 +21,7 @@ from agent.settings import load
 from tests.aws.iam.policy import rendered
 from tests.aws.texts import PLACES, refused, refused_tags
 from tests.real.terraform.tool import Terraform, outputs, resources
-from tests.sim.server import World
+from tests.sim.aws.server import World
 
 EXAMPLES = ("examples/minimal", "examples/production")
 MODULES = ("base-workers", "control-plane", "manifests", "network", "ssm")

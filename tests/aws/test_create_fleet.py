@@ -1,0 +1,437 @@
+"""One instance per attempt, whatever happens to the answers."""
+
+from datetime import UTC, datetime, timedelta
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.aws import errors
+from agent.aws.create_fleet import (
+    FleetAnswer,
+    FleetError,
+    after_failed_offerings,
+    client_token,
+    fleet_answer,
+    fleet_request,
+    offerings_to_leave_out,
+)
+from agent.aws.launch_templates import template_content
+from agent.model.ec2 import CapacityType, LaunchRequest
+from agent.model.names import ClaimUid, ClassName
+from agent.model.vcpu_quotas import quota_group
+from tests.sim.aws.server import CLUSTER_UID, REGION, UBUNTU, UBUNTU_ARM, ZONE_A, ZONE_C, World, class_spec
+
+NOW = datetime(2026, 11, 25, 9, 0, tzinfo=UTC)
+
+
+@given(st.text(), st.integers(0, 10**6))
+def test_a_token_is_ascii_within_the_limit_and_different_for_each_attempt(claim: str, attempt: int) -> None:
+    token = client_token(ClaimUid(claim), attempt)
+    assert len(token) <= 64
+    assert token.isascii()
+    assert token == client_token(ClaimUid(claim), attempt)
+    assert token != client_token(ClaimUid(claim), attempt + 1)
+
+
+def test_the_cheapest_offering_is_launched_and_described(world: World) -> None:
+    request = world.request(
+        world.override("t3.xlarge"), world.override("t3.medium", ZONE_C), world.override("t3.large")
+    )
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.failure is None
+    assert answer.instance is not None
+    assert (answer.instance.instance_type, answer.instance.zone) == ("t3.medium", ZONE_C)
+    assert (answer.instance.image_id, answer.instance.capacity_type) == (UBUNTU, "on-demand")
+    machine = world.ec2.machine(answer.instance.id)
+    assert machine is not None
+    assert (machine.instance_type, machine.zone, machine.subnet_id) == ("t3.medium", ZONE_C, world.subnets[ZONE_C])
+    assert machine.is_ours("team", CLUSTER_UID)
+    assert (machine.claim, machine.claim_uid, machine.pool) == ("worker-1", "claim-uid", "worker")
+    assert machine.provider_id == f"aws:///{ZONE_C}/{machine.id}"
+
+
+def test_the_instance_is_as_the_class_asks(world: World) -> None:
+    disk = {
+        "deviceName": "/dev/sda1",
+        "ebs": {"volumeSize": "40Gi", "volumeType": "gp3", "encrypted": True, "iops": 4000, "throughput": 250},
+    }
+    template_id, version = world.template(
+        user_data="#!/bin/sh\necho here\n",
+        blockDeviceMappings=[disk],
+        metadataOptions={"httpTokens": "required", "httpPutResponseHopLimit": 2},
+        detailedMonitoring=True,
+    )
+    request = msgspec.structs.replace(world.request(), template_id=template_id, template_version=version)
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is not None
+    ec2 = world.session.client("ec2")
+    shown = ec2.describe_instances(InstanceIds=[answer.instance.id])["Reservations"][0]["Instances"][0]
+    assert [g["GroupId"] for g in shown["SecurityGroups"]] == [world.group]
+    assert shown["IamInstanceProfile"]["Arn"].endswith("/karpenter-node-profile")
+    options = shown["MetadataOptions"]
+    assert (options["HttpTokens"], options["HttpPutResponseHopLimit"]) == ("required", 2)
+    assert shown["Monitoring"]["State"] == "enabled"
+    volume = ec2.describe_volumes(VolumeIds=[shown["BlockDeviceMappings"][0]["Ebs"]["VolumeId"]])["Volumes"][0]
+    assert (volume["Size"], volume["VolumeType"], volume["Encrypted"]) == (40, "gp3", True)
+    assert (volume["Iops"], volume["Throughput"]) == (4000, 250)
+    assert {t["Key"]: t["Value"] for t in volume["Tags"]} == dict(request.tags)
+    listed = world.server.ask("/_instances", method="GET")
+    assert listed[0]["userData"] == "#!/bin/sh\necho here\n"
+
+
+def test_a_public_address_is_asked_for_with_the_groups_kept(world: World) -> None:
+    template_id, version = world.template(associatePublicIPAddress=True)
+    request = msgspec.structs.replace(world.request(), template_id=template_id, template_version=version)
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is not None
+    ec2 = world.session.client("ec2")
+    shown = ec2.describe_instances(InstanceIds=[answer.instance.id])["Reservations"][0]["Instances"][0]
+    assert shown["SubnetId"] == world.subnets[ZONE_A]
+    assert [g["GroupId"] for g in shown["NetworkInterfaces"][0]["Groups"]] == [world.group]
+
+
+def test_an_instance_that_powers_itself_off_is_terminated(world: World) -> None:
+    instance = world.launch()
+    answer = world.session.client("ec2").describe_instance_attribute(
+        InstanceId=instance, Attribute="instanceInitiatedShutdownBehavior"
+    )
+    assert answer["InstanceInitiatedShutdownBehavior"]["Value"] == "terminate"
+
+
+def test_a_lost_answer_costs_nothing_because_the_same_token_returns_the_same_instance(world: World) -> None:
+    request, token = world.request(), world.token()
+    world.server.fault("CreateFleet", moment="after")
+    with pytest.raises(errors.Retryable):
+        world.ec2.create_fleet(request, token)
+    assert len(world.server.calls("CreateFleet")) == 1
+    by_tag = world.ec2.machines_of_claim(ClaimUid("claim-uid"))
+    answer = world.ec2.create_fleet(request, token)
+    assert answer.instance is not None
+    assert [m.id for m in by_tag] == [answer.instance.id]
+    assert len(world.server.ask("/_instances", method="GET")) == 1
+
+
+def test_a_call_that_never_arrived_launches_when_it_is_sent_again(world: World) -> None:
+    request, token = world.request(), world.token()
+    world.server.fault("CreateFleet", moment="cut")
+    with pytest.raises(errors.Retryable):
+        world.ec2.create_fleet(request, token)
+    assert world.ec2.machines_of_claim(ClaimUid("claim-uid")) == ()
+    assert world.ec2.create_fleet(request, token).instance is not None
+
+
+def test_a_stored_request_is_resent_word_for_word(world: World) -> None:
+    request = world.request(world.override("t3.large"), world.override("t3.medium"))
+    stored = msgspec.json.decode(msgspec.json.encode(request), type=LaunchRequest)
+    assert fleet_request(stored, "token") == fleet_request(request, "token")
+    first = world.ec2.create_fleet(request, world.token())
+    assert world.ec2.create_fleet(stored, world.token()).instance == first.instance
+
+
+def test_another_request_with_the_same_token_is_a_definite_answer(world: World) -> None:
+    world.ec2.create_fleet(world.request(), world.token())
+    with pytest.raises(errors.TokenSpent, match="the next attempt uses a new token"):
+        world.ec2.create_fleet(world.request(world.override("t3.large")), world.token())
+    assert len(world.ec2.machines()) == 1
+
+
+def test_a_token_whose_instance_is_terminated_is_a_definite_answer_and_the_next_launches(world: World) -> None:
+    request = world.request()
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is not None
+    world.ec2.terminate(answer.instance.id)
+    with pytest.raises(errors.TokenSpent):
+        world.ec2.create_fleet(request, world.token())
+    again = world.ec2.create_fleet(msgspec.structs.replace(request, attempt=2), world.token(attempt=2))
+    assert again.instance is not None
+    assert again.instance.id != answer.instance.id
+
+
+def test_capacity_that_is_short_in_one_zone_is_reported_beside_the_instance(world: World) -> None:
+    world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 0})
+    request = world.request(world.override("t3.medium"), world.override("t3.medium", ZONE_C))
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is not None
+    assert answer.instance.zone == ZONE_C
+    assert [(e.instance_type, e.zone, e.code) for e in answer.errors] == [
+        ("t3.medium", ZONE_A, "InsufficientInstanceCapacity")
+    ]
+    assert answer.errors[0].kind is errors.CapacityUnavailable
+    assert answer.failure is None
+
+
+def test_no_capacity_at_all_names_every_offering(world: World) -> None:
+    world.server.ask("/_capacity", {"*/*/on-demand": 0})
+    request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is None
+    assert isinstance(answer.failure, errors.CapacityUnavailable)
+    assert {(e.instance_type, e.zone) for e in answer.errors} == {("t3.medium", ZONE_A), ("t3.large", ZONE_C)}
+    assert "t3.medium in ap-northeast-2a" in str(answer.failure)
+
+
+def test_capacity_is_used_up(world: World) -> None:
+    world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 1})
+    assert world.ec2.create_fleet(world.request(claim="a"), world.token("a")).instance is not None
+    assert world.ec2.create_fleet(world.request(claim="b"), world.token("b")).instance is None
+
+
+@pytest.mark.parametrize(
+    ("code", "kind", "refused"),
+    [
+        ("MaxSpotInstanceCountExceeded", "spot", {("t3.medium", ""), ("m5.large", "")}),
+        ("VcpuLimitExceeded", "on-demand", {("t3.medium", ""), ("m5.large", "")}),
+        ("AuthFailure.ServiceLinkedRoleCreationNotPermitted", "spot", {("", "")}),
+        ("UnfulfillableCapacity", "spot", {("t3.medium", ZONE_A)}),
+    ],
+)
+def test_a_refusal_leaves_out_what_it_is_about(
+    world: World, code: str, kind: CapacityType, refused: set[tuple[str, str]]
+) -> None:
+    offered = [("t3.medium", ZONE_A), ("m5.large", ZONE_C), ("g4dn.xlarge", ZONE_A)]
+    request = world.request(*(world.override(name, zone) for name, zone in offered), kind=kind)
+    error = FleetError(code, "", "t3.medium", ZONE_A, world.subnets[ZONE_A])
+    found = offerings_to_leave_out(request, error, NOW)
+    assert {(e.instance_type, e.zone) for e in found} == refused
+    assert {(e.capacity_type, e.until, e.code) for e in found} == {(kind, NOW, code)}
+
+
+def test_a_full_subnet_is_left_out_for_every_type_and_way_of_paying(world: World) -> None:
+    request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
+    error = FleetError("InsufficientFreeAddressesInSubnet", "", "t3.medium", ZONE_A, world.subnets[ZONE_A])
+    (found,) = offerings_to_leave_out(request, error, NOW)
+    assert (found.subnet, found.zone, found.instance_type, found.capacity_type) == (error.subnet_id, ZONE_A, "", "")
+
+
+@pytest.mark.parametrize(
+    ("cause", "of_the_other", "short"),
+    [
+        ("RequestLimitExceeded", "Please review errors in the response.", []),
+        ("InternalError", "Unable to fulfill capacity.", []),
+        ("InsufficientInstanceCapacity", "Please review errors in the response.", ["t3.medium"]),
+        ("InsufficientInstanceCapacity", "Unable to fulfill capacity.", ["t3.medium", "t3.large"]),
+    ],
+)
+def test_an_offering_that_ec2_has_not_tried_does_not_count_as_sold_out(
+    world: World, cause: str, of_the_other: str, short: list[str]
+) -> None:
+    request = world.request(world.override("t3.medium"), world.override("t3.large"))
+    said = [
+        {"ErrorCode": code, "ErrorMessage": text, "LaunchTemplateAndOverrides": {"Overrides": {"InstanceType": kind}}}
+        for kind, code, text in (("t3.medium", cause, ""), ("t3.large", "UnfulfillableCapacity", of_the_other))
+    ]
+    answer = fleet_answer(request, {"Errors": said})  # type: ignore[typeddict-item]
+    assert answer.errors[0].code == cause
+    assert [one.instance_type for one in answer.errors if one.kind is errors.CapacityUnavailable] == short
+
+
+def test_an_answer_without_instance_or_reason_leaves_out_all_that_was_asked_for(world: World) -> None:
+    request = world.request(world.override("t3.medium"), world.override("t3.large", ZONE_C))
+    answer = fleet_answer(request, {})  # type: ignore[typeddict-item]
+    assert isinstance(answer.failure, errors.CapacityUnavailable)
+    assert [(e.instance_type, e.zone) for e in offerings_to_leave_out(request, answer.errors[0], NOW)] == [
+        ("t3.large", ZONE_C),
+        ("t3.medium", ZONE_A),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("types", "kind", "same"),
+    [
+        (("t3.medium", "m7i-flex.large", "im4gn.large", "z1d.large"), "on-demand", True),
+        (("g4dn.xlarge", "gr6.4xlarge", "vt1.3xlarge"), "spot", True),
+        (("p4d.24xlarge", "p5.48xlarge"), "on-demand", True),
+        (("p4d.24xlarge", "p5.48xlarge"), "spot", False),
+        (("i4i.large", "inf2.xlarge"), "on-demand", False),
+        (("t3.medium", "trn1.2xlarge"), "on-demand", False),
+        (("d3.xlarge", "dl1.24xlarge"), "spot", False),
+        (("h1.2xlarge", "hpc7a.12xlarge"), "on-demand", False),
+        (("x1e.xlarge", "u-6tb1.metal"), "on-demand", False),
+    ],
+)
+def test_families_share_a_quota_as_service_quotas_says(types: tuple[str, ...], kind: str, same: bool) -> None:
+    assert (len({quota_group(name, kind) for name in types}) == 1) is same
+
+
+def test_a_refusal_that_capacity_cannot_mend_decides_the_answer(world: World) -> None:
+    world.server.ask("/_capacity", {f"t3.medium/{ZONE_A}/on-demand": 0})
+    wrong = world.override("t3.large", image=UBUNTU_ARM)
+    answer = world.ec2.create_fleet(world.request(world.override("t3.medium"), wrong), world.token())
+    assert isinstance(answer.failure, errors.Invalid)
+    assert "architecture" in str(answer.failure)
+
+
+def refused_types(world: World, *names: str, kind: CapacityType = "on-demand", attempt: int = 1) -> FleetAnswer:
+    request = world.request(*(world.override(name) for name in names), kind=kind, attempt=attempt)
+    return world.ec2.create_fleet(request, world.token(attempt=attempt))
+
+
+def test_a_type_that_the_free_plan_lacks_is_left_out_everywhere_and_the_next_is_taken(world: World) -> None:
+    world.server.ask("/_account", {"plan": "FREE"})
+    answer = refused_types(world, "t3.nano", "t3.small")
+    assert answer.instance is not None
+    assert answer.instance.instance_type == "t3.small"
+    [error] = answer.errors
+    [out] = offerings_to_leave_out(
+        world.request(world.override("t3.nano"), world.override("t3.nano", ZONE_C)), error, NOW
+    )
+    assert (out.instance_type, out.zone, out.capacity_type) == ("t3.nano", "", "")
+    assert out.until >= NOW + timedelta(hours=1), "nobody asks again every few minutes"
+
+
+def test_a_pool_that_the_free_plan_lacks_is_told_what_to_allow(world: World) -> None:
+    world.server.ask("/_account", {"plan": "FREE"})
+    answer = refused_types(world, "m5.large")
+    assert isinstance(answer.failure, errors.CapacityUnavailable)
+    assert "allow m7i-flex.large" in str(answer.failure)
+
+
+def test_the_same_refusal_of_a_whole_request_is_read_alike() -> None:
+    message = "The specified instance type is not eligible for Free Tier. For a list of Free Tier instance types, run …"
+    error = errors.from_code("InvalidParameterCombination", message, "ec2:RunInstances", 400)
+    assert isinstance(error, errors.CapacityUnavailable)
+    other = errors.from_code("InvalidParameterCombination", "The subnet is in another zone", "ec2:RunInstances", 400)
+    assert isinstance(other, errors.Invalid)
+
+
+def test_a_type_that_its_zone_does_not_sell_as_spot_is_left_out_as_spot(world: World) -> None:
+    answer = refused_types(world, "t3a.large", kind="spot")
+    assert isinstance(answer.failure, errors.CapacityUnavailable)
+    [error] = answer.errors
+    assert error.code == "InvalidFleetConfiguration"
+    [out] = offerings_to_leave_out(world.request(world.override("t3a.large"), kind="spot"), error, NOW)
+    assert (out.instance_type, out.zone, out.capacity_type) == ("t3a.large", ZONE_A, "spot")
+
+
+@pytest.mark.parametrize("kind", ["on-demand", "spot"])
+def test_ec2_follows_priorities_where_a_request_has_them(world: World, kind: CapacityType) -> None:
+    names = ("m5.xlarge", "t3.medium", "t3.large")
+    ranked = [msgspec.structs.replace(world.override(name), priority=rank) for rank, name in enumerate(names)]
+    answer = world.ec2.create_fleet(world.request(*ranked, kind=kind), world.token())
+    assert answer.instance is not None
+    assert (answer.instance.instance_type, answer.instance.capacity_type) == ("m5.xlarge", kind)
+
+
+def test_a_request_that_was_stored_without_priorities_is_sent_without_them(world: World) -> None:
+    body = fleet_request(world.request(world.override("t3.large"), world.override("t3.medium")), "token")
+    assert body["OnDemandOptions"] == {"AllocationStrategy": "lowest-price"}
+    assert not any("Priority" in one for one in body["LaunchTemplateConfigs"][0]["Overrides"])
+
+
+def test_quotas_refuse_what_is_more_than_they_allow(world: World) -> None:
+    world.server.ask("/_account", {"quotas": {"Standard/on-demand": 3, "Standard/spot": 1}})
+    assert refused_types(world, "t3.medium").instance is not None
+    assert [e.code for e in refused_types(world, "t3.large", attempt=2).errors] == ["VcpuLimitExceeded"]
+    spot = refused_types(world, "t3.large", kind="spot", attempt=3)
+    assert [e.code for e in spot.errors] == ["MaxSpotInstanceCountExceeded"]
+
+
+def test_a_launch_template_that_appears_after_a_moment_is_waited_for(world: World) -> None:
+    world.server.ask("/_delays", {"template": 0.3})
+    assert refused_types(world, "t3.medium").instance is not None
+    assert len(world.server.calls("CreateFleet")) > 1
+
+
+@pytest.mark.parametrize("spec", [{}, {"ipPrefixCount": 1}])
+def test_an_ipv6_address_is_asked_for_and_refused_where_the_subnet_has_none(world: World, spec: dict[str, int]) -> None:
+    content = template_content(class_spec(**spec), world.resolved(), ClassName("x"), "#!/bin/sh\n", ipv6=True)
+    template_id, _ = world.templates.ensure(content)
+    answer = world.ec2.create_fleet(msgspec.structs.replace(world.request(), template_id=template_id), world.token())
+    assert "No IPv6 CIDR block" in str(answer.failure)
+    ec2 = world.session.client("ec2")
+    ec2.associate_vpc_cidr_block(VpcId=world.seed["vpc"], AmazonProvidedIpv6CidrBlock=True)
+    [block] = ec2.describe_vpcs(VpcIds=[world.seed["vpc"]])["Vpcs"][0]["Ipv6CidrBlockAssociationSet"]
+    ec2.associate_subnet_cidr_block(SubnetId=world.subnets[ZONE_A], Ipv6CidrBlock=f"{block['Ipv6CidrBlock'][:-2]}64")
+    request = msgspec.structs.replace(world.request(), template_id=template_id, attempt=2)
+    answer = world.ec2.create_fleet(request, world.token(attempt=2))
+    assert answer.instance is not None
+    shown = ec2.describe_instances(InstanceIds=[answer.instance.id])["Reservations"][0]["Instances"][0]
+    assert [g["GroupId"] for g in shown["NetworkInterfaces"][0]["Groups"]] == [world.group]
+
+
+def test_enclaves_are_refused_on_types_without_them(world: World) -> None:
+    template_id, _ = world.template(enclaveOptions={"enabled": True})
+    request = world.request(world.override("m5.large"), world.override("m5.xlarge"))
+    answer = world.ec2.create_fleet(msgspec.structs.replace(request, template_id=template_id), world.token())
+    assert answer.instance is not None
+    assert (answer.instance.instance_type, [e.instance_type for e in answer.errors]) == ("m5.xlarge", ["m5.large"])
+
+
+def test_a_full_subnet_is_a_capacity_error_of_its_subnet(world: World) -> None:
+    ec2 = world.session.client("ec2")
+    vpc = world.seed["vpc"]
+    small = ec2.create_subnet(VpcId=vpc, CidrBlock="10.42.9.0/28", AvailabilityZone=ZONE_A)["Subnet"]["SubnetId"]
+    ec2.run_instances(ImageId=UBUNTU, InstanceType="t3.small", SubnetId=small, MinCount=11, MaxCount=11)
+    full = msgspec.structs.replace(world.override("t3.medium"), subnet_id=small)
+    answer = world.ec2.create_fleet(world.request(full), world.token())
+    assert [(e.code, e.subnet_id, e.zone) for e in answer.errors] == [
+        ("InsufficientFreeAddressesInSubnet", small, ZONE_A)
+    ]
+
+
+def test_spot_is_bought_as_spot_and_not_always_where_it_is_cheapest(world: World) -> None:
+    request = world.request(world.override("t3.medium", ZONE_C), world.override("t3.medium"), kind="spot")
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is not None
+    assert (answer.instance.zone, answer.instance.capacity_type) == (ZONE_C, "spot")
+    machine = world.ec2.machine(answer.instance.id)
+    assert machine is not None
+    assert machine.capacity_type == "spot"
+
+
+def test_a_throttled_launch_was_not_carried_out_and_is_not_repeated_by_the_sdk(world: World) -> None:
+    world.server.ask("/_throttle", {"action": "CreateFleet", "burst": 0, "per_second": 0})
+    with pytest.raises(errors.Throttled):
+        world.ec2.create_fleet(world.request(), world.token())
+    assert len(world.server.calls("CreateFleet")) == 1
+    assert world.server.ask("/_instances", method="GET") == []
+
+
+def test_a_template_that_is_gone_is_said_to_be_gone(world: World) -> None:
+    request = world.request()
+    world.templates.delete(request.template_id)
+    with pytest.raises(errors.Gone):
+        world.ec2.create_fleet(request, world.token())
+
+
+def test_a_profile_that_does_not_exist_is_invalid(world: World) -> None:
+    wrong = msgspec.structs.replace(world.resolved(), instance_profile="nobody")
+    template_id, _ = world.templates.ensure(template_content(class_spec(), wrong, ClassName("x"), "#!/bin/sh\n"))
+    answer = world.ec2.create_fleet(msgspec.structs.replace(world.request(), template_id=template_id), world.token())
+    assert isinstance(answer.failure, errors.Invalid)
+    assert "nobody" in str(answer.failure)
+
+
+@pytest.mark.parametrize(
+    "change", [{"overrides": ()}, {"capacity_type": "reserved"}], ids=["no offering", "a reservation"]
+)
+def test_a_request_that_makes_no_sense_is_not_sent(world: World, change: dict[str, object]) -> None:
+    with pytest.raises(errors.Invalid):
+        world.ec2.create_fleet(msgspec.structs.replace(world.request(), **change), world.token())
+    assert world.server.calls("CreateFleet") == []
+
+
+def test_every_type_of_the_region_is_known_where_it_is_launched(world: World) -> None:
+    answer = world.ec2.create_fleet(world.request(world.override("t3a.large", ZONE_A)), world.token())
+    assert answer.instance is not None
+    assert answer.instance.zone.startswith(REGION)
+
+
+@pytest.mark.parametrize("code", ["RequestLimitExceeded", "VcpuLimitExceeded"])
+def test_a_fleet_names_a_shared_cause_once_and_only_that_is_believed(world: World, code: str) -> None:
+    world.server.ask("/_capacity", {"*/*/*": code})
+    request = world.request(*(world.override(name) for name in ("t3.medium", "t3.large", "m5.large")))
+    result = world.session.once().create_fleet(**fleet_request(request, world.token("a")))
+    assert [one["ErrorCode"] for one in result["Errors"]] == [code, "UnfulfillableCapacity", "UnfulfillableCapacity"]
+    assert [one.code for one in fleet_answer(request, result).errors] == [code]
+
+
+@pytest.mark.parametrize("code", ["RequestLimitExceeded", "Blocked"])
+def test_a_lasting_cause_that_is_named_once_pauses_all_but_the_cheapest_offering(world: World, code: str) -> None:
+    world.server.ask("/_capacity", {"*/*/*": code})
+    request = world.request(world.override("t3.medium"), world.override("t3.large"))
+    answer = world.ec2.create_fleet(request, world.token("a"))
+    [pause] = after_failed_offerings(request, answer.errors, NOW, NOW)
+    assert (pause.instance_type, pause.spared) == ("", ("t3.medium", ZONE_A))

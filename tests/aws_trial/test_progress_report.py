@@ -1,0 +1,74 @@
+"""What reaches a trial's report from the consoles."""
+
+import pytest
+
+from agent.aws_trial.console_output import Consoles
+from agent.aws_trial.errors import TrialError
+from agent.aws_trial.progress_report import Report, redact
+from agent.aws_trial.step_results import Result, encode_result
+from agent.model import names
+from tests.sim.aws.server import CLUSTER
+
+
+@pytest.mark.parametrize(
+    ("text", "kept"),
+    [
+        ("--token abcdef.0123456789abcdef", "--token [token]"),
+        ("GET https://b.example/w.whl?X-Amz-Credential=A&X-Amz-Signature=1 failed", "GET [signed URL] failed"),
+        ("arn:aws:iam::111122223333:role/node", "arn:aws:iam::[account]:role/node"),
+        ("arn:aws:sts::111122223333:assumed-role/Admin/kim@example.com is denied", "[caller] is denied"),
+        ("\x1b[1m111122223333.dkr.ecr", "[account].dkr.ecr"),
+        ("i-0a123456789012bcd of trial-123456789012", "i-0a123456789012bcd of trial-123456789012"),
+    ],
+)
+def test_secrets_are_left_out_and_ids_stay(text, kept):
+    assert redact(text) == kept
+
+
+def test_a_result_counts_once_when_its_line_is_whole(world, tmp_path):
+    instance, report = world.launch(**{names.TAG_ROLE: "control-plane"}), Report(tmp_path)
+    consoles, result = Consoles(world.session, CLUSTER, report), Result("try", "ok", 3, "it works")
+    line = f"[  81.5] cloud-init[912]: joinery: {encode_result(result)}\r\n"
+    damaged = f"{line[:60]}[  81.6] cni0: port 1 entered forwarding state\r\n{line[60:]}"
+
+    for text, expected in ((line[:40], {}), (damaged, {}), (damaged + 2 * line, {"try": result})):
+        world.server.ask("/_instances", {"do": "console", "id": instance, "text": text})
+        consoles.read()
+        assert consoles.results == expected
+    assert len(report.path.read_text().splitlines()) == 1
+
+
+def test_a_control_plane_that_has_shut_down_ends_the_wait(world, tmp_path):
+    world.server.ask("/_delays", {"pending": 0})
+    instance = world.launch(**{names.TAG_ROLE: "control-plane"})
+    consoles = Consoles(world.session, CLUSTER, Report(tmp_path))
+    consoles.read()
+    world.server.ask("/_instances", {"do": "stop", "id": instance})
+
+    with pytest.raises(TrialError, match="the control plane no longer runs"):
+        consoles.read()
+
+
+def test_a_machine_that_one_list_lacks_does_not_end_the_wait(world, tmp_path):
+    world.server.ask("/_delays", {"pending": 0})
+    instance = world.launch(**{names.TAG_ROLE: "base"})
+    consoles = Consoles(world.session, CLUSTER, Report(tmp_path))
+    consoles.read()
+    for cluster in ("hidden", CLUSTER):
+        tags = [{"Key": names.TAG_CLUSTER, "Value": cluster}]
+        world.session.client("ec2").create_tags(Resources=[instance], Tags=tags)
+        world.server.ask("/_instances", {"do": "console", "id": instance, "text": "joinery: phase=joined\n"})
+        consoles.read()
+        assert consoles.has_shown("worker", "phase=joined") == (cluster == CLUSTER)
+
+
+def test_a_refused_console_hides_no_other_and_is_read_next_time(world, tmp_path):
+    for role in ("control-plane", "base"):
+        instance = world.launch(role, **{names.TAG_ROLE: role})
+        world.server.ask("/_instances", {"do": "console", "id": instance, "text": "joinery: phase=begin\n"})
+    world.server.fault("GetConsoleOutput", code="IncorrectInstanceState", times=2)
+    consoles = Consoles(world.session, CLUSTER, Report(tmp_path))
+
+    for expected in (1, 2):
+        consoles.read()
+        assert sum(consoles.has_shown(machine, "phase=begin") for machine in ("control plane", "worker")) == expected

@@ -1,0 +1,104 @@
+"""Removal without Terraform's state or a cluster. `make test-first-day` has the removal with both."""
+
+from datetime import UTC, datetime
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from agent.aws_trial.__main__ import main
+from agent.aws_trial.errors import TrialError
+from agent.aws_trial.progress_report import Report
+from agent.aws_trial.removal import Removal
+from agent.aws_trial.state_file import Trial, load_trial, save_trial
+from agent.aws_trial.terraform import Terraform
+from agent.model import names
+from agent.sim.aws.interruption_notices import ACCOUNT
+from agent.sim.aws.process import AdminClient
+from tests.sim.aws.server import CLUSTER, REGION, ZONE_A
+
+TRIAL = Trial(
+    "trial-0123456789ab", ACCOUNT, REGION, ZONE_A, "t3.medium", "1.35.3", "", datetime(2027, 1, 1, tzinfo=UTC)
+)
+OF_THE_TRIAL = {names.TAG_CLUSTER: TRIAL.name}
+
+
+def remove(world, folder, trial=TRIAL):
+    report = Report(folder)
+    return Removal(world.session, trial, Terraform(folder, report), report).run(pauses_seconds=())
+
+
+def tagged(kind):
+    return [{"ResourceType": kind, "Tags": [{"Key": names.TAG_CLUSTER, "Value": TRIAL.name}]}]
+
+
+def alive(world):
+    return {one.id for one in AdminClient(world.server.endpoint).listed() if one.alive}
+
+
+def test_what_no_state_lists_is_removed_and_other_clusters_keep_theirs(world, tmp_path):
+    ec2 = world.session.client("ec2")
+    other = world.launch("other")
+    world.launch(**OF_THE_TRIAL)
+    others_address = ec2.allocate_address()["AllocationId"]
+    ec2.allocate_address(TagSpecifications=tagged("elastic-ip"))
+    subnet = world.seed["subnets"][ZONE_A]
+    for tags in ([], tagged("natgateway")):
+        ec2.create_nat_gateway(SubnetId=subnet, ConnectivityType="private", TagSpecifications=tags)
+    [vpc] = (one["VpcId"] for one in ec2.describe_subnets(SubnetIds=[subnet])["Subnets"])
+    for tags in ([], tagged("vpc-endpoint")):
+        ec2.create_vpc_endpoint(
+            VpcId=vpc, VpcEndpointType="Gateway", ServiceName=f"com.amazonaws.{REGION}.s3", TagSpecifications=tags
+        )
+
+    remove(world, tmp_path)
+
+    assert alive(world) == {other}
+    assert [one["AllocationId"] for one in ec2.describe_addresses()["Addresses"]] == [others_address]
+    assert [one["State"] for one in ec2.describe_nat_gateways()["NatGateways"]] == ["available", "deleted"]
+    assert [one["State"] for one in ec2.describe_vpc_endpoints()["VpcEndpoints"]] == ["available", "deleted"]
+
+
+@pytest.mark.parametrize(
+    ("action", "sentence"),
+    [("ReleaseAddress", "left: address eipalloc-"), ("DescribeAddresses", "any address, which could not be listed")],
+)
+def test_what_cannot_be_deleted_or_listed_is_named(world, tmp_path, action, sentence):
+    world.session.client("ec2").allocate_address(TagSpecifications=tagged("elastic-ip"))
+    world.server.fault(action, code="UnauthorizedOperation", times=-1)
+
+    with pytest.raises(TrialError, match=sentence):
+        remove(world, tmp_path)
+
+
+def test_an_empty_account_that_is_not_the_trials_is_no_success(world, tmp_path):
+    with pytest.raises(TrialError, match="another account"):
+        remove(world, tmp_path, replace(TRIAL, account="111122223333"))
+
+
+def test_a_record_that_names_an_ordinary_cluster_is_refused(tmp_path):
+    save_trial(tmp_path, replace(TRIAL, name="production"))
+
+    with pytest.raises(TrialError, match="not the folder of a trial"):
+        load_trial(tmp_path)
+
+
+def test_abandoned_nodes_are_terminated_only_for_the_cluster_that_the_user_confirms(world):
+    world.launch("a", **{names.TAG_CLUSTER_UID: "a"})
+    namesake = world.launch("b", **{names.TAG_CLUSTER_UID: "b"})
+    fixed = world.launch("c", **{names.TAG_CLUSTER_UID: "a", names.TAG_ROLE: "base"})
+
+    done = CliRunner().invoke(main, ["terminate", REGION, CLUSTER], input="y\nn\n")
+
+    assert alive(world) == {namesake, fixed}
+    assert f"still cost money: {namesake}\n" in done.output
+
+
+@pytest.mark.parametrize(("cluster", "sentence"), [(CLUSTER, "still has a control plane"), ("*", "has no instance")])
+def test_neither_a_living_cluster_nor_a_wildcard_loses_nodes(world, cluster, sentence):
+    both = {world.launch("a"), world.launch("b", **{names.TAG_ROLE: "control-plane"})}
+
+    done = CliRunner().invoke(main, ["terminate", REGION, cluster], input="y\n")
+
+    assert alive(world) == both
+    assert sentence in done.output

@@ -1,0 +1,77 @@
+"""`joinery plan` and `joinery explain` without files: the objects of a cluster, read as an administrator."""
+
+import json
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from agent.cli import root
+from tests.cli.commands.live_helpers import fill, run, server
+from tests.kube.install_server import InstallServer
+from tests.report.example_plans import T0, claim, node, pod, pool, running, world
+
+__all__ = ["server"]
+
+OBJECTS = (
+    pool(),
+    claim("a", "aws:///eu-west-1a/i-1"),
+    node("i-1", "aws:///eu-west-1a/i-1"),
+    running("busy", "i-1"),
+    pod("p"),
+)
+
+
+def test_the_plan_of_a_cluster_is_that_of_its_objects_in_files(server: InstallServer, tmp_path: Path) -> None:
+    fill(server, *OBJECTS)
+    live = run(server, tmp_path, "plan", "-o", "json")
+    assert live.exit_code == 0, live.stderr
+    files = CliRunner().invoke(root, ["plan", *world(tmp_path, *OBJECTS), "-o", "json", "--now", T0])
+    assert json.loads(live.stdout) == json.loads(files.stdout)
+    assert json.loads(live.stdout)["actions"][0]["pods"] == ["default/p"]
+    assert server.writes() == []
+
+
+def test_a_capacity_buffer_of_a_cluster_keeps_room_for_pods_of_its_workload_and_no_others(
+    server: InstallServer, tmp_path: Path
+) -> None:
+    work = {"replicas": 4, "template": {"spec": pod("p")["spec"]}}
+    buffer = {"scalableRef": {"kind": "Deployment", "name": "web"}, "percentage": 50}
+    fill(
+        server,
+        pool(),
+        {"kind": "Deployment", "metadata": {"name": "web", "namespace": "default", "uid": "d1"}, "spec": work},
+        {"kind": "CapacityBuffer", "metadata": {"name": "spare", "namespace": "default"}, "spec": buffer},
+    )
+    done = run(server, tmp_path, "plan", "-o", "json")
+    assert done.exit_code == 0, done.stderr
+    assert sorted(json.loads(done.stdout)["placements"]) == [f"default/capacity-buffer-spare-{n}" for n in range(2)]
+
+
+def test_a_pod_of_a_cluster_is_explained(server: InstallServer, tmp_path: Path) -> None:
+    fill(server, *OBJECTS)
+    done = run(server, tmp_path, "explain", "pod/p")
+    assert done.stdout.startswith("pod default/p: gets a new node: spot m5.large eu-west-1b")
+
+
+def test_a_broken_pool_of_a_cluster_is_told_and_stops_no_other(server: InstallServer, tmp_path: Path) -> None:
+    broken = pool("broken")
+    broken["spec"]["weight"] = 1000
+    fill(server, pool(), broken, pod("p"))
+    done = run(server, tmp_path, "plan", "-o", "json")
+    assert done.exit_code == 0
+    assert "note: cluster: NodePool/broken: spec.weight: must be 1..100" in done.stderr
+    assert [a["nodePool"] for a in json.loads(done.stdout)["actions"]] == ["default"]
+
+
+def test_a_cluster_that_refuses_is_one_sentence(server: InstallServer, tmp_path: Path) -> None:
+    server.fail("GET", "/pods", 403, "Forbidden")
+    done = run(server, tmp_path, "plan")
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert "to read manifests from files, use -f" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_without_a_cluster_and_without_files_the_command_says_what_it_needs(tmp_path: Path) -> None:
+    done = CliRunner().invoke(root, ["plan", "--kubeconfig", str(tmp_path / "none")])
+    assert (done.exit_code, done.stdout) == (1, "")
+    assert "to read manifests from files, use -f" in done.stderr

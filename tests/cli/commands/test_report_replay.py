@@ -1,0 +1,118 @@
+import json
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from agent.cli.commands.report import report
+from agent.model.pod_wait_times import Waits
+from agent.report.records.cost_history import Entry
+from agent.report.records.daily_costs import with_cost_added
+from agent.report.records.pod_history import Demand
+from agent.report.records.replay_comparison import Published
+from agent.report.status_document import Share
+from tests.build import NOW, meta, snapshot
+from tests.build import pod as seen_pod
+from tests.report.example_plans import pool, written
+from tests.report.fleets import drawn
+from tests.report.serving.page_helpers import draw
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture
+def record(tmp_path: Path) -> str:
+    """A pod that ran on a fixed node for ten hours, of a day in which nothing else happened."""
+    demand = Demand(tmp_path / "demand.jsonl")
+    running = seen_pod("web", node="worker-1", cpu="1500m", meta=meta("web", namespace="default"), started_at=NOW)
+    fixed = snapshot(nodes=(), pods=(running,)).nodes
+    late = seen_pod("late", meta=meta("late", created_at=NOW + 24 * HOUR))
+    for hours, pods in ((0, (running,)), (10, ()), (24, (late,))):
+        demand.update(snapshot(now=NOW + hours * HOUR, pods=pods, nodes=fixed))
+    return str(tmp_path / "demand.jsonl")
+
+
+def asked(*arguments: str) -> dict[str, Any]:
+    done = CliRunner().invoke(report, [*arguments, "-o", "json"])
+    assert done.exit_code == 0, done.output
+    found: dict[str, Any] = json.loads(done.stdout)
+    return found
+
+
+def test_the_past_with_an_edited_pool_is_shown_beside_the_past_as_it_was(record: str, tmp_path: Path) -> None:
+    now = written(tmp_path, "now.json", pool(limits={"cpu": "0"}))
+    edit = written(tmp_path, "edit.json", pool())
+    found = asked("--record", record, "-f", now, "--with", edit)
+    assert (found["without"]["cost"], found["without"]["podsWithoutNode"]) == (0, 1)
+    assert found["with"]["launched"] == 1
+    price = max(step["price"] for step in found["with"]["pricePerHour"])
+    assert found["with"]["cost"] == pytest.approx(10 * price, rel=0.02)
+
+
+def test_edits_that_cost_nothing_are_not_called_cheaper(record: str, tmp_path: Path) -> None:
+    same = written(tmp_path, "same.json", pool())
+    done = CliRunner().invoke(report, ["--record", record, "-f", same, "--with", same])
+    assert done.stdout.splitlines()[-1] == "The edits do not change what it costs."
+
+
+def test_an_answer_is_left_for_the_status_page(record: str, tmp_path: Path) -> None:
+    now, edit = written(tmp_path, "now.json", pool()), written(tmp_path, "none.json", pool(limits={"cpu": "0"}))
+    asked("--record", record, "-f", now, "--with", edit, "--replace-fixed", "--publish")
+    found = Published(Path(record)).last()
+    assert found is not None
+    assert (found.edits, found.edited, found.unserved) == ("with none.json, without the fixed nodes", 0, 1)
+
+
+def test_a_record_that_is_not_there_is_named(tmp_path: Path) -> None:
+    done = CliRunner().invoke(report, ["--record", str(tmp_path / "none"), "--without", "nodepool/default"])
+    assert done.exit_code == 1
+    assert (
+        "none: no such file or directory; the daemon writes this file on its own machine, soon after it starts"
+        in done.output
+    )
+
+
+@pytest.fixture
+def ramp(tmp_path: Path) -> str:
+    """A Deployment that grows by a replica every half hour, for ten hours."""
+    demand, pods = Demand(tmp_path / "demand.jsonl"), []
+    for number in range(20):
+        now = NOW + number * HOUR / 2
+        pods.append(seen_pod(node="worker", cpu="1500m", meta=meta(f"web-{number}", created_at=now), started_at=now))
+        demand.update(snapshot(now=now, pods=tuple(pods), nodes=()))
+    return str(tmp_path / "demand.jsonl")
+
+
+def test_the_proposed_annotation_can_be_copied_and_ends_the_waits(ramp: str, tmp_path: Path) -> None:
+    plain = pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "10m"})
+    given = ["--record", ramp, "-f", written(tmp_path, "now.json", plain)]
+    said = CliRunner().invoke(report, given).stdout
+    assert "18 of 18 new pods waited for a node, 2m on average" in said
+    [copied] = [yaml.safe_load(part) for part in said.split("\n\n") if part.startswith("metadata:")]
+    edit = written(tmp_path, "edit.json", plain | {"metadata": plain["metadata"] | copied["metadata"]})
+
+    compared = asked(*given, "--with", edit, "--publish")
+
+    assert [compared[side]["waits"]["waited"] for side in ("without", "with")] == [19, 1]
+    [trial] = asked(*given)["headroom"]["trials"]
+    assert trial["extraPerMonth"] == pytest.approx(
+        (compared["with"]["cost"] - compared["without"]["cost"]) / 9.5 * 730, 0.01
+    )
+    hours = with_cost_added({}, NOW - 48 * HOUR, NOW, (Share("workers", "spot", 4, 1, 0),))
+    page = draw(drawn()[2], hours, Published(Path(ramp)).last()).words
+    assert "1 of 19 new pods waited for a node, for 2m (without the edits, 19 waited)" in page
+
+
+@pytest.mark.usefixtures("ramp")
+def test_the_recorded_waits_are_shown_even_if_the_cluster_cannot_be_read(tmp_path: Path) -> None:
+    settings = tmp_path / "agent.yaml"
+    settings.write_text(f"clusterName: team\nregion: eu-west-1\nobserveRecord: {tmp_path / 'observed.jsonl'}\n")
+    (tmp_path / "history.jsonl").write_bytes(msgspec.json.encode(Entry(NOW, waits=Waits(9, 2, 200, 110))))
+    done = CliRunner().invoke(report, ["--settings", str(settings)], env={"KUBECONFIG": str(tmp_path / "none")})
+    assert done.exit_code == 0, done.output
+    assert "2 of 9 new pods waited for a node, 1m40s on average and 1m50s at most." in done.stdout
+    assert "no headroom is proposed without the NodePools" in done.stderr

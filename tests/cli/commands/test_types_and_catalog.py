@@ -1,0 +1,177 @@
+"""`joinery types` and `joinery catalog save`: what could be bought, and why something could not."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from click.testing import CliRunner, Result
+
+from agent.cli import root
+from tests.manifests.cases import MISTAKEN
+from tests.sim.aws.server import REGION, World
+from tests.sim.conftest import server, session, world
+
+__all__ = ["server", "session", "world"]
+EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
+MOST_LISTED = 60
+"""Types that one launch names."""
+TINY = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "tiny"}, "spec": {"containers": [{"name": "c"}]}}
+WANTED = {
+    "memory above, arm": [("instance-memory", "Gt", "60000"), ("kubernetes.io/arch", "In", "arm64")],
+    "a GPU": [("instance-gpu-count", "Exists", ""), ("instance-cpu", "Lt", "17")],
+    "no GPU, an own label": [("instance-gpu-name", "DoesNotExist", ""), ("example.com/team", "In", "ml")],
+    "spot in one zone": [
+        ("karpenter.sh/capacity-type", "In", "spot"),
+        ("topology.kubernetes.io/zone", "In", "eu-west-1b"),
+    ],
+    "new and not Intel": [("instance-generation", "Gt", "6"), ("instance-cpu-manufacturer", "NotIn", "intel")],
+}
+
+
+def run(*arguments: str) -> Result:
+    return CliRunner().invoke(root, [*arguments])
+
+
+def pool(folder: Path, wanted: list[tuple[str, str, str]], *objects: dict[str, Any], **spec: Any) -> str:
+    """A file with a pool, and whatever else."""
+    requirements = [
+        {"key": k if "/" in k else f"karpenter.k8s.aws/{k}", "operator": o, **({"values": [v]} if v else {})}
+        for k, o, v in wanted
+    ]
+    reference = {"group": "karpenter.k8s.aws", "kind": "EC2NodeClass", "name": "default"}
+    template = {"spec": {"nodeClassRef": reference, "requirements": requirements}}
+    made = {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": {"name": "pool"}}
+    file = folder / "pool.yaml"
+    file.write_text(yaml.safe_dump_all([{**made, "spec": {"template": template, **spec}}, *objects]))
+    return str(file)
+
+
+@pytest.mark.parametrize("wanted", WANTED.values(), ids=WANTED)
+def test_what_a_pool_could_buy_is_what_a_plan_would_launch(tmp_path: Path, wanted: list[tuple[str, str, str]]) -> None:
+    file = pool(tmp_path, wanted, TINY, limits={"cpu": 64})
+    told = run("types", "-f", file, "-o", "name").stdout.split()
+    [launch] = json.loads(run("plan", "-f", file, "-o", "json").stdout)["actions"]
+    assert 0 < len(launch["instanceTypes"]) == min(MOST_LISTED, len(told))
+    assert set(launch["instanceTypes"]) <= set(told)
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        (
+            "t3.2xlarge",
+            (
+                "the pool requires node.kubernetes.io/instance-type In t3.medium, t3.large, t3.xlarge, "
+                "but it is t3.2xlarge"
+            ),
+        ),
+        ("t3.medium", None),
+    ],
+)
+def test_a_type_that_is_named_is_told_with_what_rules_it_out(name: str, reason: str | None) -> None:
+    found = json.loads(run("types", "-f", str(EXAMPLES / "worker-scalable.yaml"), name, "-o", "json").stdout)
+    [item] = found["items"]
+    assert (item["name"], item["out"]) == (name, reason)
+
+
+def test_images_subnets_limits_and_offers_rule_types_out(tmp_path: Path) -> None:
+    status = {
+        "amis": [
+            {"id": "ami-1", "requirements": [{"key": "kubernetes.io/arch", "operator": "In", "values": ["amd64"]}]}
+        ],
+        "subnets": [{"id": "subnet-1", "zone": "eu-west-1a"}],
+    }
+    terms = [{"tags": {"a": "b"}}]
+    spec = {"amiFamily": "Ubuntu", "role": "nodes", "subnetSelectorTerms": terms, "securityGroupSelectorTerms": terms}
+    kind = {"apiVersion": "karpenter.k8s.aws/v1", "kind": "EC2NodeClass", "metadata": {"name": "default"}}
+    asked = [("karpenter.sh/capacity-type", "In", "spot")]
+    file = pool(tmp_path, asked, {**kind, "spec": spec, "status": status}, limits={"cpu": 4})
+    names = ("m7g.large", "m5.2xlarge", "m5.large", "t2.nano")
+    items = json.loads(run("types", "-f", file, "-o", "json", *names).stdout)["items"]
+    assert {item["name"]: item["out"] for item in items} == {
+        "m7g.large": "EC2NodeClass default has images for amd64 only",
+        "m5.2xlarge": "one node of it would exceed spec.limits.cpu of the pool",
+        "m5.large": None,
+        "t2.nano": "it is not offered as the pool requires: karpenter.sh/capacity-type In spot",
+    }
+    [usable] = [item for item in items if item["out"] is None]
+    assert [(o["zone"], o["capacityType"]) for o in usable["offerings"]] == [("eu-west-1a", "spot")]
+
+
+def test_amounts_are_those_of_pods_and_the_order_is_as_asked() -> None:
+    shown = run("types", "t3.*", "--sort", "memory").stdout.splitlines()
+    assert shown[0].split() == ["NAME", "ARCH", "CPU", "MEMORY", "PODS", "ON-DEMAND", "SPOT", "ZONES"]
+    assert [line.split()[0] for line in shown[1:4]] == ["t3.nano", "t3.micro", "t3.small"]
+    [medium] = [line.split() for line in shown if line.startswith("t3.medium ")]
+    assert medium[1:6] == ["amd64", "2", "3688Mi", "110", "0.0416"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "said"),
+    [
+        (["types", "t33.medium"], 1, "there is no instance type t33.medium"),
+        (["types", "--live"], 64, "--live needs a region"),
+        (["types", "-f", str(EXAMPLES / "worker-scalable.yaml"), "--pool", "none"], 1, "there is no NodePool none"),
+        (["types", "-f", str(MISTAKEN / "broken-nodepool.yaml")], 1, "did you mean spec.limits?"),
+        (["catalog", "save", "/nonexistent/file"], 1, "cannot be written: no such file"),
+    ],
+)
+def test_what_cannot_be_done_is_said(
+    arguments: list[str], code: int, said: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("AWS_REGION", "AWS_DEFAULT_REGION"):
+        monkeypatch.delenv(name, raising=False)
+    done = run(*arguments)
+    assert said in done.output
+    assert done.exit_code == code or (code == 64 and "Usage" in done.output)
+
+
+def test_a_plan_with_the_saved_catalogue_is_the_plan_without(tmp_path: Path) -> None:
+    file = str(tmp_path / "catalog.json")
+    done = run("catalog", "save", file, "--region", REGION)
+    assert done.exit_code == 0, done.output
+    asked = [
+        "plan",
+        "-o",
+        "json",
+        "-f",
+        str(EXAMPLES / "worker-scalable.yaml"),
+        "-f",
+        str(EXAMPLES / "scan-workers.yaml"),
+    ]
+    saved, own = (json.loads(run(*asked, *more).stdout) for more in (["--catalog", file], []))
+    for plan in (saved, own):
+        plan.pop("now")
+    assert saved["actions"]
+    assert saved == own
+
+
+@pytest.mark.usefixtures("world")
+def test_live_types_have_the_regions_prices_and_zones() -> None:
+    done = run("types", "t3.medium", "--live", "--region", REGION, "-o", "json")
+    [item] = json.loads(done.stdout)["items"]
+    prices = {(o["zone"], o["capacityType"]): o["price"] for o in item["offerings"]}
+    assert prices[f"{REGION}a", "on-demand"] == 0.052
+    assert prices[f"{REGION}a", "spot"] < prices[f"{REGION}c", "spot"] < 0.052
+
+
+def test_without_the_price_list_live_types_say_whose_prices_they_have(world: World, tmp_path: Path) -> None:
+    world.server.fault("GetProducts", code="AccessDeniedException", status=400, times=-1)
+    done = run("catalog", "save", str(tmp_path / "catalog.json"), "--live", "--region", REGION)
+    assert done.exit_code == 0, done.output
+    assert "pricing:GetProducts" in done.stderr
+    assert "us-east-1 stand in for ap-northeast-2" in done.stderr
+
+
+def test_a_type_that_cannot_do_what_the_class_asks_for_is_told_with_that(tmp_path: Path) -> None:
+    spec = {"amiFamily": "Ubuntu", "role": "nodes", "cpuOptions": {"nestedVirtualization": "enabled"}}
+    spec |= {"subnetSelectorTerms": [{"id": "subnet-1"}], "securityGroupSelectorTerms": [{"id": "sg-1"}]}
+    nested = {"apiVersion": "karpenter.k8s.aws/v1", "kind": "EC2NodeClass", "metadata": {"name": "default"}}
+    file = pool(tmp_path, [], {**nested, "spec": spec})
+    old, new = json.loads(run("types", "-f", file, "m5.large", "m8i.large", "-o", "json").stdout)["items"]
+    assert old["out"] == "it cannot do what EC2NodeClass default asks for (connectionTracking or cpuOptions)"
+    assert new["out"] is None

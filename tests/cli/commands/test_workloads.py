@@ -1,0 +1,370 @@
+"""`joinery workloads` on files and on a cluster, and the other commands that give its answer."""
+
+import json
+import re
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from agent.cli import root
+from agent.kube.installation import rbac
+from agent.model import names
+from tests.cli.clusters import CLAIM, Shop, budget, service, workload
+from tests.cli.commands.workloads_helpers import of_files
+
+FILES = {"volumes": [{"name": "data", "emptyDir": {}}]}
+
+
+def rows(result):
+    assert result.exit_code == 0, result.output
+    return {
+        one["name"]: (one["saving"]["outcome"], one["upgrade"]["outcome"], one["saving"]["cause"], one["data"]["where"])
+        for one in json.loads(result.stdout)["workloads"]
+    }
+
+
+CHART = [
+    workload("api"),
+    workload("plain", probe={}),
+    workload("worker"),
+    workload("queue", image="redis"),
+    workload("dns", strategy={"type": "Recreate"}),
+    workload("db", "StatefulSet", "postgres", pod=CLAIM),
+    workload("tsdb", "StatefulSet", pod=FILES, replicas=2),
+    workload("web", replicas=2),
+    workload("guarded"),
+    workload("migrate", "Job", pod={"restartPolicy": "Never"}, backoffLimit=0),
+    workload("import", "Job", pod={"restartPolicy": "Never"}),
+    *map(service, ("api", "plain", "queue", "dns", "db", "web")),
+    *map(budget, ("web", "guarded")),
+]
+
+
+def test_each_workload_of_a_chart_gets_its_answer_and_those_at_risk_come_first():
+    assert list(rows(of_files(CHART, "-o", "json")).items()) == [
+        ("queue", ("stays", "handed over", "store", "memory")),
+        ("tsdb", ("stays", "in turn", "emptyDir", "emptyDir")),
+        ("worker", ("restarted", "restarted", "no-service", "unknown")),
+        ("dns", ("stays", "restarted", "recreate", "unknown")),
+        ("db", ("stays", "restarted", "single", "volume")),
+        ("guarded", ("stays", "stays", "budget", "unknown")),
+        ("plain", ("stays", "handed over", "no-probe", "unknown")),
+        ("api", ("handed over", "handed over", "new-pod", "unknown")),
+        ("web", ("in turn", "in turn", "", "unknown")),
+        ("import", ("restarted", "restarted", "retries", "unknown")),
+        ("migrate", ("finishes", "finishes", "runs-once", "unknown")),
+    ]
+
+
+def sections(text):
+    """Return the names below each heading of the screen."""
+    found = {}
+    for line in text.splitlines():
+        if heading := re.fullmatch(r"(\S.*) \(\d+\)", line):
+            below = found[heading[1]] = []
+        elif re.match(r"  \S", line):
+            below += re.findall(r"default/(\S+)", line)
+    return {heading: list(dict.fromkeys(below)) for heading, below in found.items()}
+
+
+def test_the_whole_screen_puts_each_workload_under_what_happens_to_it_and_the_worst_first():
+    controller = workload("controller", pod=FILES)
+    guarded_cache = [workload("cache", image="redis"), service("cache"), budget("cache")]
+    text = of_files([*CHART, controller, *guarded_cache], "-v").stdout
+    assert list(sections(text).items()) == [
+        ("May lose data in savings and upgrades", ["controller"]),
+        ("May lose data in an upgrade, and keeps its node in a saving", ["queue", "tsdb"]),
+        ("Has downtime in savings and upgrades", ["worker"]),
+        ("Has downtime in an upgrade, and keeps its node in a saving", ["dns", "db"]),
+        ("Keeps its node in savings and upgrades", ["cache", "guarded"]),
+        ("Moves without downtime in an upgrade, and keeps its node in a saving", ["plain"]),
+        ("Moves without downtime, but in a saving on its first day only", ["api"]),
+        ("Moves without downtime in savings and upgrades", ["web"]),
+        ("Begins again in savings and upgrades", ["import"]),
+        ("Runs to its end in savings and upgrades", ["migrate"]),
+    ]
+    assert re.search(r"default/queue +may lose data in memory \(an image of redis\)", text)
+    assert re.search(r"default/tsdb +may lose data in the emptyDir data", text)
+    assert not re.search(r"unknown|hand(s it|ed) over|in turn", text)
+
+
+def test_by_default_only_what_could_hurt_is_named_and_the_rest_is_counted():
+    unsaved = [workload("passwords", "StatefulSet"), service("passwords")]
+    result = of_files([*CHART, workload("controller", pod=FILES), *unsaved])
+    assert list(sections(result.stdout).items()) == [
+        ("May lose data in savings and upgrades", ["controller"]),
+        ("May lose data in an upgrade", ["queue", "tsdb"]),
+        ("Has downtime in savings and upgrades", ["worker"]),
+        ("Has downtime in an upgrade", ["db", "dns", "passwords"]),
+    ]
+    text = " ".join(result.stdout.split())
+    assert "default/passwords Why: It is a StatefulSet without a volume" in text
+    assert "Of the others, 2 move without downtime, 2 keep their nodes, 2 are Jobs." in text
+    assert not re.search(r"free its node|probe|hand-over|allow-downtime", text)
+    assert len(result.output.splitlines()) <= 40
+    assert max(map(len, result.output.splitlines())) <= 80, "notes are wrapped as the rest is"
+
+
+def test_a_chart_that_no_move_hurts_is_only_counted():
+    text = of_files([workload("web", replicas=2), service("web")]).stdout
+    assert not sections(text)
+    assert "\n1 moves without downtime." in text
+
+
+def test_an_image_alone_makes_no_store_of_a_deployment_that_no_client_could_reach():
+    sidecar = workload("worker", image="redis")
+    sidecar["spec"]["template"]["spec"]["containers"][0]["ports"] = [{"containerPort": 6379}]
+    measured = service("measured") | {
+        "spec": {"selector": {"app": "measured"}, "ports": [{"name": "metrics", "port": 9121}]}
+    }
+    objects = [workload("toolbox", image="natsio/nats-box"), workload("member", "StatefulSet", "redis"), sidecar]
+    found = rows(of_files([*objects, workload("measured", image="redis"), measured], "-o", "json"))
+    assert {name: (row[0], row[3]) for name, row in found.items()} == {
+        "toolbox": ("restarted", "unknown"),
+        "worker": ("restarted", "memory"),
+        "member": ("stays", "memory"),
+        "measured": ("stays", "memory"),
+    }
+
+
+def saving_remedy(*objects):
+    [one] = json.loads(of_files(objects, "-o", "json").stdout)["workloads"]
+    return one["saving"]["remedy"]
+
+
+def test_advice_to_allow_downtime_says_what_savings_then_erase():
+    remedy = saving_remedy(workload("passwords", "StatefulSet"), service("passwords"))
+    assert re.search(f"erase what these keep outside a persistent volume.*{names.ALLOW_DOWNTIME}", remedy)
+
+
+def test_a_store_that_its_annotation_frees_is_asked_for_no_probe():
+    remedy = saving_remedy(workload("cache", image="redis", probe={}), service("cache"))
+    assert remedy == f'if its data may be lost, annotate its pod template {names.HAND_OVER}: "true"'
+
+
+def with_folders(name, kind, volumes):
+    paths = {"logs": "/app/log", "scratch": "/tmp", "store": "/app/data"}
+    main = {"name": "main", "volumeMounts": [{"name": one["name"], "mountPath": paths[one["name"]]} for one in volumes]}
+    return workload(name, kind, pod={"containers": [main], "volumes": volumes})
+
+
+@pytest.mark.parametrize("kind", ["StatefulSet", "Deployment"])
+@pytest.mark.parametrize("options", [(), ("-v",), ("-o", "wide")])
+def test_every_empty_dir_that_may_hold_data_is_named_before_disposable_is_offered(kind, options):
+    volumes = [{"name": name, "emptyDir": {}} for name in ("logs", "scratch", "store")]
+    chart = [with_folders("broker", kind, volumes), workload("tsdb", "StatefulSet", pod=FILES), service("broker")]
+    before, offer, _ = " ".join(of_files(chart, *options).stdout.split()).partition(names.DISPOSABLE)
+    assert offer
+    assert "the emptyDirs logs, store" in before
+    assert "the emptyDir data" in before
+
+
+@pytest.mark.parametrize(
+    ("source", "sign"),
+    [({}, "the emptyDir store"), ({"emptyDir": None}, "the emptyDir store"), ({"configMap": {}}, "")],
+)
+def test_a_volume_without_a_source_is_an_empty_dir(source, sign):
+    result = of_files([with_folders("broker", "StatefulSet", [{"name": "store"} | source])], "-o", "json")
+    assert json.loads(result.stdout)["workloads"][0]["data"]["guessedFrom"] == sign
+
+
+def test_an_edit_that_frees_a_node_comes_with_the_data_that_is_then_lost():
+    guarded = [workload("db", "StatefulSet", pod=FILES), workload("api"), *map(budget, ("db", "api"))]
+    text = " ".join(of_files(guarded, "-v").stdout.split())
+    assert re.search(r"default/db Why: [^/]* may lose data in the emptyDir data", text)
+    assert text.count("may lose data") == 1
+
+
+@pytest.mark.parametrize(("output", "width"), [("text", 80), ("wide", 100)])
+def test_sixty_workloads_fit_the_terminal_and_get_each_remedy_once(output, width):
+    named = [f"service-with-a-long-name-{number}" for number in range(49)]
+    store = workload("a-store-with-no-room-for-a-column-too", image="redis")
+    objects = [*CHART, store, *(workload(name, probe={}) for name in named), *map(service, named)]
+    text = of_files(objects, "-v", "-o", output).stdout
+    assert max(map(len, text.splitlines())) <= width
+    assert {f"default/{name}" for name in (*named, store["metadata"]["name"])} <= set(text.split())
+    assert " ".join(text.lower().split()).count("give it a readiness probe") == 1
+
+
+def test_only_what_can_run_twice_is_advised_a_second_replica(tmp_path):
+    (tmp_path / "agent.yaml").write_text("{clusterName: team, region: us-east-1}")
+    cache = workload("cache", image="redis")
+    cache["spec"]["template"]["metadata"]["annotations"] = {names.HAND_OVER: "true"}
+    result = of_files([*CHART, cache, service("cache")], "-o", "json", "--settings", str(tmp_path / "agent.yaml"))
+    listed = json.loads(result.stdout)["workloads"]
+    assert {one["name"] for one in listed if "two replicas" in json.dumps(one)} == {"api", "plain"}
+
+
+def test_what_files_do_not_show_is_named():
+    database = {"apiVersion": "db.example/v1", "kind": "Cluster", "metadata": {"name": "pg"}, "spec": {"instances": 3}}
+    objects = [database, workload("api"), service("api", namespace="shop")]
+    notes = " ".join(of_files(objects).stderr.split())
+    assert "the pods of Cluster pg are not known" in notes
+    assert "name theirs with -n" in notes
+    assert rows(of_files(objects, "-n", "shop", "-o", "json"))["api"][0] == "handed over"
+
+
+def test_a_test_of_a_chart_needs_no_namespace():
+    test = workload("test", "Job") | {"metadata": {"name": "test", "annotations": {"helm.sh/hook": "test"}}}
+    assert "with -n" not in of_files([test, service("api", namespace="shop")]).stderr
+
+
+def test_helms_report_of_a_pull_is_skipped_but_another_object_without_a_kind_is_refused():
+    pulled = {"Pulled": "registry.example/charts/bot:1.2.3", "Digest": "sha256:4657"}
+    assert list(rows(of_files([pulled, workload("bot")], "-o", "json"))) == ["bot"]
+    assert "apiVersion: is required" in of_files([pulled | {"spec": {}}, workload("bot")]).stderr
+
+
+def test_the_pool_that_a_pod_would_get_decides_about_savings():
+    template = {
+        "spec": {"nodeClassRef": {"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": "a"}, "requirements": []}
+    }
+    spec = {"template": template, "disruption": {"consolidationPolicy": "WhenEmpty", "consolidateAfter": "1m"}}
+    pool = {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": {"name": "a"}, "spec": spec}
+    assert rows(of_files([pool, workload("bot")], "-o", "json")) == {"bot": ("stays", "restarted", "pool", "unknown")}
+
+
+def test_workloads_of_different_kinds_may_share_a_name():
+    job = workload("api", "Job", pod={"restartPolicy": "Never"})
+    listed = json.loads(of_files([workload("api"), service("api"), job], "-o", "json").stdout)["workloads"]
+    assert [(one["kind"], one["name"], one["saving"]["cause"]) for one in listed] == [
+        ("Deployment", "api", "new-pod"),
+        ("Job", "api", "retries"),
+    ]
+    assert {"deployment/default/api", "job/default/api"} <= set(of_files([workload("api"), job], "-v").stdout.split())
+
+
+def test_a_job_with_a_generated_name_has_its_retries():
+    job = workload("hook", "Job", pod={"restartPolicy": "Never"}) | {"metadata": {"generateName": "hook-"}}
+    assert rows(of_files([job], "-o", "json")) == {"hook-00001": ("restarted", "restarted", "retries", "unknown")}
+
+
+def test_a_faulty_manifest_gets_no_answer():
+    result = of_files([workload("api", replicas="two")])
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "spec.replicas" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("change", "fault"),
+    [
+        ({"spec": {"selector": {"app": "api"}, "ports": [{"port": "${PORT}"}]}}, "spec.ports[0].port: must be an int"),
+        ({"spec": {"selector": {"matchLabels": {"app": "api"}}}}, "spec.selector"),
+        ({"spec": {"selecter": {"app": "api"}}}, "did you mean selector?"),
+        ({"metadata": {"name": "api", "annotations": {"prometheus.io/scrape": True}}}, "metadata.annotations"),
+        ({"apiVersion": "apps/v1"}, "a Service has apiVersion: v1"),
+    ],
+)
+def test_a_service_that_cannot_be_read_is_a_fault(change, fault):
+    result = of_files([workload("api"), service("api") | change])
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "Service/api" in result.stderr
+    assert fault in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("other", "hint"),
+    [
+        (workload("old") | {"apiVersion": "extensions/v1beta1"}, "belongs to apps/v1, not extensions/v1beta1"),
+        (service("api") | {"kind": "Servce"}, "did you mean Service?"),
+        ({"apiVersion": "kustomize.config.k8s.io/v1beta1", "kind": "Kustomization"}, "FOLDER | joinery workloads -f -"),
+        (workload("api", replicas=3), "left out: a different copy comes later"),
+    ],
+)
+def test_what_is_left_out_of_the_files_gets_a_hint(other, hint):
+    result = of_files([other, workload("api")])
+    assert result.exit_code == 0
+    assert hint in " ".join(result.stderr.split())
+
+
+def test_what_helm_prints_beside_the_manifests_gets_a_hint():
+    assert "use helm template" in of_files([{"NAME": "shop", "STATUS": "pending-install"}, workload("api")]).stderr
+    assert "helm" not in of_files([workload("api", replicas="two")]).stderr
+
+
+ON_ONE_NODE = {"matchExpressions": [{"key": names.HOSTNAME, "operator": "In", "values": ["a"]}]}
+
+
+@pytest.mark.parametrize(
+    ("source", "data"),
+    [
+        ({"hostPath": {"path": "/mnt/rows"}}, "node"),
+        ({"local": {"path": "/mnt/rows"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [ON_ONE_NODE]}}}, "node"),
+        ({"hostPath": {"path": "/mnt/rows"}, "storageClassName": "other"}, "volume"),
+        ({"nfs": {"server": "files", "path": "/rows"}}, "volume"),
+    ],
+)
+def test_a_claim_gets_the_local_volume_of_its_class_in_the_files(source, data):
+    claim = {"apiVersion": "v1", "metadata": {"name": "rows"}, "spec": {"storageClassName": "manual"}}
+    volume = claim | {"kind": "PersistentVolume", "spec": claim["spec"] | source}
+    objects = [workload("db", pod=CLAIM), claim | {"kind": "PersistentVolumeClaim"}, volume]
+    assert rows(of_files(objects, "-o", "json"))["db"][3] == data
+
+
+def test_running_pods_whose_volumes_are_not_in_the_files_are_named():
+    template = workload("db", pod=CLAIM | {"nodeName": "a"})["spec"]["template"]
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db-0"}, "spec": template["spec"]}
+    assert "the files lack the volumes of default/db-0" in of_files([pod]).stderr
+
+
+@pytest.fixture
+def shop(tmp_path):
+    cluster = Shop(tmp_path)
+    yield cluster
+    cluster.close()
+
+
+def test_before_an_installation_it_only_reads_and_a_rollout_changes_no_answer(shop):
+    assert rows(shop.joinery("workloads", "-o", "json")) == {
+        "queue": ("stays", "handed over", "store", "memory"),
+        "pg": ("stays", "stays", "operator", "volume"),
+        "plain": ("stays", "handed over", "no-probe", "unknown"),
+    }
+    assert "a new installation's settings, with hand-overs" in " ".join(shop.joinery("workloads").stderr.split())
+    assert rows(shop.joinery("workloads", "-n", "other", "-o", "json")) == {}
+    assert shop.writes() == []
+
+
+@pytest.mark.parametrize(("rules", "upgrade"), [([], "restarted"), ([rbac.HAND_OVER.manifest()], "handed over")])
+def test_on_a_laptop_the_rights_of_the_daemon_show_whether_it_hands_over(shop, rules, upgrade):
+    shop.store(f"/apis/rbac.authorization.k8s.io/v1/clusterroles/{rbac.SERVICE_ACCOUNT}", {"rules": rules})
+    assert rows(shop.joinery("workloads", "-o", "json"))["plain"][1] == upgrade
+
+
+def test_it_goes_on_without_volumes_but_not_without_services(shop):
+    shop.fail("GET", "persistentvolumes", 403, "Forbidden")
+    assert "you may not list persistentvolumes" in shop.joinery("workloads").stderr
+    shop.fail("GET", "services", 403, "Forbidden")
+    refused = shop.joinery("workloads")
+    assert refused.exit_code == 1
+    assert "use -n" in refused.stderr
+
+
+def test_a_deployment_is_explained_by_its_pod_that_is_worst_off(shop):
+    assert "pod shop/queue-a-0" in shop.joinery("explain", "deploy/queue", "-n", "shop").stdout
+    del shop.objects["/api/v1/namespaces/shop/pods/plain-b-0"]["spec"]["nodeName"]
+    text = shop.joinery("explain", "deployment/shop/plain").stdout
+    assert text.startswith("Deployment shop/plain has 2 pods, 1 without a node.\npod shop/plain-b-0")
+    assert "no readiness probe" in text
+    assert "did you mean shop/queue?" in shop.joinery("explain", "deployment/queue").stderr
+    assert "there is no StatefulSet shop/queue" in shop.joinery("explain", "sts/shop/queue").stderr
+    shop.deploy(workload("idle", replicas=0))
+    assert "Deployment shop/idle has no pods" in shop.joinery("explain", "deployment/shop/idle").stderr
+
+
+@pytest.mark.parametrize("target", ["deployment.apps/web", "sts/tsdb"])
+def test_a_workload_in_files_is_explained(target):
+    result = CliRunner().invoke(root, ["explain", target, "-f", "-"], input=yaml.safe_dump_all(CHART))
+    assert "has 2 pods, 2 without a node" in result.stdout
+
+
+def test_explain_and_a_dry_upgrade_give_the_same_answer(shop):
+    first = json.loads(shop.joinery("workloads", "-o", "json").stdout)["workloads"][0]
+    assert json.loads(shop.joinery("explain", "pod/shop/queue-a-0", "-o", "json").stdout)["workload"] == first
+    assert "upgrade  handed over" in shop.joinery("explain", "pod/shop/queue-a-0").stdout
+    warnings = shop.joinery("upgrade-nodes", "--dry-run").stderr
+    assert "may lose the data of Deployment shop/queue" in warnings
+    assert names.DISPOSABLE in warnings
+    assert "a node stays for Cluster shop/pg" in warnings
+    assert "maxUnavailable" not in warnings

@@ -1,0 +1,287 @@
+"""Who may become a node."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.core.admission.client_certificates import SIGNER, Evidence, Verdict, review
+from agent.model import names
+from agent.model.ec2 import Machine
+from agent.model.kubernetes import CertificateRequest, Condition, Meta, Node, NodeClaim
+from agent.model.names import BOOTSTRAP_GROUP, ClassName
+from tests.core.admission.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request
+
+
+def evidence(**changes: object) -> Evidence:
+    made = Evidence(now=NOW, cluster=CLUSTER, token_ids=frozenset({"abcdef"}), machine=machine())
+    return msgspec.structs.replace(made, **changes)
+
+
+def other(**changes: object) -> CertificateRequest:
+    meta = Meta(name="csr-other", uid="uid-2", created_at=NOW - timedelta(seconds=20))
+    return request(**({"meta": meta, "public_key": "other"} | changes))
+
+
+def refusal(verdict: Verdict) -> str:
+    assert verdict.decision == "deny"
+    assert verdict.reason is not None
+    assert verdict.reason.code == "CertificateDenied"
+    return verdict.reason.message
+
+
+def test_an_instance_of_ours_is_admitted() -> None:
+    verdict = review(request(), evidence())
+
+    assert verdict.decision == "approve"
+    assert verdict.reason is not None
+    assert verdict.reason.code == "CertificateApproved"
+    assert ID in verdict.reason.message
+    assert "scan-abc12" in verdict.reason.message
+
+
+@pytest.mark.parametrize("state", ["pending", "running"])
+def test_a_base_machine_of_terraform_is_admitted(state: str) -> None:
+    assert review(request(), evidence(machine=machine(tags=BASE, state=state))).decision == "approve"
+
+
+def test_an_rsa_key_may_also_encipher() -> None:
+    usages = ("key encipherment", "digital signature", "client auth")
+
+    assert review(request(usages=usages), evidence()).decision == "approve"
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"username": "system:bootstrap:kubead"},
+        {"username": "system:bootstrap:abcdef", "groups": ("system:bootstrappers:kubeadm:default-node-token",)},
+        {"username": f"system:node:{ID}", "groups": ("system:nodes",)},
+        {"username": "kubernetes-admin"},
+        {"username": "abcdef"},
+        {"decided": True},
+        {"decided": True, "issued": True},
+    ],
+)
+def test_what_was_not_asked_with_our_tokens_or_is_decided_is_left_alone(changes: dict[str, object]) -> None:
+    broken = {"sans": ("dns:evil",), "usages": ("server auth",), "fault": "no PEM"}
+
+    assert review(request(**(broken | changes)), evidence(machine=None)) == Verdict("ignore")
+
+
+@pytest.mark.parametrize(
+    ("changes", "sentence"),
+    [
+        ({"fault": "not a PEM block"}, "it cannot be read: not a PEM block"),
+        ({"signer": "kubernetes.io/kubelet-serving"}, "it is addressed to the signer kubernetes.io/kubelet-serving"),
+        ({"usages": ("client auth",)}, "its usages are client auth, not exactly"),
+        ({"usages": ("digital signature", "client auth", "server auth")}, "its usages are"),
+        ({"usages": ("digital signature", "client auth", "client auth")}, "its usages are"),
+        ({"usages": ()}, "its usages are none"),
+        ({"organizations": ("system:nodes", "system:masters")}, "its organizations are system:nodes, system:masters"),
+        ({"organizations": ()}, "its organizations are none"),
+        ({"common_name": "kubernetes-admin"}, "its common name does not start with system:node:"),
+        ({"common_name": "system:node:"}, "its common name does not start with system:node:"),
+        ({"sans": ("dns:api.demo.example",)}, "it has the alternative names dns:api.demo.example"),
+        ({"key_fault": "RSA key of 1024 bits"}, "its key is not acceptable: RSA key of 1024 bits"),
+        ({"common_name": "system:node:cp-1"}, "cp-1 is not an EC2 instance ID"),
+        ({"common_name": f"system:node:{ID.upper()}"}, "is not an EC2 instance ID"),
+    ],
+)
+def test_a_request_of_the_wrong_shape_is_denied_with_its_own_sentence(
+    changes: dict[str, object], sentence: str
+) -> None:
+    assert sentence in refusal(review(request(**changes), evidence()))
+
+
+@pytest.mark.parametrize(
+    ("changes", "sentence"),
+    [
+        ({"state": "terminated"}, "is terminated in EC2"),
+        ({"state": "shutting-down"}, "is shutting-down in EC2"),
+        ({"state": "stopped"}, "is stopped in EC2"),
+        ({"tags": OURS | {names.TAG_CLUSTER_UID: "other-uid"}}, "belongs to another cluster with the same name"),
+        ({"tags": BASE | {names.TAG_CLUSTER_UID: "other-uid"}}, "belongs to another cluster with the same name"),
+        ({"tags": OURS | {names.TAG_CLUSTER: "prod"}}, "does not carry the tag joinery.sh/cluster=demo"),
+        ({"tags": {}}, "does not carry the tag joinery.sh/cluster=demo"),
+        ({"tags": {names.TAG_CLUSTER: "demo"}}, "launched neither by Joinery nor"),
+        ({"tags": {names.TAG_CLUSTER: "demo", names.TAG_MANAGED: "true"}}, "launched neither by Joinery nor"),
+        ({"tags": BASE | {names.TAG_ROLE: "control-plane"}}, "is a control-plane machine"),
+        ({"id": "i-0aaaaaaaaaaaaaaaa"}, "is not the node name of instance i-0aaaaaaaaaaaaaaaa"),
+    ],
+)
+def test_an_instance_that_must_not_join_is_denied_with_its_own_sentence(
+    changes: dict[str, object], sentence: str
+) -> None:
+    assert sentence in refusal(review(request(), evidence(machine=machine(**changes))))
+
+
+def test_a_registered_node_gets_no_second_certificate() -> None:
+    node = Node(meta=Meta(name=ID))
+
+    assert f"there is already a node {ID}" in refusal(review(request(), evidence(nodes=(node,))))
+
+
+@pytest.mark.parametrize("username", ["system:bootstrap:abcdef", "system:bootstrap:kubead"])
+def test_a_second_certificate_is_never_issued_whoever_got_the_first(username: str) -> None:
+    issued = other(decided=True, issued=True, username=username)
+
+    assert "already has a certificate" in refusal(review(request(), evidence(requests=(issued, request()))))
+
+
+def test_of_several_requests_for_one_name_only_the_newest_is_approved() -> None:
+    ages = {"abandoned": 400, "second": 90, "newest": 30}
+    asked = tuple(
+        request(meta=Meta(name=name, uid=name, created_at=NOW - timedelta(seconds=age)), public_key=name)
+        for name, age in ages.items()
+    )
+
+    verdicts = [review(one, evidence(requests=asked)) for one in asked]
+
+    assert [v.decision for v in verdicts] == ["deny", "deny", "approve"]
+    assert "the machine has asked again since, by " in refusal(verdicts[0])
+
+
+def test_a_request_with_a_token_of_somebody_else_takes_no_place() -> None:
+    later = Meta(name="csr-later", uid="uid-2", created_at=NOW)
+
+    verdict = review(request(), evidence(requests=(other(meta=later, username="system:bootstrap:kubead"),)))
+
+    assert verdict.decision == "approve"
+
+
+def test_an_approval_whose_answer_was_lost_counts_until_the_request_is_seen_decided() -> None:
+    tried = frozenset({"uid-2"})
+
+    assert review(request(), evidence(requests=(other(),), approved=tried)).decision == "ignore"
+    denied = other(decided=True, refused=True)
+    assert review(request(), evidence(requests=(denied,), approved=tried)).decision == "approve"
+
+
+@pytest.mark.parametrize("age", [timedelta(seconds=20), timedelta(seconds=90), timedelta(hours=5)])
+def test_an_approval_that_is_not_signed_yet_counts_at_any_age_and_a_denial_never(age: timedelta) -> None:
+    meta = Meta(name="c", uid="uid-3", created_at=NOW - age)
+
+    assert review(request(), evidence(requests=(other(decided=True, meta=meta),))).decision == "ignore"
+    assert review(request(), evidence(requests=(other(decided=True, refused=True, meta=meta),))).decision == "approve"
+
+
+def test_of_two_requests_of_one_second_only_one_is_approved_when_the_daemon_comes_late() -> None:
+    at = NOW - timedelta(minutes=2)
+    first, second = (request(meta=Meta(name=n, uid=n, created_at=at), public_key=n) for n in ("first", "second"))
+
+    assert review(first, evidence(requests=(first, second))).decision == "approve"
+    unsigned = msgspec.structs.replace(first, decided=True)
+    assert review(second, evidence(requests=(unsigned, second))).decision == "ignore"
+    signed = msgspec.structs.replace(unsigned, issued=True)
+    assert "already has a certificate" in refusal(review(second, evidence(requests=(signed, second))))
+
+
+def test_a_machine_may_ask_again_for_the_key_that_has_a_certificate() -> None:
+    """It gave up on its first request just before that was signed."""
+    first = other(decided=True, issued=True, public_key="own")
+
+    assert review(request(), evidence(requests=(first,))).decision == "approve"
+
+
+@pytest.mark.parametrize("tags", [BASE, OURS])
+def test_without_proof_the_token_admits_only_an_instance_that_is_booting(tags: dict[str, str]) -> None:
+    old = machine(tags=tags, launched_at=NOW - timedelta(days=30))
+
+    assert "admits only instances that are booting" in refusal(review(request(), evidence(machine=old)))
+    assert review(request(), evidence(machine=old, attested=True)).decision == "approve"
+
+
+@pytest.mark.parametrize("attested", [False, True])
+def test_an_instance_whose_node_was_deleted_gets_no_second_certificate(attested: bool) -> None:
+    claim = NodeClaim(meta=Meta(name="scan-abc12"), node_class=ClassName("default"), provider_id=machine().provider_id)
+    joined = msgspec.structs.replace(claim, conditions=(Condition("Registered", "True", "Registered"),))
+
+    assert review(request(), evidence(claims=(claim,), attested=attested)).decision == "approve"
+    assert "has joined before" in refusal(review(request(), evidence(claims=(joined,), attested=attested)))
+
+
+def test_a_request_for_a_signer_that_the_daemon_may_not_answer_for_is_left_alone() -> None:
+    assert review(request(signer="kubernetes.io/kube-apiserver-client"), evidence()) == Verdict("ignore")
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"common_name": "system:node:i-0fffffffffffffff0"}, {"signer": "kubernetes.io/kubelet-serving"}],
+)
+def test_requests_for_other_names_and_other_signers_are_no_second_certificate(changes: dict[str, object]) -> None:
+    issued = other(decided=True, issued=True, **changes)
+
+    assert review(request(), evidence(requests=(issued,))).decision == "approve"
+
+
+def test_an_instance_that_ec2_does_not_know_yet_is_waited_for_and_then_refused() -> None:
+    late = request(meta=Meta(name="csr-abcde", uid="uid-1", created_at=NOW - timedelta(seconds=61)))
+
+    waiting = review(request(), evidence(machine=None))
+
+    assert waiting.decision == "ignore"
+    assert waiting.reason is not None
+    assert "EC2 has no instance" in refusal(review(late, evidence(machine=None)))
+
+
+@pytest.mark.parametrize("created_at", [NOW - timedelta(hours=9), None])
+def test_a_request_that_waited_while_the_daemon_was_away_is_judged_by_what_ec2_says_now(
+    created_at: datetime | None,
+) -> None:
+    waiting = request(meta=Meta(name="csr-abcde", uid="uid-1", created_at=created_at))
+
+    assert review(waiting, evidence(machine=machine(tags=BASE))).decision == "approve"
+    assert "is terminated in EC2" in refusal(review(waiting, evidence(machine=machine(tags=BASE, state="terminated"))))
+    assert "EC2 has no instance" in refusal(review(waiting, evidence(machine=None)))
+
+
+def test_nodes_may_be_named_by_private_dns_where_the_setting_says_so() -> None:
+    name = "ip-10-0-1-23.ap-northeast-2.compute.internal"
+    by_dns = request(common_name=f"system:node:{name}")
+
+    assert review(by_dns, evidence(node_name="private-dns")).decision == "approve"
+    assert f"{ID} is not the node name" in refusal(review(request(), evidence(node_name="private-dns")))
+
+
+OPTIONS = st.fixed_dictionaries(
+    {},
+    optional={
+        "username": st.sampled_from(["system:bootstrap:abcdef", "system:bootstrap:zzzzzz", "admin", ""]),
+        "groups": st.sampled_from([(), (BOOTSTRAP_GROUP,), ("system:bootstrappers",)]),
+        "signer": st.sampled_from([SIGNER, "kubernetes.io/kubelet-serving"]),
+        "usages": st.sampled_from([(), ("client auth",), ("client auth", "digital signature")]),
+        "common_name": st.sampled_from(["", "system:node:cp-1", f"system:node:{ID}"]),
+        "organizations": st.sampled_from([(), ("system:nodes",), ("system:masters",)]),
+        "sans": st.sampled_from([(), ("ip:10.0.0.1",)]),
+        "fault": st.sampled_from(["", "bad"]),
+        "key_fault": st.sampled_from(["", "weak"]),
+        "decided": st.booleans(),
+        "issued": st.booleans(),
+    },
+)
+MACHINES = st.sampled_from([None, machine(), machine(tags=BASE), machine(tags={}), machine(state="terminated")])
+
+
+@given(OPTIONS, MACHINES)
+def test_only_requests_with_our_tokens_are_answered_and_approval_names_a_living_instance_of_the_cluster(
+    changes: dict[str, object], found: Machine | None
+) -> None:
+    asked = request(**changes)
+
+    verdict = review(asked, evidence(machine=found))
+
+    if verdict.decision != "ignore":
+        assert asked.username == "system:bootstrap:abcdef"
+        assert BOOTSTRAP_GROUP in asked.groups
+        assert not asked.decided
+        assert verdict.reason is not None
+    if verdict.decision == "approve":
+        assert found is not None
+        assert found.state == "running"
+        assert asked.common_name == f"system:node:{found.id}"
+        assert (asked.sans, asked.fault, asked.key_fault) == ((), "", "")

@@ -1,0 +1,116 @@
+"""Kubelets get serving certificates for what EC2 gave their instance, and for nothing else."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.admission.client_certificates import SERVING_SIGNER
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import ReviewCertificate
+from agent.model.kubernetes import CertificateRequest, Meta
+from agent.model.plan import DecisionSettings, Plan
+from tests.build import snapshot
+from tests.core.admission.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request
+
+MACHINE = machine(private_ip="10.0.1.23", addresses=("10.0.1.23", "2001:db8:0:0::7", "203.0.113.7"))
+OWN = (f"DNSName:{ID}", "IPAddress:10.0.1.23")
+
+
+def serving(name: str = "csr-serving", age: timedelta = timedelta(minutes=2), **changes: Any) -> CertificateRequest:
+    made = request(
+        meta=Meta(name=name, uid=name, created_at=NOW - age),
+        signer=SERVING_SIGNER,
+        username=f"system:node:{ID}",
+        groups=("system:nodes", "system:authenticated"),
+        usages=("digital signature", "server auth"),
+        sans=OWN,
+    )
+    return replace(made, **changes)
+
+
+def plan(*requests: CertificateRequest, **changes: Any) -> Plan:
+    return decide(
+        snapshot(**{"now": NOW, "cluster": CLUSTER, "machines": (MACHINE,)} | changes, certificate_requests=requests)
+    )
+
+
+def reviewed(made: Plan) -> list[str]:
+    return [action.request.name for action in made.actions if isinstance(action, ReviewCertificate)]
+
+
+def reported(made: Plan) -> list[str]:
+    return [notice.reason.message for notice in made.notices if notice.reason.code == "CertificateDenied"]
+
+
+@pytest.mark.parametrize("tags", [OURS, BASE])
+@pytest.mark.parametrize("more", [f"DNSName:{MACHINE.private_dns}", "IPAddress:2001:db8::7", "IPAddress:203.0.113.7"])
+def test_a_worker_gets_a_certificate_for_its_own_names_and_addresses(tags: dict[str, str], more: str) -> None:
+    made = plan(serving(sans=(*OWN, more)), machines=(replace(MACHINE, tags=tags),))
+
+    assert (reviewed(made), reported(made)) == (["csr-serving"], [])
+
+
+def test_a_node_may_be_named_by_its_private_dns_name() -> None:
+    user = f"system:node:{MACHINE.private_dns}"
+    asked = serving(username=user, common_name=user, sans=(f"DNSName:{MACHINE.private_dns}",))
+
+    assert reviewed(plan(asked, limits=DecisionSettings(node_name="private-dns"))) == ["csr-serving"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "sentence"),
+    [
+        ({"sans": (*OWN, "IPAddress:10.96.0.1")}, f"instance {ID} does not have 10.96.0.1"),
+        ({"sans": (*OWN, "DNSName:kubernetes.default.svc")}, "does not have kubernetes.default.svc"),
+        ({"sans": (f"DNSName:*.{MACHINE.private_dns}",)}, "does not have *."),
+        ({"sans": (f"UniformResourceIdentifier:{ID}",)}, "does not have"),
+        ({"sans": ()}, "it names no host and no address"),
+        ({"usages": ("client auth", "digital signature", "server auth")}, "usages"),
+        ({"organizations": ("system:masters",)}, "organizations"),
+        ({"key_fault": "an RSA key of 1024 bits is too short"}, "too short"),
+    ],
+)
+def test_anything_else_is_not_approved_and_is_reported(changes: dict[str, Any], sentence: str) -> None:
+    made = plan(serving(**changes))
+
+    assert reviewed(made) == []
+    [message] = reported(made)
+    assert sentence in message
+
+
+@pytest.mark.parametrize("age", [timedelta(seconds=5), timedelta(hours=1)])
+def test_nothing_is_reported_while_another_approver_may_answer_or_once_kubelet_has_given_up(age: timedelta) -> None:
+    assert reported(plan(serving(age=age, sans=("DNSName:node.example",)))) == []
+
+
+@pytest.mark.parametrize(
+    ("asked", "world"),
+    [
+        (serving(username="system:node:i-0fffffffffffffff0"), {}),
+        (serving(groups=("system:authenticated",)), {}),
+        (serving(decided=True), {}),
+        (serving(), {"machines": ()}),
+        (serving(), {"machines": None}),
+        (serving(), {"machines": (replace(MACHINE, state="terminated"),)}),
+        (serving(), {"machines": (replace(MACHINE, tags=BASE | {names.TAG_ROLE: "control-plane"}),)}),
+        (serving(), {"machines": (replace(MACHINE, tags=OURS | {names.TAG_CLUSTER_UID: "another"}),)}),
+        (serving(), {"limits": DecisionSettings(admission="token")}),
+    ],
+)
+def test_requests_of_anybody_but_a_workers_kubelet_are_left_alone(
+    asked: CertificateRequest, world: dict[str, Any]
+) -> None:
+    made = plan(asked, **world)
+
+    assert (reviewed(made), reported(made)) == ([], [])
+
+
+def test_only_the_newest_request_of_a_node_counts() -> None:
+    made = plan(serving("z-old", timedelta(minutes=16), sans=()), serving("older", timedelta(hours=1)), serving("new"))
+
+    assert (reviewed(made), reported(made)) == (["new"], [])

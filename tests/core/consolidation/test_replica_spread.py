@@ -1,0 +1,77 @@
+"""No move counts on a node with the taint of full nodes to keep replicas apart."""
+
+import pytest
+
+from agent.core.decide import decide
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, why_unsafe
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.constraints import TopologySpread
+from agent.model.kubernetes import Toleration
+from tests.build import conditions
+from tests.core.disruption.rules_disruption_helpers import OLD, READY, going
+from tests.core.memory_usage.full_workers_helpers import WEB, Workers, web
+
+FULL = 5000
+RULES = pytest.mark.parametrize(
+    ("rules", "is_apart"),
+    [
+        ({}, False),
+        ({"spread": (TopologySpread(names.HOSTNAME, 1, WEB, hard=False),)}, False),
+        ({"spread": (TopologySpread(names.HOSTNAME, 1, WEB),)}, True),
+        ({"tolerations": (Toleration(names.MEMORY_TAINT, "Exists"),)}, True),
+    ],
+    ids=["no rule", "a preferred spread", "a required spread", "a toleration"],
+)
+
+
+def tainted_worker(*pods):
+    return Workers().fixed("attic", *pods, mib=FULL, is_full=True)
+
+
+@RULES
+def test_consolidation_sends_a_replica_to_a_tainted_worker_only_if_the_scheduler_would(rules, is_apart):
+    workers = tainted_worker().bought(web(0, **rules), kind="t3.medium").bought(web(1, **rules), kind="t3.medium")
+    assert len(going(decide(workers.snapshot()))) == is_apart
+
+
+def test_consolidation_takes_an_untainted_worker_instead():
+    workers = tainted_worker().fixed("barn", web(0)).fixed("cellar").bought(web(1))
+    plan = decide(workers.snapshot())
+    assert (len(going(plan)), [one.node for one in plan.placements]) == (1, ["cellar"])
+
+
+def test_the_last_bought_node_goes_and_the_taint_with_it():
+    workers = tainted_worker().fixed("barn", web(0)).bought(web(1))
+    assert (len(going(decide(workers.snapshot()))), workers.tainted()) == (1, set())
+
+
+def test_an_upgrade_buys_a_node_for_a_replica_that_would_pass_the_tainted_worker():
+    drifted = conditions(*READY, "Drifted", at=OLD)
+    workers = tainted_worker().bought(web(0)).bought(web(1), conditions=drifted)
+    plan = decide(workers.snapshot(consolidate=False))
+    assert (list(going(plan).values()), len(plan.launches)) == (["Drifted"], 1)
+
+
+def risk(workers, name):
+    snapshot = workers.snapshot()
+    return why_unsafe(ClusterState.of(with_used_memory(snapshot)), {name}, outlook(snapshot, {name}), Measured(), {})
+
+
+@RULES
+def test_cost_counts_on_a_tainted_worker_only_if_the_scheduler_would_take_it(rules, is_apart):
+    workers = tainted_worker().fixed("barn", web(0, **rules)).bought(web(1, **rules))
+    assert ("could end up on one node" not in risk(workers, "barn")) == is_apart
+
+
+@RULES
+def test_replace_warns_of_a_replica_whose_only_other_place_is_tainted(rules, is_apart):
+    workers = tainted_worker().fixed("barn", web(0, **rules)).bought(web(1, **rules))
+    ahead = outlook(workers.snapshot(), {"barn"})
+    assert (ahead.places, bool(ahead.gathered)) == ({"default/web-v1-0": "attic"}, not is_apart)
+
+
+def test_cost_counts_on_a_full_worker_that_is_spared():
+    assert not risk(tainted_worker().fixed("barn", web(0)).fixed("cellar", web(1)), "cellar")

@@ -1,0 +1,103 @@
+"""What was found of consolidation a while ago: only what still holds of it is carried out."""
+
+import random
+
+import msgspec
+import pytest
+
+from agent.core.consolidation.validation import extract_consolidation
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import DisruptNode
+from agent.model.kubernetes import Budget
+from agent.model.plan import Consolidated, Plan, Snapshot
+from tests.build import meta, pod
+from tests.core.consolidation.consolidation_helpers import scattered
+from tests.core.disruption.rules_disruption_helpers import ANY, going, kept, own, running, small, world
+
+HALF = own(1, small("a"), kind="t3.medium"), own(2, small("b"), kind="t3.medium")
+
+
+def found(there: Snapshot) -> Consolidated:
+    """As the process that looks for it says."""
+    return extract_consolidation(there, decide(there))
+
+
+def later(there: Snapshot, said: Consolidated) -> Plan:
+    return decide(msgspec.structs.replace(there, consolidate=False, consolidated=said))
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("kinds", [("t3.large", "t3.xlarge"), ("t3.medium",)])
+def test_in_the_same_cluster_the_same_is_done_as_if_it_were_found_now(seed: int, kinds: tuple[str, ...]) -> None:
+    there = world(*scattered(seed, kinds))
+    now, then = decide(there), later(there, found(there))
+    assert going(then) == going(now) != {}
+    assert (then.launches, then.price.after) == (now.launches, now.price.after)
+    assert sorted(then.placements, key=str) == sorted(now.placements, key=str)
+
+
+def test_until_something_is_found_it_is_said_which_nodes_could_go() -> None:
+    plan = later(world(*HALF), Consolidated())
+    assert (going(plan), plan.consolidatable) == ({}, ("workers-1", "workers-2"))
+    assert (
+        decide(world(own(1, small("a")), pools=(msgspec.structs.replace(ANY, budgets=(Budget("0"),)),))).consolidatable
+        == ()
+    )
+
+
+def test_why_nodes_are_worth_their_price_is_said_as_long_as_they_may_go() -> None:
+    full = world(own(1, running("a", cpu="1900m", memory="6Gi")))
+    said = found(full)
+    assert "the other nodes have no room for its pods" in kept(later(full, said))
+    about = meta("a", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"})
+    held = later(world(own(1, running("a", cpu="1900m", memory="6Gi", meta=about))), said)
+    assert "have no room" not in kept(held)
+
+
+def test_a_node_to_which_a_pod_came_since_stays() -> None:
+    said = found(world(*HALF))
+    (name,) = said.going
+    number = int(name[-1])
+    more = own(number, *HALF[number - 1].pods, small("new"), kind="t3.medium")
+    assert going(later(world(more, HALF[2 - number]), said)) == {}
+
+
+def test_a_node_whose_pods_have_lost_their_room_stays_and_others_go() -> None:
+    room = own(9, running("big", cpu="1200m"), kind="t3.medium")
+    there = world(*HALF, room)
+    said = found(there)
+    assert len(said.going) == 2
+    taken = own(9, running("big", cpu="1200m"), running("new", cpu="400m"), kind="t3.medium")
+    assert len(going(later(world(*HALF, taken), said))) < 2
+
+
+def test_pending_pods_come_first() -> None:
+    there = world(*HALF)
+    waiting = pod("new", cpu="1500m", unschedulable=True)
+    plan = later(msgspec.structs.replace(there, pods=(*there.pods, waiting)), found(there))
+    assert ([p.pod for p in plan.placements], going(plan), plan.launches) == (["default/new"], {}, ())
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_whatever_has_changed_since_every_pod_of_a_node_that_goes_has_a_place(seed: int) -> None:
+    chance = random.Random(seed)
+    there = world(*scattered(seed, ("t3.large", "t3.xlarge")))
+    said = found(there)
+    assert said.going
+    pods = [p for p in there.pods if chance.random() < 0.95]
+    for n in range(chance.randint(1, 6)):
+        node = chance.choice(there.nodes).name
+        pods.append(
+            msgspec.structs.replace(
+                running(f"new-{n}", cpu="300m"), node_name=node, phase="Running", unschedulable=False
+            )
+        )
+    nodes = tuple(msgspec.structs.replace(n, ready="False") if chance.random() < 0.05 else n for n in there.nodes)
+    now = msgspec.structs.replace(there, pods=tuple(pods), nodes=nodes)
+    plan = later(now, said)
+    left = {a.node.name for a in plan.actions if isinstance(a, DisruptNode) and a.node is not None}
+    places = {p.pod: p for p in plan.placements}
+    assert left
+    assert all(places[p.key].node not in left for p in now.pods if p.node_name in left)
+    assert plan.price.after < plan.price.before

@@ -1,0 +1,207 @@
+"""Pools that close: they buy nothing and let their nodes go, and nodes are there again before people are."""
+
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.decide import decide
+from agent.manifests.kinds.closed_hours_annotation import parse_closed
+from agent.model import names
+from agent.model.kubernetes import Budget, Closed, NodePool
+from tests.build import NOW, meta, pod
+from tests.core.disruption.methods.repair_helpers import sick
+from tests.core.disruption.rules_disruption_helpers import ANY, OPEN, going, guard, kept, own, running, small, world
+
+NIGHT = Closed("0 12 * * *", 8 * 3600)
+"""From now on."""
+
+
+def closed(*windows: Closed, **fields: Any) -> tuple[NodePool, ...]:
+    return (msgspec.structs.replace(ANY, closed=windows or (NIGHT,), budgets=OPEN, **fields),)
+
+
+def test_a_closed_pool_lets_all_nodes_go_and_pods_are_told_until_when_they_wait() -> None:
+    fleet = [own(n, running(f"p{n}", cpu="1900m")) for n in range(1, 5)]
+    assert "Closed" not in going(decide(world(*fleet, pools=closed(Closed("1 12 * * *", 60))))).values()
+    plan = decide(world(*fleet, pods=(pod("new"),), pools=closed()))
+    assert set(going(plan).values()) == {"Closed"}
+    assert (len(going(plan)), plan.launches) == (4, ())
+    told = {refusal.pod: refusal.reasons[0][1].message for refusal in plan.refusals}
+    assert told.keys() == {"default/new", *(f"default/p{n}" for n in range(1, 5))}
+    assert "NodePool workers is closed until 2026-11-25 19:55 UTC (joinery.sh/closed)" in told["default/new"]
+
+
+def test_it_buys_again_five_minutes_before_the_window_ends() -> None:
+    opens = NOW + timedelta(hours=8) - timedelta(minutes=5)
+    for now, launches in ((opens - timedelta(seconds=1), 0), (opens, 1)):
+        plan = decide(world(pods=(pod("new"),), pools=closed(), now=now))
+        assert len(plan.launches) == launches
+    assert decide(world(pods=(pod("new"),), pools=closed())).next_at == opens
+
+
+def test_windows_that_follow_each_other_are_one_in_the_pools_time_zone() -> None:
+    zone = meta("workers", annotations={names.TIME_ZONE: "Asia/Seoul"})
+    pools = closed(Closed("0 20 * * *", 3600 * 4), Closed("0 0 * * *", 3600 * 6), meta=zone)
+    (refusal,) = decide(world(pods=(pod("new"),), pools=pools)).refusals
+    assert "closed until 2026-11-25 20:55 UTC" in refusal.reasons[0][1].message
+
+
+def test_marks_and_budgets_of_pods_hold_a_closed_pools_nodes_until_its_deadline() -> None:
+    about = meta("job", namespace="default", annotations={names.SAFE_TO_EVICT: "false"})
+    plan = decide(world(own(1, small("job", meta=about)), own(2, small("b")), pools=closed()))
+    assert going(plan) == {"workers-2": "Closed"}
+    assert "Closed Pod default/job" in kept(plan)
+    guarded = own(1, small("a"))
+    assert going(decide(world(guarded, pdbs=(guard(),), pools=closed()))) == {}
+    late = own(1, small("a"), termination_grace_seconds=600)
+    assert going(decide(world(late, pdbs=(guard(),), pools=closed()))) == {"workers-1": "Closed"}
+
+
+def test_an_unhealthy_node_goes_at_closing_time_unless_it_must_not_be_disrupted() -> None:
+    unrepaired = {names.DO_NOT_REPAIR: "true"}
+    assert going(decide(world(sick(annotations=unrepaired), pools=closed()))) == {"workers-1": "Closed"}
+    examined = sick(annotations=unrepaired | {names.DO_NOT_DISRUPT: "true"})
+    assert going(decide(world(examined, pools=closed()))) == {}
+
+
+@pytest.mark.parametrize(
+    ("text", "windows", "fault"),
+    [
+        ('- {schedule: "0 20 * * mon-fri", duration: 11h}', (Closed("0 20 * * mon-fri", 39_600),), ""),
+        ("", (), ""),
+        ('- {schedule: "at night", duration: 11h}', (), "schedule"),
+        ('- {schedule: "0 20 * * *"}', (), "duration"),
+        ("{", (), "the pool stays open"),
+        ("20:00", (), "the pool stays open"),
+    ],
+)
+def test_the_annotation_is_read_as_that_of_headroom_is(text: str, windows: tuple[Closed, ...], fault: str) -> None:
+    found, faults = parse_closed(text)
+    assert found == windows
+    assert bool(faults) is bool(fault)
+    assert all(fault in one and "the pool stays open" in one for one in faults)
+
+
+def test_a_node_stays_if_a_budget_cannot_spare_its_replicas_until_the_morning() -> None:
+    def plan_for(allowed, *others, **claim):
+        both = own(1, *(small(name, owner_uid="web") for name in "ab"), **claim)
+        budget = msgspec.structs.replace(guard(), disruptions_allowed=allowed)
+        return decide(world(both, pdbs=(budget,), pools=(*closed(), *others)))
+
+    assert going(plan_for(1)) == {}
+    assert [one.message for one in plan_for(1).blocked if one.reason == "Closed"] == [
+        f"PodDisruptionBudget {guard().key} does not allow 2 pods to be down until the pool opens"
+    ]
+    assert going(plan_for(2)) == {"workers-1": "Closed"}
+    assert going(plan_for(1, termination_grace_seconds=600)) == {"workers-1": "Closed"}
+    assert going(plan_for(1, termination_grace_seconds=48 * 3600)) == {}
+    assert going(plan_for(1, msgspec.structs.replace(ANY, meta=meta("open")))) == {"workers-1": "Closed"}
+
+
+@pytest.mark.parametrize("allowed", [0, 1])
+@pytest.mark.parametrize(
+    ("window", "is_told"),
+    [
+        (NIGHT, False),
+        (Closed("0 12 * * wed", 84 * 3600), False),
+        (Closed("0 12 25 11 *", 14 * 86400), True),
+        (Closed("0 0 * * *", 86400), True),
+        (Closed("* * * * *", 3600), True),
+    ],
+    ids=["a night", "a long weekend", "holidays", "every day", "every minute"],
+)
+def test_a_node_that_a_budget_keeps_is_a_warning_if_its_pool_closes_for_long(window, is_told, allowed) -> None:
+    both = own(1, *(small(name, owner_uid="web") for name in "ab"))
+    budget = msgspec.structs.replace(guard(), disruptions_allowed=allowed)
+    plan = decide(world(both, pdbs=(budget,), pools=closed(window)))
+    told = [notice.reason.message for notice in plan.notices if notice.reason.code == "NodeKept"]
+    assert going(plan) == {}
+    assert [f"should go (Closed), but PodDisruptionBudget {budget.key}" in one for one in told] == [True] * is_told
+
+
+def test_a_budget_that_a_starting_replica_will_open_is_no_warning() -> None:
+    starting = pod(
+        "b", cpu="300m", memory="300Mi", owner_uid="web", meta=meta("b", namespace="default", created_at=NOW)
+    )
+    both = own(1, small("a", owner_uid="web"), starting)
+    plan = decide(world(both, pdbs=(guard(),), pools=closed(Closed("0 0 * * *", 86400))))
+    assert (going(plan), [one for one in plan.notices if one.reason.code == "NodeKept"]) == ({}, [])
+
+
+def test_of_two_nodes_that_share_a_budget_only_one_goes() -> None:
+    nodes = (own(number, running(f"p{number}", cpu="1900m", owner_uid="web")) for number in (1, 2))
+    assert going(decide(world(*nodes, pdbs=(guard(1),), pools=closed()))) == {"workers-1": "Closed"}
+
+
+def test_a_node_whose_replicas_need_room_elsewhere_goes_first_and_alone() -> None:
+    other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
+    both = own(2, *(small(name, owner_uid="web") for name in "ab"))
+    about = {"pdbs": (guard(1),), "pools": (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))}
+    assert going(decide(world(other, both, **about))) == {"workers-2": "Closed"}
+    draining = msgspec.structs.replace(both.claim, meta=msgspec.structs.replace(both.claim.meta, deleted_at=NOW))
+    for minutes, goes in ((14, False), (15, True)):
+        plan = decide(world(other, both._replace(claim=draining), now=NOW + timedelta(minutes=minutes), **about))
+        assert (going(plan).get("workers-1") == "Closed") is goes
+
+
+def test_a_fixed_worker_that_waits_for_the_morning_keeps_no_node_of_a_closed_pool() -> None:
+    other = own(1, running("other", cpu="1900m", meta=meta("other", namespace="other")))
+    worker = own(2, *(small(name, owner_uid="web") for name in "ab"))
+    labels = {names.HOSTNAME: worker.node.name, names.REPLACE: names.WAITING}
+    waiting = msgspec.structs.replace(worker.node, meta=meta(worker.node.name, labels=labels))
+    about = {"claims": (other.claim,), "machines": (other.machine,), "pdbs": (guard(1),), "pools": closed()}
+    assert going(decide(world(other, worker._replace(node=waiting), **about))) == {"workers-1": "Closed"}
+
+
+def database(name):
+    return small(name, owner_kind="StatefulSet", owner_uid=name)
+
+
+def begun(node):
+    about = msgspec.structs.replace(node.claim.meta, deleted_at=NOW)
+    return node._replace(claim=msgspec.structs.replace(node.claim, meta=about))
+
+
+@pytest.mark.parametrize("at_once", ["1", "100%"])
+def test_nodes_without_a_database_close_first_and_those_with_nothing_else_last(at_once) -> None:
+    pools = (msgspec.structs.replace(closed()[0], budgets=(Budget(nodes=at_once),)),)
+    nodes = [own(1, database("db")), own(2, database("queue"), small("a")), own(3, small("b"), small("c"), small("d"))]
+    for left in (3, 2, 1):
+        assert going(decide(world(*nodes[:left], pools=pools))) == {f"workers-{left}": "Closed"}
+
+
+def test_a_database_waits_until_the_pods_of_other_closing_nodes_have_ended_but_not_all_night() -> None:
+    def goes(*pods, minutes=0):
+        nodes = own(1, running("db", cpu="1900m", owner_kind="StatefulSet")), begun(own(2, *pods))
+        return "workers-1" in going(decide(world(*nodes, pools=closed(), now=NOW + timedelta(minutes=minutes))))
+
+    ending = small("web", meta=meta("web", namespace="default", deleted_at=NOW + timedelta(seconds=30)))
+    assert (goes(small("web")), goes(ending), goes()) == (False, False, True)
+    assert goes(small("web"), minutes=15)
+
+
+def test_a_database_waits_for_no_node_that_stays_all_night() -> None:
+    protected = small("web", meta=meta("web", namespace="default", annotations={names.DO_NOT_DISRUPT: "true"}))
+    assert going(decide(world(own(1, database("db")), own(2, protected), pools=closed()))) == {"workers-1": "Closed"}
+
+
+@pytest.mark.parametrize(("seconds", "goes"), [(-1, True), (1, False)], ids=["from the day", "from tonight"])
+def test_a_node_whose_drain_was_called_off_is_not_tried_again_in_the_same_night(seconds, goes) -> None:
+    both = own(1, *(small(name, owner_uid="web") for name in "ab"))
+    about = msgspec.structs.replace(both.claim.meta, created_at=NOW + timedelta(seconds=seconds))
+    both = both._replace(claim=msgspec.structs.replace(both.claim, meta=about))
+    pools = (*closed(), msgspec.structs.replace(ANY, meta=meta("open")))
+    plan = decide(world(both, pdbs=(guard(1),), pools=pools, now=NOW + timedelta(minutes=10)))
+    assert (going(plan).get("workers-1") == "Closed") is goes
+
+
+def test_the_node_that_needs_room_gets_the_pools_budget_before_one_with_a_deadline() -> None:
+    other = running("other", cpu="1900m", meta=meta("other", namespace="other"))
+    nodes = own(1, other, termination_grace_seconds=600), own(2, database("db"), small("web", owner_uid="web"))
+    pools = (
+        msgspec.structs.replace(closed()[0], budgets=(Budget(nodes="1"),)),
+        msgspec.structs.replace(ANY, meta=meta("open")),
+    )
+    assert going(decide(world(*nodes, pdbs=(guard(1),), pools=pools))) == {"workers-2": "Closed"}

@@ -1,0 +1,44 @@
+"""A node with data keeps the time that EC2 gives it when its reservation ends."""
+
+from datetime import timedelta
+
+import pytest
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import EvictPod, TerminateMachine
+from agent.model.constraints import Requirement
+from agent.model.volumes import Volume, VolumeClaim
+from tests.build import NOW, machine, meta
+from tests.core.disruption.rules_disruption_helpers import small, world
+from tests.core.disruption.unfinished_job_nodes_helpers import draining
+
+RESERVED = {names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"}
+DISK = Volume(meta("disk"), claim="default/rows", terms=((Requirement(names.HOSTNAME, "In", (machine(1).id,)),),))
+DATABASE = small("db", claims=("rows",), owner_kind="StatefulSet", owner_uid="db")
+
+
+def plan_for(pods, *, minutes_left=10, reason="Interrupted", is_disposable=False):
+    ends = {names.TERMINATION_TIMESTAMP: (NOW + timedelta(minutes=minutes_left)).isoformat()}
+    node = draining(reason, *pods, labels=RESERVED, interruption=NOW, annotations=ends)
+    rows = VolumeClaim(meta("rows", namespace="default"), "disk", is_disposable=is_disposable)
+    return decide(world(node, volumes=(DISK,), volume_claims=(rows,)))
+
+
+def removals(plan):
+    return [type(action) for action in plan.actions if isinstance(action, EvictPod | TerminateMachine)]
+
+
+@pytest.mark.parametrize(("pods", "removal"), [([DATABASE], EvictPod), ([], TerminateMachine)])
+def test_data_stays_until_the_last_minutes(pods, removal):
+    assert removals(plan_for(pods)) == []
+    assert removals(plan_for(pods, minutes_left=2)) == [removal]
+
+
+def test_the_wait_of_a_node_without_pods_is_named():
+    assert any("data on its disk can be copied" in notice.reason.message for notice in plan_for([]).notices)
+
+
+def test_data_that_a_person_has_given_up_is_not_waited_for():
+    assert removals(plan_for([], reason="")) == [TerminateMachine]
+    assert removals(plan_for([], is_disposable=True)) == [TerminateMachine]

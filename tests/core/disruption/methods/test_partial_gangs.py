@@ -1,0 +1,186 @@
+"""The nodes of a gang that cannot start are kept for a limited time, and then given back."""
+
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.core.explanations.nodes import explain_node
+from agent.core.provisioning.provisioner import scheduling_input
+from agent.core.provisioning.scheduler import schedule
+from agent.core.scheduling.gangs import pending_gangs
+from agent.core.state.cluster import ClusterState
+from agent.core.verification import PlanInvalid
+from agent.core.verification.gangs import check_whole_gangs
+from agent.model import names
+from agent.model.kubernetes import DISRUPTED, Budget
+from agent.model.plan import Approvals, Backoff, DecisionSettings, Memory, Plan, Snapshot, StoredState
+from agent.model.reasons import Reason
+from agent.wire.pod_groups import gang_spec
+from tests.build import NOW, conditions, meta, pod, pool
+from tests.core.disruption.methods.partial_gangs_helpers import PODS, bought, half
+from tests.core.disruption.rules_disruption_helpers import Own, going, kept, own, small, world
+from tests.core.provisioning.gangs_helpers import carried_out, gang, limited, placed
+
+GIVEN_BACK = {"workers-0": "GangIncomplete", "workers-1": "GangIncomplete"}
+
+
+def second_plan(asked: Snapshot, **fields: Any) -> Plan:
+    """Return the plan that follows once the first plan's holds are stored. It is made by a new process."""
+    return decide(replace(asked, approvals=Approvals(holds=decide(asked).holds), **fields))
+
+
+def test_half_of_the_nodes_go_at_once_whatever_the_pool_says_about_empty_nodes() -> None:
+    keeping = pool(consolidate_after_seconds=None, budgets=(Budget(nodes="0"),))
+    nominated = tuple(replace(one, nominated_node=bought(0).node.name) for one in PODS[:1]) + PODS[1:]
+    asked = half(pools=(keeping,), pods=nominated)
+    plan = second_plan(asked, memory=Memory())
+    assert (going(plan), plan.launches) == (GIVEN_BACK, ())
+    assert plan.next_at is not None
+    assert plan.next_at <= NOW + timedelta(minutes=3)
+    explained = explain_node(asked, plan, "workers-0")
+    assert explained is not None
+    assert "was bought for gang default/a, which cannot start on the nodes that it got" in explained.message
+
+
+def test_nothing_is_given_back_before_the_pause_is_stored() -> None:
+    assert going(decide(half())) == {}
+    assert going(second_plan(half(), busy=("holds",))) == {}
+
+
+def test_nothing_is_given_back_while_joinery_is_paused() -> None:
+    assert going(decide(half(approvals=Approvals(paused=True, holds=decide(half()).holds)))) == {}
+
+
+def test_a_node_that_is_still_starting_is_given_back_too() -> None:
+    starting = bought(1, conditions=conditions("Launched"))
+    assert going(second_plan(half(bought(0), starting, nodes=(bought(0).node,)))) == GIVEN_BACK
+
+
+@pytest.mark.parametrize(
+    "other", [bought(1, small("web")), bought(1, annotations={names.DO_NOT_DISRUPT: "true"})], ids=["used", "annotated"]
+)
+def test_a_node_that_is_used_or_protected_stays(other: Own) -> None:
+    assert going(second_plan(half(bought(0), other))) == {"workers-0": "GangIncomplete"}
+
+
+def test_a_node_that_a_pending_pod_can_use_stays() -> None:
+    assert len(going(second_plan(half(pods=(*PODS, pod("web")))))) == 1
+
+
+def test_nodes_that_ran_earlier_pods_of_the_same_names_are_ordinary_empty_nodes() -> None:
+    assert going(second_plan(half(pods=gang("a", 4), pools=(pool(consolidate_after_seconds=None),)))) == {}
+
+
+def test_of_two_half_gangs_one_gets_the_nodes_of_both() -> None:
+    pods = [replace(one, gang="b") if number % 2 else one for number, one in enumerate(PODS)]
+    plan = second_plan(half(pods=tuple(pods)))
+    assert ({p.pod for p in plan.placements}, going(plan)) == ({"default/a-00", "default/a-02"}, {})
+
+
+def after_a_failed_join(minutes_ago: int) -> Snapshot:
+    failed = Backoff(1, NOW, NOW + timedelta(seconds=5), Reason("RegistrationTimeout", "instance i-1 did not join"))
+    nodes = bought(0, minutes_ago=minutes_ago + 5), bought(1, minutes_ago=minutes_ago)
+    return half(*nodes, memory=Memory(), approvals=Approvals(holds=StoredState(backoffs={"job": failed})))
+
+
+def test_a_gang_keeps_its_nodes_while_one_that_failed_to_join_is_bought_again() -> None:
+    plan = second_plan(after_a_failed_join(29))
+    assert going(plan) == {}
+    assert "it was bought for gang default/a, and is given back if the gang does not get its other" in kept(plan)
+
+
+def test_a_gang_keeps_its_nodes_for_half_an_hour_after_the_last_one_became_ready() -> None:
+    assert going(second_plan(after_a_failed_join(30))) == GIVEN_BACK
+
+
+def test_a_node_that_never_becomes_ready_does_not_keep_the_others_for_ever() -> None:
+    late = bought(1, conditions=conditions("Launched", "Registered"), ready="False", ready_since=NOW)
+    assert going(second_plan(half(bought(0, minutes_ago=29), late, pods=PODS[:2]))) == {}
+    assert going(second_plan(half(bought(0, minutes_ago=30), late, pods=PODS[:2]))) == GIVEN_BACK
+
+
+def test_the_launch_rate_completes_one_gang_before_it_begins_the_next() -> None:
+    asked = limited(100, *gang("a", 5), *gang("b", 5), *gang("c", 5), limits=DecisionSettings(launches_per_minute=3))
+    for _ in range(5):
+        plan = decide(asked)
+        assert len(plan.launches) == 3
+        assert sum(0 < size < 5 for size in placed(plan).values()) <= 1
+        asked = carried_out(asked, plan)
+    assert placed(plan) == {"a": 5, "b": 5, "c": 5}
+
+
+def test_a_large_gang_of_high_priority_is_not_overtaken_while_the_launch_rate_delays_it() -> None:
+    asked = limited(5, *gang("a", 5, priority=10), *gang("b", 2), limits=DecisionSettings(launches_per_minute=3))
+    assert placed(decide(asked)) == {"a": 3}
+
+
+def test_a_gang_that_needs_no_new_node_does_not_wait_for_one_that_the_launch_rate_delays() -> None:
+    free = own(9, labels={"for": "b"})
+    pods = (*PODS, *gang("b", 2, cpu="300m", node_selector={"for": "b"}))
+    asked = half(bought(0), free, pods=pods, memory=Memory(), limits=DecisionSettings(launches_per_minute=1))
+    assert placed(decide(asked)) == {"a": 2, "b": 2}
+
+
+def test_many_gangs_that_can_never_fit_do_not_keep_a_small_one_waiting() -> None:
+    large = [one for size in range(5, 15) for one in gang(f"large{size}", size, priority=10)]
+    assert placed(decide(limited(4, *large, *gang("small", 2)))) == {"small": 2}
+
+
+@pytest.mark.parametrize(
+    ("spec", "minimum"),
+    [
+        ({"minMember": 4}, 4),
+        ({"schedulingPolicy": {"gang": {"minCount": 3}}}, 3),
+        ({"schedulingPolicy": {"basic": {}}}, 1),
+        ({"minMember": 0}, 1),
+    ],
+)
+def test_the_minimum_is_read_from_each_kind_of_pod_group(spec: Any, minimum: int) -> None:
+    assert gang_spec(msgspec.json.encode({"metadata": {"name": "a"}, "spec": spec})).min_count == minimum
+
+
+@pytest.mark.parametrize(("minimum", "nodes"), [(1, 5), (5, 5), (6, 0)])
+def test_an_elastic_gang_gets_what_there_is_if_that_is_enough_to_start(minimum: int, nodes: int) -> None:
+    assert len(decide(limited(5, *gang("a", 8), min_counts={"default/a": minimum})).launches) == nodes
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        limited(9, *gang("a", 3), min_counts={"default/a": 8}),
+        limited(9, *gang("a", 3, unschedulable_message="pod group is not ready, 3 Pending, 8 minAvailable")),
+        limited(9, *gang("a", 3, unschedulable_message="current pods number: 3, minMember of group: 8. preemption")),
+    ],
+    ids=["PodGroup", "Volcano", "scheduler-plugins"],
+)
+def test_nothing_is_bought_before_enough_pods_of_a_gang_exist(asked: Snapshot) -> None:
+    plan = decide(asked)
+    assert plan.launches == ()
+    assert "only 3 of the 8 pods that must start together exist" in plan.refusals[0].reasons[0][1].message
+
+
+def test_the_last_pod_of_a_gang_whose_other_pods_have_succeeded_gets_a_node() -> None:
+    done = [pod(meta=meta(f"done-{n}", namespace="default"), node="n", phase="Succeeded", gang="a") for n in range(7)]
+    assert len(decide(limited(9, *gang("a", 1), *done, min_counts={"default/a": 8})).launches) == 1
+
+
+def test_a_pod_for_which_the_scheduler_makes_room_by_preemption_counts_towards_the_minimum() -> None:
+    full = own(1, small("victim"))
+    pods = (replace(PODS[0], nominated_node=full.node.name), *PODS[1:])
+    assert len(decide(world(full, pods=pods, min_counts={"default/a": 4})).launches) == 3
+
+
+def test_the_check_refuses_nodes_for_half_of_a_gang() -> None:
+    cluster = ClusterState.of(limited(2, *PODS))
+    with pytest.raises(PlanInvalid, match="nodes are bought for gang default/a, but only for 2 of 4"):
+        check_whole_gangs(pending_gangs(cluster, PODS), schedule(scheduling_input(cluster, PODS)))
+
+
+def test_a_node_whose_disruption_may_still_be_cancelled_counts_against_the_limit() -> None:
+    tainted = own(1, taints=(DISRUPTED,))
+    asked = world(tainted, pods=gang("a", 2), pools=(pool(limits={"nodes": 2}),), busy=(tainted.claim.name,))
+    assert decide(asked).launches == ()

@@ -1,0 +1,229 @@
+"""Repair: which conditions count and for how long, what holds a node, and how long its drain may take."""
+
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.decide import decide
+from agent.core.explanations.nodes import explain_node
+from agent.model import names
+from agent.model.actions import BeginTermination, DisruptNode, TerminateMachine, UndisruptNode
+from agent.model.ec2 import CapacityError
+from agent.model.kubernetes import DISRUPTED, Budget, Condition
+from agent.model.plan import DecisionSettings, Memory, Plan
+from tests.build import NOW, after_failed_replacement, meta, pool
+from tests.core.disruption.methods.repair_helpers import full, marked, reporting, sick, unready
+from tests.core.disruption.replacement_helpers import coming
+from tests.core.disruption.rules_disruption_helpers import OPEN, Own, going, gone, guard, kept, own, running, world
+
+GPU = "AcceleratedHardwareReady"
+POOLS = (pool(budgets=OPEN),)
+REPAIRED = {"workers-1": "Unhealthy"}
+
+
+def healthy(count: int) -> list[Own]:
+    return [full(number) for number in range(100, 100 + count)]
+
+
+def with_node_meta(one: Own, **fields: Any) -> Own:
+    return one._replace(node=msgspec.structs.replace(one.node, meta=msgspec.structs.replace(one.node.meta, **fields)))
+
+
+def warned(plan: Plan) -> list[str]:
+    return [f"{n.kind} {n.name}: {n.reason}" for n in plan.notices if n.reason.code == "NodeRepairBlocked"]
+
+
+@pytest.mark.parametrize(
+    ("condition", "tolerated", "drain"),
+    [
+        (("Ready", "False"), 30, 10),
+        (("Ready", "Unknown"), 30, 10),
+        ((GPU, "False", "NvidiaXID79Error"), 10, 5),
+        ((GPU, "False", "NvidiaXID158Error"), 10, 5),
+        ((GPU, "False", "NvidiaXID13Error"), 30, 10),
+        ((GPU, "False", "NvidiaXID790Error"), 30, 10),
+        ((GPU, "False", "NeuronDMAError"), 30, 10),
+        (("KernelReady", "False", "XID79"), 30, 10),
+        (("StorageReady", "False"), 30, 10),
+        (("NetworkingReady", "False"), 30, 10),
+        (("ContainerRuntimeReady", "False"), 30, 10),
+        (("KernelDeadlock", "True"), 30, 10),
+        (("ReadonlyFilesystem", "True"), 30, 10),
+        (("FrequentContainerdRestart", "True"), 30, 10),
+    ],
+)
+def test_a_condition_is_tolerated_for_its_time_and_limits_the_drain(
+    condition: tuple[str, ...], tolerated: int, drain: int
+) -> None:
+    kind, status, reason = (*condition, "")[:3]
+    early = decide(world(full(1, **reporting(kind, status, reason, tolerated - 1)), pools=POOLS))
+    assert (going(early), early.next_at) == ({}, NOW + timedelta(minutes=1))
+    due = full(1, **reporting(kind, status, reason, tolerated))
+    assert gone(due, pools=POOLS) == REPAIRED
+    (begun,) = (a for a in decide(world(marked(due, deleted_at=NOW))).actions if isinstance(a, BeginTermination))
+    assert begun.deadline == NOW + timedelta(minutes=drain)
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [(GPU, "True"), (GPU, "Unknown"), ("KernelDeadlock", "False"), ("MemoryPressure", "True"), ("NTPProblem", "True")],
+)
+def test_other_conditions_are_no_reason(condition: tuple[str, str]) -> None:
+    assert gone(full(1, **reporting(*condition)), pools=POOLS) == {}
+
+
+@pytest.mark.parametrize(
+    "limits", [DecisionSettings(repair=False), DecisionSettings(repair_ignored_conditions=("StorageReady",))]
+)
+def test_the_settings_turn_repair_off_for_all_conditions_or_for_some(limits: DecisionSettings) -> None:
+    assert gone(sick(), pools=POOLS, limits=limits) == {}
+
+
+@pytest.mark.parametrize(("grace", "seconds"), [(0, 0), (90, 90), (86_400, 600)])
+def test_a_shorter_termination_grace_period_shortens_the_drain(grace: int, seconds: int) -> None:
+    deleted = marked(sick(termination_grace_seconds=grace), deleted_at=NOW)
+    (begun,) = (a for a in decide(world(deleted)).actions if isinstance(a, BeginTermination))
+    assert begun.deadline == NOW + timedelta(seconds=seconds)
+
+
+@pytest.mark.parametrize("protection", ["none", "node", "pod", "budget", "expired"])
+def test_the_replacement_comes_first_also_for_pods_that_may_not_be_evicted(protection: str) -> None:
+    mark = {names.DO_NOT_DISRUPT: "true"}
+    one = {
+        "node": with_node_meta(sick(), annotations=mark),
+        "pod": sick(pod={"meta": meta("p1", namespace="default", annotations=mark)}),
+        "expired": sick(expire_after_seconds=60),
+    }.get(protection, sick())
+    plan = decide(world(one, pools=POOLS, pdbs=(guard(blocks=True),) if protection == "budget" else ()))
+    (repair,), (launch,) = [a for a in plan.actions if isinstance(a, DisruptNode)], plan.launches
+    assert (repair.reason.code, repair.waits_for, launch.pods) == ("Unhealthy", (launch.draft.name,), ("default/p1",))
+
+
+def test_room_on_another_node_with_a_problem_does_not_save_the_replacement() -> None:
+    half_empty = own(2, running("small", cpu="100m"), **reporting("KernelReady", "False", minutes=1))
+    assert len(decide(world(sick(), half_empty, *healthy(4), pools=POOLS)).launches) == 1
+
+
+def test_a_pod_without_a_controller_does_not_keep_a_broken_node() -> None:
+    assert gone(sick(pod={"owner_kind": ""}), pools=POOLS) == REPAIRED
+
+
+def test_a_node_whose_pods_have_no_other_place_stays_and_people_are_told() -> None:
+    sold_out = Memory(capacity_errors=(CapacityError(capacity_type="on-demand", until=NOW + timedelta(minutes=3)),))
+    plan = decide(world(sick(), pools=POOLS, memory=sold_out))
+    assert going(plan) == {}
+    (warning,) = warned(plan)
+    assert "StorageReady=False since 2026-11-25 11:00:00 UTC, but its pod default/p1 has no place" in warning
+
+
+@pytest.mark.parametrize(
+    ("budget", "repairs"),
+    [
+        (Budget(), 2),
+        (Budget(nodes="0"), 0),
+        (Budget(nodes="1", reasons=("Unhealthy",)), 1),
+        (Budget(nodes="0", reasons=("Empty", "Drifted", "Underutilized")), 3),
+    ],
+)
+def test_budgets_limit_repairs_and_nodes_that_are_not_ready_do_not_use_them_up(budget: Budget, repairs: int) -> None:
+    nodes = (unready(1, 40), unready(2, 90), unready(3, 60), *healthy(12))
+    longest_due_first = ["workers-2", "workers-3", "workers-1"]
+    assert gone(*nodes, pools=(pool(budgets=(budget,)),)) == dict.fromkeys(longest_due_first[:repairs], "Unhealthy")
+
+
+def test_a_node_that_is_being_replaced_uses_the_budget_up() -> None:
+    plan = decide(world(marked(sick(1), deleted_at=NOW), sick(2), *healthy(8), pools=(pool(budgets=(Budget(),)),)))
+    assert (going(plan), warned(plan)) == ({}, [])
+    assert kept(plan).endswith("lets 1 node go at a time, and 1 is already going")
+
+
+def test_repair_comes_before_drift() -> None:
+    drifted = full(2, conditions=(*full(2).claim.conditions, Condition("Drifted", "True")))
+    assert gone(sick(), drifted, pools=POOLS) == REPAIRED
+
+
+@pytest.mark.parametrize(("ill", "well", "braked"), [(1, 0, False), (1, 2, False), (2, 1, True), (2, 4, False)])
+def test_the_brake_is_a_fifth_of_the_pool_rounded_up(ill: int, well: int, braked: bool) -> None:
+    nodes = (*(sick(number) for number in range(1, ill + 1)), *healthy(well))
+    assert len(gone(*nodes, pools=POOLS)) == (0 if braked else ill)
+
+
+def test_the_brake_counts_problems_that_are_not_due_yet_and_stops_only_its_own_pool() -> None:
+    other = sick(9, pool="other", labels={names.NODEPOOL: "other"})
+    nodes = (sick(1), sick(2, minutes=1), unready(3, minutes=1), *healthy(1), other)
+    plan = decide(world(*nodes, pools=(*POOLS, pool("other"))))
+    assert going(plan) == {"workers-9": "Unhealthy"}
+    (warning,) = warned(plan)
+    assert warning.startswith("NodePool workers: ")
+    assert "3 of 4 nodes of NodePool workers are unhealthy" in warning
+
+
+@pytest.mark.parametrize("on", ["node", "claim"])
+@pytest.mark.parametrize(("value", "stays"), [("true", True), ("True", False), ("false", False)])
+def test_do_not_repair_keeps_a_node_and_is_no_trouble(on: str, value: str, stays: bool) -> None:
+    mark = {names.DO_NOT_REPAIR: value}
+    one = with_node_meta(sick(), annotations=mark) if on == "node" else sick(annotations=mark)
+    plan = decide(world(one, pools=POOLS))
+    assert (going(plan), names.DO_NOT_REPAIR in kept(plan), warned(plan)) == ({} if stays else REPAIRED, stays, [])
+
+
+def test_do_not_repair_also_keeps_a_node_that_already_waits_for_its_replacement() -> None:
+    waiting = marked(sick(), annotations={names.REPLACED_BY: '["workers-2"]'})
+    assert gone(waiting, own(2), pools=POOLS)["workers-1"] == "Unhealthy"
+    plan = decide(world(with_node_meta(waiting, annotations={names.DO_NOT_REPAIR: "true"}), coming(), pools=POOLS))
+    (undone,) = (action for action in plan.actions if isinstance(action, UndisruptNode))
+    assert names.DO_NOT_REPAIR in undone.reason.message
+
+
+def test_after_a_failed_replacement_the_next_one_waits() -> None:
+    assert gone(sick(), pools=POOLS, approvals=after_failed_replacement(sick().claim)) == {}
+
+
+@pytest.mark.parametrize(
+    ("terminates", "has_failed", "waits"), [(False, False, 1), (True, False, 1), (False, True, 1), (True, True, 0)]
+)
+def test_after_a_failed_replacement_a_repair_does_not_wait_for_a_terminating_pod(terminates, has_failed, waits):
+    about = meta("db-0", namespace="default", deleted_at=NOW if terminates else None)
+    one = sick(pod={"meta": about, "owner_kind": "StatefulSet"})
+    failed = {"approvals": after_failed_replacement(one.claim), "now": NOW + timedelta(minutes=11)}
+    plan = decide(world(one, pools=POOLS, **(failed if has_failed else {})))
+    (repair,) = (action for action in plan.actions if isinstance(action, DisruptNode))
+    assert (repair.reason.code, len(repair.waits_for), len(plan.launches)) == ("Unhealthy", waits, waits)
+
+
+def test_a_terminating_pod_gets_room_once_the_drain_of_the_next_repair_has_begun() -> None:
+    about = meta("db-0", namespace="default", deleted_at=NOW)
+    one = marked(sick(pod={"meta": about, "owner_kind": "StatefulSet"}), deleted_at=NOW)
+    (launch,) = decide(world(one, pools=POOLS, approvals=after_failed_replacement(one.claim))).launches
+    assert launch.pods == ("default/db-0",)
+
+
+def test_a_problem_of_a_node_that_looks_ready_is_told_before_it_is_due() -> None:
+    (notice,) = decide(world(sick(minutes=10), pools=POOLS)).notices
+    assert (notice.name, notice.reason.code) == (sick().node.name, "NodeUnhealthy")
+    assert "StorageReady=False since 2026-11-25 11:50:00 UTC" in notice.reason.message
+
+
+def test_the_instance_of_a_dead_machine_is_terminated_without_waiting_for_its_pods_to_end() -> None:
+    dated = {names.FAILED_CHECK: "instance", names.TERMINATION_TIMESTAMP: NOW.isoformat()}
+    dead = full(1, taints=(DISRUPTED,), pod={"meta": meta("p1", namespace="default", deleted_at=NOW)})
+    dead = with_node_meta(dead, labels=dead.node.meta.labels | {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"})
+    plan = decide(world(marked(dead, deleted_at=NOW, annotations=dated)))
+    assert any(isinstance(action, TerminateMachine) for action in plan.actions)
+
+
+def test_explain_says_until_when_a_problem_is_tolerated() -> None:
+    seen = world(sick(minutes=10), pools=POOLS)
+    explained = explain_node(seen, decide(seen), "workers-1")
+    assert explained is not None
+    assert any(cause.message.endswith("is tolerated until 12:20:00 UTC") for cause in explained.causes)
+
+
+def test_a_dead_machine_goes_without_waiting_whatever_budgets_and_the_brake_say() -> None:
+    dead = sick(1, interruption=NOW, annotations={names.FAILED_CHECK: "system"})
+    plan = decide(world(dead, sick(2), sick(3), pools=(pool(budgets=(Budget(nodes="0"),)),)))
+    (action,) = (a for a in plan.actions if isinstance(a, DisruptNode))
+    assert (action.claim.name, action.waits_for, len(plan.launches)) == ("workers-1", (), 1)
+    assert "has failed EC2's system status check" in action.reason.message

@@ -1,0 +1,65 @@
+"""Where pods of a node that goes are told to go, they find what pending pods find: room, volumes, and the price."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.plan import Plan
+from tests.build import NOW, ZONE_A
+from tests.core.consolidation.move_simulation_helpers import database, dear, disks, spot
+from tests.core.disruption.rules_disruption_helpers import going, guard, own, small, world
+
+
+@pytest.mark.parametrize("attached", [True, False])
+def test_volumes_do_not_move_to_nodes_that_cannot_attach_them(*, attached: bool) -> None:
+    full = [own(n, *(database(f"db-{n}-{disk}") for disk in range(2)), kind="t3.medium") for n in (1, 2)]
+    one = own(3, database("db-3"), kind="t3.medium")
+    assert going(decide(disks(*full, one, limit=2, attached=attached))) == {}
+    assert len(going(decide(disks(*full, one, limit=3, attached=attached)))) == 1
+
+
+def test_a_volume_moves_to_the_one_node_that_can_still_attach_it() -> None:
+    full = own(1, database("a"), database("b"), kind="t3.medium")
+    free = own(2, small("c"), small("d"), small("e"), kind="t3.medium")
+    plan = decide(disks(full, free, own(3, database("f"), kind="t3.medium"), limit=2, attached=True))
+    assert going(plan) == {"workers-3": "Underutilized"}
+    assert [(p.pod, p.node) for p in plan.placements] == [("default/f", free.node.name)]
+
+
+UNREADY = guard(always_allow_unhealthy=True, blocks=True)
+
+
+def test_a_pod_that_may_go_because_it_is_not_ready_needs_a_place_too() -> None:
+    ill = msgspec.structs.replace(small("a"), ready=False)
+    plan = decide(world(own(1, ill, kind="t3.xlarge"), pdbs=(UNREADY,)))
+    assert going(plan) == {"workers-1": "Underutilized"}
+    assert [launch.pods for launch in plan.launches] == [("default/a",)]
+
+
+def test_room_is_bought_for_an_unready_pod_of_a_node_that_was_deleted() -> None:
+    there = own(1, msgspec.structs.replace(small("a"), ready=False))
+    deleted = msgspec.structs.replace(there.claim, meta=msgspec.structs.replace(there.claim.meta, deleted_at=NOW))
+    assert [x.pods for x in decide(world(there._replace(claim=deleted), pdbs=(UNREADY,))).launches] == [("default/a",)]
+
+
+def required(plan: Plan, key: str) -> Any:
+    (launch,) = plan.launches
+    return next(entry.values for entry in launch.draft.requirements if entry.key == key)
+
+
+def test_a_replacement_is_not_bought_in_a_zone_where_it_would_cost_more_than_what_it_replaces() -> None:
+    plan = decide(dear(spot("b.xlarge", a=0.15, c=0.9)))
+    assert plan.launches[0].instance_types == ("b.xlarge",)
+    assert required(plan, names.ZONE) == (ZONE_A,)
+    assert {override.zone for override in plan.launches[0].candidates} == {ZONE_A}
+
+
+def test_a_type_that_is_dear_or_missing_where_a_replacement_may_be_is_no_fallback_for_it() -> None:
+    plan = decide(dear(spot("b.xlarge", a=0.15, c=0.9), spot("c.xlarge", a=0.5, c=0.2), spot("d.xlarge", c=0.2)))
+    assert plan.launches[0].instance_types == ("b.xlarge",)
+    cheap = decide(dear(spot("b.xlarge", a=0.15, c=0.2), spot("c.xlarge", a=0.2, c=0.2), spot("d.xlarge", c=0.9)))
+    assert cheap.launches[0].instance_types == ("b.xlarge", "c.xlarge")
+    assert names.ZONE not in {entry.key for entry in cheap.launches[0].draft.requirements}

@@ -1,0 +1,208 @@
+"""Every hold meets every deadline. A new line in ``RULES`` needs its row in ``TABLE``."""
+
+from datetime import timedelta
+from typing import NamedTuple
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.core.disruption_blockers import node_holds
+from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.scheduling.well_known_pods import LONGHORN_NODE
+from agent.core.state.backoffs import BackoffKind
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.actions import CordonNode, DeleteClaim
+from agent.model.constraints import Requirement
+from agent.model.kubernetes import Closed, Condition, Job, Service, Toleration, Workload
+from agent.model.plan import Approvals, Backoff, Served, Snapshot, StoredState
+from agent.model.reasons import Reason
+from agent.model.volumes import Volume, VolumeClaim
+from tests.build import NOW, amounts, conditions, meta
+from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
+from tests.core.lifecycle import volume_drivers_helpers as volumes
+
+NODE, OTHER = own(1).node.name, own(2).node.name
+APP = (Requirement("app", "In", ("a",)),)
+EVERY_TAINT = (Toleration(operator="Exists"),)
+MINUTE = timedelta(minutes=1)
+
+
+def app(name="a", *, annotations=None, deleted_at=None, **fields):
+    about = {"labels": {"app": "a"}, "annotations": annotations or {}, "created_at": OLD, "deleted_at": deleted_at}
+    return small(name, meta=meta(name, namespace="default", **about), **({"owner_uid": "a"} | fields))
+
+
+def backing_off(kind, subject, tries=1, at=NOW):
+    backoff = Backoff(tries, at, NOW + 10 * MINUTE, Reason(kind.code, "it has failed"))
+    return Approvals(holds=StoredState(backoffs={kind.key(subject): backoff}))
+
+
+def disk(node=NODE):
+    terms = ((Requirement(names.HOSTNAME, "In", (node,)),),)
+    volume = Volume(meta("disk"), terms=terms, claim="default/data", host_folder="/mnt/disk")
+    return {
+        "volumes": (volume,),
+        "volume_claims": (VolumeClaim(meta("data", namespace="default"), "disk", phase="Bound"),),
+    }
+
+
+def cluster(*pods, beside=(), node=None, **fields):
+    """Return a cluster whose first node has the pods and a web server. The second has those ``beside`` it."""
+    return world(own(1, *pods, small("web", owner_uid="web"), **(node or {})), own(2, *beside), **fields)
+
+
+def without_tag():
+    snapshot = cluster()
+    first, second = snapshot.machines
+    tags = {key: value for key, value in first.tags.items() if key != names.TAG_MANAGED}
+    return replace(snapshot, machines=(replace(first, tags=tags), second))
+
+
+def out_of_reach():
+    service = Service(meta("a", namespace="default"), "Service", APP)
+    service = replace(service, has_node_port=True, is_local=True, is_load_balancer=True)
+    excluded = own(2, labels={names.EXCLUDE_FROM_LOAD_BALANCERS: ""})
+    return world(own(1, app()), excluded, services=(service,))
+
+
+def without_driver():
+    # Its node stays, or else the database would wait for that to close first.
+    controller = own(2, volumes.controller(ready=False), annotations={names.DO_NOT_DISRUPT: "true"})
+    return volumes.cluster(own(1, volumes.DB, small("web", owner_uid="web")), controller)
+
+
+def after_a_move():
+    successor = replace(app("b", owner_uid="b"), ready=False, meta=meta("b", namespace="default", created_at=NOW))
+    moved = StoredState(moved={"b": (NOW - MINUTE, NOW + MINUTE)}, served={"b": Served(1)})
+    return cluster(beside=[successor], approvals=Approvals(holds=moved))
+
+
+class Row(NamedTuple):
+    snapshot: Snapshot
+    """In it, the hold applies to the first node."""
+    outlasts: str = ""
+    """The deadlines at which the node stays."""
+
+
+EVERY_DEADLINE_BUT_SPOT = "maintenance closing closing-with-period period"
+STOPPED = Workload(
+    meta("db", namespace="default"), "Deployment", replicas=0, claims=("data",), requests=amounts("1800m")
+)
+OF_NODE = (Requirement(LONGHORN_NODE, "In", (NODE,)),)
+NODE_POD = small(
+    "manager", belongs_to_node=True, meta=meta("manager", namespace="default", labels={LONGHORN_NODE: NODE})
+)
+TABLE = {
+    node_holds.held_by_lost_tag: Row(without_tag(), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_annotation: Row(
+        cluster(node={"annotations": {names.DO_NOT_DISRUPT: "true"}}), EVERY_DEADLINE_BUT_SPOT
+    ),
+    node_holds.held_by_do_not_repair: Row(cluster(node={"annotations": {names.DO_NOT_REPAIR: "true"}})),
+    node_holds.held_by_volume: Row(cluster(**disk()), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_volume_in_use: Row(cluster(app(claims=("data",)), **disk()), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_pinned_pod: Row(cluster(app(node_selector={names.HOSTNAME: NODE})), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_bare_pod: Row(cluster(app(owner_kind="", owner_uid="")), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_failed_replacement: Row(
+        cluster(approvals=backing_off(BackoffKind.REPLACEMENT, "workers-1")), "closing closing-with-period period"
+    ),
+    node_holds.held_by_repairs_in_vain: Row(cluster(approvals=backing_off(BackoffKind.REPAIR, "workers/", 5, OLD))),
+    node_holds.held_by_protected_pod: Row(cluster(app(annotations={names.DO_NOT_DISRUPT: "true"})), "closing"),
+    node_holds.held_by_pod_budget: Row(cluster(app(), pdbs=(guard(selector=APP),)), "closing"),
+    node_holds.held_by_gang: Row(cluster(app(gang="g"), beside=[app("b", gang="g")])),
+    node_holds.held_by_only_replica: Row(
+        cluster(app(), services=(Service(meta("a", namespace="default"), "Service", APP),))
+    ),
+    node_holds.held_by_time: Row(cluster(pools=(replace(ANY, consolidate_after_seconds=None),))),
+    node_holds.held_by_cordon: Row(cluster(node={"unschedulable": True})),
+    node_holds.held_by_recent_move: Row(cluster(approvals=backing_off(BackoffKind.MOVE, "web"))),
+    node_holds.held_by_work: Row(
+        cluster(app(owner_kind="Workflow", restart_policy="Never", started_at=OLD)), "closing"
+    ),
+    node_holds.held_by_long_job: Row(
+        cluster(
+            app(owner_kind="Job", restart_policy="OnFailure", started_at=OLD), jobs={"a": Job(meta("a"), retries=6)}
+        )
+    ),
+    node_holds.held_by_ending_pods: Row(cluster(app(deleted_at=NOW + MINUTE))),
+    node_holds.held_by_node_pod: Row(cluster(NODE_POD, pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_missing_node_pod: Row(cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
+    node_holds.held_by_tied_replicas: Row(cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"))),
+    node_holds.held_by_returning_pods: Row(
+        cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"), pdbs=(guard(1, selector=APP),)), "closing"
+    ),
+    node_holds.held_by_room_of_volume: Row(cluster(stopped_workloads=(STOPPED,), **disk(OTHER))),
+    node_holds.held_by_place_out_of_reach: Row(out_of_reach()),
+    node_holds.held_by_volume_driver: Row(without_driver(), "closing period"),
+    node_holds.held_by_starting_successor: Row(after_a_move()),
+    node_holds.held_by_replicas: Row(cluster(app(), beside=[replace(app("b"), ready=False)]), "period"),
+}
+MAY_OUTLAST_MAINTENANCE = {
+    node_holds.HoldKind.DATA,
+    node_holds.HoldKind.NODE_POD_BUDGET,
+    node_holds.HoldKind.NO_CONTROLLER,
+    node_holds.HoldKind.ANNOTATION,
+    node_holds.HoldKind.LOST_TAG,
+}
+"""What a move would lose for good, what the user has forbidden, and a machine that is no longer Joinery's to end."""
+
+
+def with_claim(snapshot, annotations=None, **fields):
+    first, *others = snapshot.claims
+    about = replace(first.meta, annotations=first.meta.annotations | (annotations or {}))
+    return replace(snapshot, claims=(replace(first, meta=about, **fields), *others))
+
+
+def closed(snapshot):
+    return replace(snapshot, pools=(replace(snapshot.pools[0], closed=(Closed("0 12 * * *", 8 * 3600),)),))
+
+
+def drifted(snapshot):
+    since_long = (*conditions(*READY, at=OLD), Condition("Drifted", "True", "NodePoolDrifted", "", OLD))
+    old = HASHED | {names.NODEPOOL_HASH: "0"}
+    return with_claim(snapshot, old, conditions=since_long, termination_grace_seconds=1800)
+
+
+DEADLINES = {
+    "spot": lambda snapshot: with_claim(snapshot, interruption=NOW),
+    "maintenance": lambda snapshot: with_claim(snapshot, {names.MAINTENANCE: (NOW + 30 * MINUTE).isoformat()}),
+    "closing": closed,
+    "closing-with-period": lambda snapshot: closed(with_claim(snapshot, termination_grace_seconds=900)),
+    "period": drifted,
+}
+"""Each brings the first node to the last moment at which its drain can begin in time."""
+EVERY_HOLD = pytest.mark.parametrize("find", [rule.find for rule in node_holds.RULES], ids=lambda find: find.__name__)
+
+
+def hold_in(snapshot, find):
+    candidate = as_candidate(ClusterState.of(snapshot), snapshot.claims[0], snapshot.nodes[0], snapshot.pools[0], NOW)
+    return find(ClusterState.of(snapshot), candidate)
+
+
+def goes(plan):
+    deleted = {action.claim.name for action in plan.actions if isinstance(action, DeleteClaim)}
+    return "workers-1" in deleted or going(plan).get("workers-1") not in {None, "Empty", "Underutilized"}
+
+
+@EVERY_HOLD
+def test_each_hold_has_a_row_in_which_it_applies(find):
+    assert hold_in(TABLE[find].snapshot, find) is not None
+
+
+@pytest.mark.parametrize("deadline", DEADLINES)
+@EVERY_HOLD
+def test_a_node_stays_only_at_the_deadlines_that_its_row_names(find, deadline):
+    snapshot, outlasts = TABLE[find]
+    assert goes(decide(DEADLINES[deadline](snapshot))) != (deadline in outlasts.split())
+
+
+@EVERY_HOLD
+def test_ec2_stops_a_node_with_its_pods_only_for_data_or_the_users_word_and_after_a_warning(find):
+    snapshot, outlasts = TABLE[find]
+    assert "spot" not in outlasts
+    if "maintenance" in outlasts:
+        assert hold_in(snapshot, find).kind in MAY_OUTLAST_MAINTENANCE
+        plan = decide(DEADLINES["maintenance"](snapshot))
+        is_operator_asked = any(isinstance(action, CordonNode) for action in plan.actions)  # a warning follows
+        assert is_operator_asked or any(notice.warning for notice in plan.notices)

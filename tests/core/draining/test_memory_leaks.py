@@ -1,0 +1,99 @@
+"""A workload that outgrows node after node is told as a leak, and nothing advises more room for it."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.core.draining.memory_leaks import leaks
+from agent.core.explanations.pods_and_nodepools import explain_pod, explain_pool
+from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.scheduling.offerings import price_of
+from agent.core.state.cluster import ClusterState
+from agent.model.plan import Approvals, DecisionSettings
+from agent.report.problems.detection import troubles
+from tests.build import NOW, meta, pod
+from tests.core.disruption.rules_disruption_helpers import ANY, own, world
+from tests.core.memory_usage.used_memory_helpers import DAY, EVICTED, replica, using
+
+WEB = "Deployment default/web"
+AT_LIMIT = {"pools": (replace(ANY, limits={"cpu": 4000}),)}
+
+
+def evicted(number, mib, node, minutes_ago):
+    at = NOW - timedelta(minutes=minutes_ago)
+    return replica(f"web-v1-{number}", node=node, eviction=EVICTED.format(mib << 10, 0), ready_since=at)
+
+
+def leaking(*, last_mib=7000, name="web-v1-3", successor=None, **about):
+    """Return a t3.medium and a t3.large. web has outgrown both, and its next pod is on the larger one again."""
+    next_pod = replica(name, meta=meta(name, namespace="default", created_at=NOW), **(successor or {}))
+    small, large = own(1, replica("api-v1-0", "3Gi"), kind="t3.medium"), own(2, next_pod, kind="t3.large")
+    gone = evicted(1, last_mib // 2, small.node.name, 20), evicted(2, last_mib, large.node.name, 1)
+    return world(small, large, evicted_pods=gone, **about)
+
+
+def told(snapshot):
+    return troubles(ClusterState.of(snapshot), decide(snapshot), ())
+
+
+def test_the_message_names_the_cost_of_the_leaks_node_and_advises_a_limit_but_no_request():
+    cluster = leaking()
+    (trouble,) = told(cluster)
+    hourly = price_of(ClusterState.of(cluster), cluster.claims[1]) / 1e9
+    assert trouble.title.endswith(f"probably from a leak in {WEB}")
+    assert (
+        f"by now it costs ${hourly:.3f} an hour, or ${hourly * 730:.0f} a month, for 1 bought node" in trouble.message
+    )
+    assert trouble.wasted_per_hour == hourly > 0
+    assert "set a memory limit" in trouble.message
+    assert "request to" not in trouble.message
+
+
+def test_a_price_that_is_not_known_is_not_given_as_zero():
+    cluster = leaking()
+    (trouble,) = (one for one in told(replace(cluster, instance_types={})) if WEB in one.title)
+    assert "at a price that is not known" in trouble.message
+
+
+def test_a_small_victim_is_no_leak_although_it_has_grown():
+    (trouble,) = told(leaking(last_mib=900))
+    assert "leak" not in trouble.message
+    assert "set its memory request to 1152Mi" in trouble.message
+
+
+@pytest.mark.parametrize("cap", [AT_LIMIT, {"limits": DecisionSettings(max_nodes=2)}], ids=["pool", "maxNodes"])
+@pytest.mark.parametrize("others", [(), (pod("new", memory="6Gi"),)], ids=["alone", "another pod waits"])
+def test_nothing_advises_raising_a_limit_that_stops_a_leak(cap, others):
+    cluster = leaking(pods=others, **cap)
+    plan = decide(cluster)
+    assert {one.pod for one in plan.refusals} == {"default/web-v1-3", *(one.key for one in others)}
+    assert all(f"{WEB} outgrows node after node" in why.message for one in plan.refusals for _, why in one.reasons)
+    explained = [explain_pod(cluster, plan, one.pod) for one in plan.refusals]
+    assert "raise" not in str((told(cluster), explained, explain_pool(cluster, plan, ANY.name))).lower()
+
+
+def test_a_limit_that_stops_no_leak_is_still_to_be_raised():
+    said = told(leaking(last_mib=900, pods=[pod("new", memory="7500Mi")], **AT_LIMIT))
+    assert any("raise spec.limits" in one.message for one in said)
+
+
+def test_a_leak_is_remembered_through_a_restart_and_for_a_week():
+    restarted = replace(leaking(), evicted_pods=(), approvals=Approvals(holds=decide(leaking()).holds))
+    assert list(leaks(replace(restarted, now=NOW + 6 * DAY))) == [WEB]
+    assert decide(restarted).memory.holds is None
+    assert not leaks(replace(restarted, now=NOW + 7 * DAY))
+
+
+@pytest.mark.parametrize(
+    ("successor", "used_mib"),
+    [({"limit_bytes": 1024 * MIB, "ready_since": NOW}, 0), ({"memory": "7100Mi"}, 7000), ({}, 300)],
+    ids=["a limit", "a request that covers the use", "a fix"],
+)
+def test_a_deploy_that_follows_the_advice_ends_the_leak_for_good(successor, used_mib):
+    before = decide(leaking())
+    known = {"approvals": Approvals(holds=before.holds), "memory": replace(before.memory, holds=None, crowded_out={})}
+    mended = leaking(name="web-v2-0", successor=successor, used_memory=using(web_v2_0=used_mib), **known)
+    assert not told(mended)
+    assert not leaks(world(approvals=Approvals(holds=decide(mended).holds)))

@@ -1,0 +1,177 @@
+"""Which fixed nodes can go, what that saves, and what keeps the others."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, crowded_pods, launched_node
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.removable_workers import MOST_NODES, Cause, Facts, Replaceable, replaceable
+from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
+from agent.core.scheduling.node_fit import suits
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import Node, Pod, Toleration
+from agent.model.resources import Resources
+from tests.build import GIB, pod, snapshot
+from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed
+
+MEDIUM, LARGE = 52_000_000, 104_000_000
+
+
+def in_domain(name: str, domain: str, **fields: Any) -> Pod:
+    tolerations = (Toleration("domain", "Exists"),)
+    return pod(name, node=name, node_selector={"domain": domain}, tolerations=tolerations, **fields)
+
+
+def found(prices: dict[str, int], nodes: list[Node], pods: list[Pod], **more: Any) -> Replaceable:
+    return replaceable(snapshot(nodes=tuple(nodes), pods=tuple(pods), **more), Facts(prices))
+
+
+def test_a_dear_node_goes_and_one_that_is_worth_its_price_stays() -> None:
+    pods = [pod(name, cpu="1500m", node=name) for name in ("dear", "fair")]
+    result = found({"dear": LARGE, "fair": MEDIUM}, [fixed("dear"), fixed("fair")], pods)
+    assert (result.nodes, result.saving) == (("dear",), LARGE - MEDIUM)
+    assert [launch.instance_type for launch in result.launches] == ["t3.medium"]
+    assert result.kept == {"fair": (Cause.NO_SAVING, "its pods would cost no less on Joinery's nodes")}
+
+
+def test_nodes_that_save_only_together_go_together() -> None:
+    pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
+    result = found({"a": MEDIUM, "b": MEDIUM}, [fixed("a", "a"), fixed("b", "b")], pods)
+    assert (result.nodes, result.saving, len(result.launches)) == (("a", "b"), MEDIUM, 1)
+
+
+def test_without_a_pool_only_a_node_goes_whose_pods_fit_on_the_others() -> None:
+    pods = [pod(name, cpu="500m", memory="1Gi", node=name) for name in "ab"]
+    result = found({"a": MEDIUM, "b": LARGE}, [fixed("a"), fixed("b")], pods, pools=())
+    assert (result.nodes, result.saving, result.launches) == (("b",), LARGE, ())
+    assert result.kept == {"a": (Cause.PODS, "pods would fit on no node that stays, and there is no NodePool")}
+
+
+def test_each_node_that_stays_has_its_reason() -> None:
+    nodes = [fixed("control", **{names.CONTROL_PLANE: ""}), fixed("unknown"), fixed("bare"), fixed("db", "db")]
+    pods = [pod("bare", node="bare", owner_kind=""), in_domain("db", "db")]
+    result = found({"control": LARGE, "unknown": 0, "bare": LARGE, "db": LARGE}, nodes, pods)
+    assert (result.nodes, result.saving) == ((), 0)
+    assert {name: why.partition(";")[0] for name, (_, why) in result.kept.items()} == {
+        "control": "it is a control-plane node",
+        "unknown": "its price is not known",
+        "bare": "pod default/bare has no controller that would create it anew",
+        "db": "pod default/db would have no place",
+    }
+
+
+def test_a_node_stays_for_an_image_that_may_not_be_pulled() -> None:
+    result = found({"dear": LARGE}, [fixed("dear")], [pod("shop", node="dear", never_pulled_image="shop:local")])
+    assert result.nodes == ()
+    assert "has imagePullPolicy: Never, so another node may lack its image shop:local" in result.kept["dear"][1]
+
+
+@pytest.mark.parametrize(
+    ("template", "staying"),
+    [
+        ({}, 0),
+        ({"node": "a"}, 1),
+        ({"node_selector": {"disk": "ssd"}}, 1),  # either of two will do
+        ({"node_selector": {"disk": "gone"}}, 0),
+        ({"node_selector": {names.HOSTNAME: "c"}}, 1),
+    ],
+)
+def test_the_last_place_of_a_workload_without_pods_stays(template: dict[str, Any], staying: int) -> None:
+    nodes = (fixed("a", disk="ssd"), fixed("b", disk="ssd"), fixed("c", **{names.HOSTNAME: "c"}))
+    facts = Facts(dict.fromkeys("abc", MEDIUM), idle=[IdleWorkload("Deployment", pod("worker", **template))])
+
+    result = replaceable(snapshot(nodes=nodes), facts)
+
+    assert len(result.kept) == len(result.kept_for(Cause.LAST_PLACE)) == staying
+    assert all(why.startswith("Deployment default/worker could run its next pod") for _, why in result.kept.values())
+
+
+def test_of_very_many_nodes_the_dearest_are_looked_at() -> None:
+    prices = {f"node-{number}": MEDIUM + number for number in range(MOST_NODES + 1)}
+    result = found(prices, [fixed(name) for name in prices], [])
+    assert (len(result.nodes), list(result.kept)) == (MOST_NODES, ["node-0"])
+
+
+def test_while_ec2_cannot_be_read_it_cannot_tell() -> None:
+    result = found({"dear": LARGE}, [fixed("dear")], [pod("web", node="dear")], machines=None)
+    assert (result.nodes, result.saving, result.kept_for(Cause.UNKNOWN)) == ((), 0, ["dear"])
+    assert result.kept["dear"][1].startswith("EC2 cannot be read")
+
+
+def test_a_machine_with_data_stays_and_only_a_guess_names_a_way_to_give_it_up() -> None:
+    pods = (pod("queue-0", node="queue", owner_kind="StatefulSet", empty_dir="data"), pod("db", node="db"))
+    facts = Facts({"queue": LARGE, "db": LARGE}, data={"db": "its disk /dev/sdf outlives the instance"})
+    result = replaceable(snapshot(nodes=(fixed("queue"), fixed("db")), pods=pods), facts)
+    assert result.kept == {
+        "db": (Cause.DATA, "its disk /dev/sdf outlives the instance"),
+        "queue": (
+            Cause.DATA,
+            (
+                "pod default/queue-0 seems to keep data in the emptyDir data; if that is only a cache, "
+                'annotate its template joinery.sh/disposable: "true"'
+            ),
+        ),
+    }
+
+
+def test_a_node_stays_if_what_the_daemon_would_buy_has_less_memory_than_it_uses() -> None:
+    app = pod("app", memory="1Gi", node="big")
+    world = snapshot(nodes=(fixed("big"),), pods=(app,))
+
+    def goes(measured: Measured) -> bool:
+        return bool(replaceable(world, Facts({"big": LARGE}, measured=measured)).nodes)
+
+    assert goes(Measured({app.key: Resources(10, GIB)}, {"big": 3 * GIB}))
+    assert not goes(Measured({app.key: Resources(10, GIB)}, {"big": 4 * GIB})), "its system uses that"
+    assert not goes(Measured({app.key: Resources(10, 4 * GIB)})), "its pod does"
+
+
+def test_pods_that_request_nothing_count_as_200_mib_and_the_system_keeps_its_room() -> None:
+    def going(pods_per_node: int) -> int:
+        pods = [pod(f"{node}-{n}", cpu="0", memory="0", node=node) for node in "ab" for n in range(pods_per_node)]
+        return len(found({"a": MEDIUM, "b": MEDIUM}, [fixed("a"), fixed("b")], pods).nodes)
+
+    assert (going(8), going(9)) == (1, 0), "18 pods would fit into 4 GiB, but not beside the system"
+
+
+def test_pods_whose_use_nothing_declares_must_fit_wherever_they_may_land() -> None:
+    def crowded(used_mib: dict[str, int], *, is_seen: bool = False) -> list[str]:
+        nodes = tuple(replace(fixed(name), capacity=fixed(name).allocatable) for name in ("old", "b", "c"))
+        pods = tuple(pod(name, cpu="0", memory="0", node=name.partition("-")[0], owner_uid=name) for name in used_mib)
+        used = {one.key: used_mib[one.meta.name] << 20 for one in pods}
+        world = snapshot(nodes=nodes, pods=pods, used_memory=used if is_seen else {})
+        return [one.meta.name for one in crowded_pods(world, ["old"], outlook(world, ["old"]), Measured.of(used, {}))]
+
+    tight = {"old-x": 900, "old-y": 800, "b-x": 1500, "c-x": 1500}
+    assert crowded(tight | {"b-x": 500, "c-x": 500}) == []
+    assert crowded(tight)[1:] == ["old-x", "old-y"], "one on each node would fit, but nothing keeps them apart"
+    assert crowded(tight, is_seen=True) == []
+
+
+def test_replicas_stay_on_two_nodes_and_in_two_zones_if_they_were() -> None:
+    def staying(zones: str) -> list[str]:
+        nodes = [fixed(f"{zone}{number}", **{names.ZONE: zone}) for number, zone in enumerate(zones)]
+        pods = [pod(f"web-{one.name}", cpu="100m", memory="128Mi", node=one.name, owner_uid="web") for one in nodes]
+        result = found({one.name: MEDIUM for one in nodes}, nodes, pods)
+        return [name[0] for name in result.kept_for(Cause.RISK)]
+
+    assert staying("aaaa") == ["a", "a"]
+    assert staying("accc") == ["a", "c"]
+
+
+def test_disks_and_addresses_count_in_the_saving_and_can_undo_it() -> None:
+    world = snapshot(nodes=(fixed("dear"),), pods=(pod("web", node="dear"),))
+    result = replaceable(world, Facts({"dear": LARGE}, node_extras={"dear": 5}, class_extras={"default": 2}))
+    assert (result.saving, result.whole_saving) == (LARGE - MEDIUM, LARGE - MEDIUM + 3)
+    assert not replaceable(world, Facts({"dear": LARGE}, class_extras={"default": MEDIUM})).nodes
+
+
+def test_a_pod_that_selects_linux_may_move_to_a_new_node() -> None:
+    on_linux = pod("dns", cpu="1", node="old", node_selector={names.OS: "linux"})
+    world = snapshot(nodes=(fixed("old", **{names.OS: "linux"}),), pods=(on_linux,))
+    [launch] = outlook(world, ["old"]).launches
+    imported = replace(launch, draft=replace(launch.draft, requirements=()))
+    assert suits(ClusterState.of(world), on_linux, launched_node(imported))

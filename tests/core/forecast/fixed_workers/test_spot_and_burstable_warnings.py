@@ -1,0 +1,117 @@
+"""No move ends on a spot instance or a T2 without a word, and a T2 counts for its baseline."""
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.forecast.fixed_workers.cpu_check import too_few_cpus
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.core.forecast.fixed_workers.pod_destinations import outlook
+from agent.core.forecast.fixed_workers.saving_steps import with_shared_nodes
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.constraints import Requirement
+from agent.model.ec2 import Offering
+from agent.model.kubernetes import Node, Taint
+from agent.model.plan import FixedInstance
+from tests.build import ZONE_A, amounts, instance_type, meta, pod, pool, snapshot
+from tests.report.costs.advice_helpers import LIKE_WORKERS, Team
+
+SIZE = amounts("2", "8Gi", pods="110")
+
+
+def cluster(workers, sold="t3.large", cpu="200m", *, spot=(), sells_spot=False):
+    """Return workers of these types by name, each with two pods, and a pool that buys one type."""
+    kind = instance_type(sold, 2, 8, 0.08)
+    if sells_spot:
+        kind = replace(kind, offerings=(Offering(ZONE_A, "spot", 1000),))
+    return snapshot(
+        nodes=tuple(Node(meta(name), capacity=SIZE, allocatable=SIZE, ready="True") for name in workers),
+        pods=tuple(
+            pod(f"{name}-{role}", cpu=cpu, memory="256Mi", node=name, owner_kind=owner)
+            for name in workers
+            for role, owner in (("api", "ReplicaSet"), ("db", "StatefulSet"))
+        ),
+        fixed_instances={
+            name: FixedInstance(f"i-{name}", its, ZONE_A, "spot" if name in spot else "on-demand")
+            for name, its in workers.items()
+        },
+        pools=(pool("workers"),),
+        instance_types={"default": (kind,)},
+    )
+
+
+def lack(seen, going, milli=None):
+    measured = Measured(cpu={one.key: milli for one in seen.pods} if milli else {})
+    return too_few_cpus(ClusterState.of(seen), going, outlook(seen, going), measured)
+
+
+def with_node(seen, name, **fields):
+    return replace(seen, nodes=tuple(replace(one, **fields) if one.name == name else one for one in seen.nodes))
+
+
+FOUR_T2 = dict.fromkeys("abcd", "t2.large")
+
+
+def test_a_t2_that_stays_counts_for_its_baseline_and_replacing_it_too_helps():
+    seen = cluster(FOUR_T2)
+    clause = lack(seen, "bcd", 150)
+    assert clause.startswith("pods that use 1.2 vCPUs now would share 0.6, because a T2 instance")
+    assert clause.endswith("replace a too, through a NodePool that buys T3")
+    assert not lack(seen, "abcd", 150)
+
+
+def test_a_new_t2_counts_for_its_baseline_and_the_advice_names_its_pool():
+    assert lack(cluster(FOUR_T2, "t2.large"), "abcd", 150).endswith("let NodePool workers buy T3 instead")
+
+
+def test_pods_that_stay_below_the_baseline_may_share_a_t2():
+    assert not lack(cluster(FOUR_T2), "bcd", 50)
+
+
+def test_requests_stand_in_for_the_use_on_a_t2_that_is_not_measured():
+    assert lack(cluster(FOUR_T2), "bcd").startswith("pods that request 1.6 vCPUs would share 0.6")
+    assert not lack(cluster(dict.fromkeys("abcd", "m5.large")), "bcd")
+
+
+def test_pods_that_burst_on_t2_get_no_fewer_cpus_than_they_use():
+    assert "give them CPU requests" in lack(cluster(dict.fromkeys("ab", "t2.large")), "ab", 800)
+
+
+def test_a_spot_worker_that_may_get_pods_is_named_with_the_pod_that_has_most_to_lose():
+    seen = cluster({"base": "m5.large", "extra": "m5.large"}, spot=["extra"])
+    [clause] = outlook(seen, ["base"]).afterwards
+    assert clause.startswith("pod default/base-db and 1 more may run on a spot instance")
+    assert clause.endswith("`kubectl cordon extra`")
+
+
+@pytest.mark.parametrize("closed", [{"unschedulable": True}, {"taints": (Taint("spot", "NoSchedule"),)}])
+def test_a_cordon_or_a_taint_keeps_pods_off_a_spot_worker(closed):
+    seen = cluster({"base": "m5.large", "extra": "m5.large"}, spot=["extra"])
+    ahead = outlook(with_node(seen, "extra", **closed), ["base"])
+    assert (ahead.afterwards, ahead.places, len(ahead.coming)) == ((), {}, 2)
+
+
+def test_a_new_spot_node_is_announced_only_for_pods_that_are_not_on_spot_now():
+    [clause] = outlook(cluster({"a": "m5.large"}, sells_spot=True), ["a"]).afterwards
+    assert clause.endswith("a spot instance, which EC2 can take back at any time, bought by NodePool workers")
+    assert not outlook(cluster({"a": "m5.large"}, spot=["a"], sells_spot=True), ["a"]).afterwards
+
+
+@pytest.mark.parametrize(
+    ("sold", "said"),
+    [("t2.large", ["slows down"]), ("t8i.large", ["unknown cost"]), ("t3.large", []), ("trn1.2xlarge", [])],
+)
+def test_a_new_burstable_node_is_announced_unless_its_credits_are_in_the_price(sold, said):
+    clauses = outlook(cluster({"a": "m5.large"}, sold), ["a"]).afterwards
+    assert all(words in clause for words, clause in zip(said, clauses, strict=True))
+
+
+def test_the_shared_pool_copies_no_spot_pool_while_another_buys_on_demand():
+    team = Team()
+    for name in ("api", "batch"):
+        team.worker(name, is_tainted=True)
+        team.run(name, name)
+    spot = (Requirement(names.CAPACITY_TYPE, "In", ("spot",)),)
+    team.pools["batch"] = replace(team.pools["batch"], requirements=spot, limits={"cpu": 100_000})
+    shared = with_shared_nodes(team.report().advice.first.edit).snapshot.pools[-1]
+    assert (shared.name, shared.requirements) == ("shared", LIKE_WORKERS)

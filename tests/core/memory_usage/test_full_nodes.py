@@ -1,0 +1,242 @@
+"""kube-scheduler is told which nodes are full, and a pod that runs out of memory again gets room."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.core.forecast.low_memory_requests import low_requests
+from agent.core.memory_usage.workload_peaks import MIB
+from agent.core.state.cluster import ClusterState
+from agent.core.state.failing_pods import recent_evictions
+from agent.model import names
+from agent.model.actions import EvictPod, SetMemoryFull
+from agent.model.kubernetes import Job
+from agent.model.plan import Approvals, DecisionSettings, Memory
+from agent.report.problems.out_of_memory import out_of_memory
+from tests.build import NOW, meta, pod
+from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
+from tests.core.memory_usage.used_memory_helpers import EVICTED, bought, counted, replica, stored, using
+
+MINUTE = timedelta(minutes=1)
+KEEPING = replace(ANY, consolidate_after_seconds=None)
+
+
+def taints(snapshot):
+    return {a.node.name: a.is_full for a in decide(snapshot).actions if isinstance(a, SetMemoryFull)}
+
+
+def filled(memory="0", mib=6000, **fields):
+    """Return a t3.large whose only pod uses so much."""
+    one = own(1, replica("web-v1-0", memory), **fields)
+    return world(one, used_memory=using(web_v1_0=mib), pools=(KEEPING,)), one.node.name
+
+
+def test_a_node_whose_requests_hide_that_it_is_full_gets_the_taint():
+    cluster, name = filled()
+    assert taints(cluster) == {name: True}
+    assert taints(replace(cluster, claims=(), machines=())) == {name: True}
+
+
+@pytest.mark.parametrize(("memory", "mib"), [("6000Mi", 6000), ("5500Mi", 6000), ("0", 2500)])
+def test_a_node_that_hides_little_or_has_room_gets_no_taint(memory, mib):
+    assert taints(filled(memory, mib)[0]) == {}
+
+
+@pytest.mark.parametrize("change", [{"pools": ()}, {"limits": DecisionSettings(count_used_memory=False)}])
+def test_without_a_pool_or_the_setting_no_taint_is_set_and_none_stays(change):
+    assert taints(replace(filled()[0], claims=(), machines=(), **change)) == {}
+    cluster, name = filled(is_full=True)
+    assert taints(replace(cluster, claims=(), machines=(), **change)) == {name: False}
+
+
+def test_a_node_near_the_threshold_keeps_its_state():
+    assert taints(filled(mib=3800)[0]) == taints(filled(mib=3800, is_full=True)[0]) == {}
+
+
+@pytest.mark.parametrize(("neighbour_mib", "is_full"), [(3400, True), (500, False)])
+def test_memory_that_a_neighbour_requests_and_leaves_idle_is_room(neighbour_mib, is_full):
+    one = own(1, replica("web-v1-0"), replica("api-v1-0", "3500Mi"))
+    cluster = world(one, used_memory=using(web_v1_0=2200, api_v1_0=neighbour_mib), pools=(KEEPING,))
+    assert bool(taints(cluster)) == is_full
+
+
+@pytest.mark.parametrize(("minutes", "is_full"), [(4, False), (30, True)])
+def test_a_short_job_changes_no_taint(minutes, is_full):
+    job = replica("sync-v1-0", restart_policy="Never", started_at=NOW - minutes * MINUTE)
+    cluster = world(
+        own(1, replica("web-v1-0"), job), used_memory=using(web_v1_0=2000, sync_v1_0=2500), pools=(KEEPING,)
+    )
+    assert bool(taints(cluster)) == is_full
+
+
+def test_the_control_plane_gets_no_taint():
+    cluster, _ = filled(labels={names.CONTROL_PLANE: ""})
+    assert taints(replace(cluster, claims=(), machines=())) == {}
+
+
+def test_plans_use_the_room_of_a_tainted_node():
+    cluster, name = filled(mib=4000, is_full=True)
+    plan = decide(replace(cluster, pods=(*cluster.pods, pod("small", cpu="100m", memory="500Mi"))))
+    assert [placement.node for placement in plan.placements] == [name]
+
+
+def through(*snapshots):
+    """Return the last snapshot with the memory that the decisions on the earlier ones have left."""
+    memory = Memory()
+    for snapshot in snapshots[:-1]:
+        memory = decide(replace(snapshot, memory=memory)).memory
+    return replace(snapshots[-1], memory=memory)
+
+
+def killed_twice(*others, seconds=120, used=None, **fields):
+    """Return a t3.medium on which the kernel has killed db twice, last read at 1,500 MiB beside 500 MiB of side."""
+
+    def after(at):
+        pods = replica("db-v1-0", oom_kill=(at, 0), **fields), replica("side-v1-0")
+        readings = used or using(db_v1_0=1500, side_v1_0=500)
+        return world(own(1, *pods, kind="t3.medium"), *others, used_memory=readings, now=at, pools=(KEEPING,))
+
+    return through(after(NOW - timedelta(seconds=seconds)), after(NOW))
+
+
+def evicted(plan):
+    return [action.pod.name for action in plan.actions if isinstance(action, EvictPod)]
+
+
+def message(snapshot):
+    (trouble,) = out_of_memory(ClusterState.of(snapshot), decide(snapshot))
+    return trouble.message
+
+
+def test_a_container_that_is_killed_again_has_used_what_its_neighbours_leave_and_gets_a_node():
+    cluster = killed_twice()
+    plan = decide(cluster)
+    assert (bought(plan), evicted(plan)) == (["t3.medium"], [])
+    assert plan.launches[0].reason.message == "room for pod default/db-v1-0, which has run out of memory again"
+    (listed, _) = low_requests(replace(cluster, memory=plan.memory))
+    assert listed.used_mib > 2700
+    assert f"default/db used {listed.used_mib}Mi and requests none, so set its memory request to " in message(cluster)
+    assert f"request to {listed.advised_mib}Mi; Joinery keeps room for pod default/db-v1-0" in message(cluster)
+
+
+def test_two_kills_before_the_next_reading_prove_nothing():
+    cluster = killed_twice(seconds=30)
+    assert not decide(cluster).launches
+    assert "request to 1888Mi or more, since that was only the last reading" in message(cluster)
+
+
+def test_it_is_evicted_only_once_its_old_node_is_tainted():
+    cluster = killed_twice(own(2))
+    old, new = cluster.nodes
+    assert (taints(cluster), evicted(decide(cluster))) == ({old.name: True}, [])
+    cluster = replace(cluster, nodes=(replace(old, is_full=True), new))
+    assert (bought(decide(cluster)), evicted(decide(cluster))) == ([], ["db-v1-0"])
+    assert not evicted(decide(replace(cluster, approvals=Approvals(paused=True))))
+
+
+@pytest.mark.parametrize(
+    ("fields", "why"),
+    [
+        ({"empty_dir": "data", "owner_kind": "StatefulSet"}, "a move may lose its data"),
+        ({"host_folder": "/srv/db", "owner_kind": "StatefulSet"}, "its data is on its node's disk"),
+        ({"restart_policy": "OnFailure"}, "nothing would create it again"),
+    ],
+)
+def test_a_pod_that_a_move_would_harm_stays_and_gets_no_node(fields, why):
+    cluster = killed_twice(**fields)
+    assert (bought(decide(cluster)), evicted(decide(cluster))) == ([], [])
+    assert f"pod default/db-v1-0 is not moved: {why}" in message(cluster)
+
+
+def test_the_room_stays_between_the_pod_and_its_successor_but_not_for_ever():
+    before = killed_twice(own(2))
+    memory = decide(before).memory
+    between = replace(before, pods=before.pods[1:], memory=memory)
+    assert [one.node for one in decide(between).placements] == [before.nodes[1].name]
+    assert not decide(replace(between, now=NOW + 8 * MINUTE)).placements
+
+
+def test_the_room_of_a_pod_that_has_yet_to_leave_is_planned_for_no_other():
+    cluster = killed_twice()
+    plan = decide(replace(cluster, pods=(*cluster.pods, pod("new", cpu="100m", memory="1Gi"))))
+    assert [one.node for one in plan.placements] == [None, None]
+
+
+def test_no_saving_moves_the_successor_before_it_is_measured_even_after_a_restart():
+    restarted = world(
+        own(2, replica("db-v1-1"), kind="t3.xlarge"), approvals=Approvals(holds=decide(killed_twice()).holds)
+    )
+    assert not decide(replace(restarted, now=NOW + 60 * MINUTE)).launches
+    assert decide(replace(restarted, now=NOW + 90 * MINUTE)).launches
+
+
+def test_room_that_is_kept_stays_trouble_and_ends_after_a_day():
+    before = killed_twice(own(2))
+    later = replace(before, memory=decide(before).memory, now=NOW + timedelta(hours=5))
+    assert f"Joinery keeps room for pod default/db-v1-0 on node {before.nodes[1].name}" in message(later)
+    assert not decide(replace(later, now=NOW + timedelta(hours=26))).placements
+
+
+def test_the_neighbour_that_grew_is_named_before_the_victim():
+    pods = replica("side-v1-0", oom_kill=(NOW, 0)), replica("db-v1-0", "1920Mi")
+    said = message(world(own(1, *pods, kind="t3.medium"), used_memory=using(db_v1_0=3220, side_v1_0=504)))
+    assert said.index("default/db used 3220Mi and requests 1920Mi") < said.index("default/side used 504Mi")
+
+
+def test_pods_that_a_pressed_kubelet_turns_away_have_not_run_out_of_memory():
+    refusal = "Pod was rejected: The node had condition: [MemoryPressure]. "
+    cluster, name = filled(mib=7000)
+    gone = tuple(replica(f"web-v1-{n}", node=name, eviction=refusal, ready_since=NOW - n * MINUTE) for n in (1, 3))
+    assert not decide(replace(cluster, evicted_pods=gone, approvals=stored(9000))).launches
+
+
+@pytest.mark.parametrize(("second_mib", "is_told"), [(3100, False), (6800, True)])
+def test_a_pod_that_outgrows_node_after_node_is_told_to_set_a_limit(second_mib, is_told):
+    def after(number, mib, at):
+        gone = replica(f"web-v1-{number}", node=f"node{number}", eviction=EVICTED.format(mib << 10, 0), ready_since=at)
+        return world(evicted_pods=(gone,), now=at)
+
+    cluster = through(after(1, 3000, NOW - timedelta(hours=5)), after(2, second_mib, NOW))
+    assert ("default/web outgrows node after node" in message(cluster)) == is_told
+
+
+@pytest.mark.parametrize(
+    "named",
+    [
+        "Container main was using 3400Mi, request is 2560Mi, has larger consumption of memory. ",
+        "Container main was using 2949120Ki, request is 2040Mi, has larger consumption of memory. ",
+        (
+            "Pod web was using 3400Mi, request is 2560Mi, has larger consumption of memory. "
+            "Container main was using 3400Mi, request is 0, has larger consumption of memory. "
+        ),
+    ],
+    ids=["one container", "another keeps to its request", "a request of the pod"],
+)
+def test_the_kubelets_message_gives_the_use_of_the_whole_pod(named):
+    said = f"The node was low on resource: memory. Threshold quantity: 100Mi, available: 82339Ki. {named}"
+    gone = replica("web-v1-0", "2560Mi", node="gone", eviction=said, ready_since=NOW)
+    assert [one.used_bytes for one in recent_evictions(world(evicted_pods=(gone,))).values()] == [3400 * MIB]
+
+
+def test_the_peak_of_a_pod_on_a_node_that_is_not_measured_stays():
+    old = stored(4000, day=NOW.date() - timedelta(days=9))
+    cluster = world(own(1, replica("web-v1-0")), own(2, replica("api-v1-0")), approvals=old)
+    assert counted(replace(cluster, used_memory=using(api_v1_0=10)))["web-v1-0"] == 4000
+    assert counted(replace(cluster, used_memory=using(api_v1_0=10, web_v1_0=100)))["web-v1-0"] == 128
+
+
+def test_one_large_build_sizes_only_one_of_the_later_ones():
+    jobs = {
+        "job": Job(meta("build-1", namespace="default"), owner_uid="cron", owner_kind="CronJob", owner_name="build")
+    }
+    about = {"cpu": "100m", "memory": "0", "restart_policy": "Never", "owner_kind": "Job", "owner_uid": "job"}
+
+    def run(number, mib):
+        build = running(f"build-{number}", **about)
+        return world(own(1, build, kind="t3.xlarge"), jobs=jobs, used_memory={build.key: mib * MIB})
+
+    burst = world(pods=[pod(f"build-x{number}", **about) for number in range(4)], jobs=jobs)
+    assert set(counted(through(run(1, 7000), burst)).values()) == {8768}
+    assert sorted(counted(through(run(1, 7000), run(2, 300), run(3, 300), burst)).values()) == [384, 384, 384, 8768]

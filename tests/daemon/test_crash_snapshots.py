@@ -1,0 +1,39 @@
+"""A fault of a decision is told with a file that repeats it."""
+
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from agent.cli import root
+from agent.core.decide import decide
+from agent.daemon.crash_snapshots import MOST, Faults
+from agent.model.plan import Bug, Plan, Snapshot
+from tests.build import NOW, snapshot
+from tests.core.fault_barrier_helpers import contradictory
+
+
+def told(faults: Faults, world: Snapshot) -> Plan:
+    return faults.annotate(world, decide(world, tolerant=True))
+
+
+def test_the_notice_of_a_fault_names_the_command_that_repeats_it(tmp_path: Path) -> None:
+    plan = told(Faults(tmp_path / "faults"), contradictory())
+    (fault,) = plan.faults
+    (notice,) = (n for n in plan.notices if n.reason.code == "PlanFault")
+    assert notice.reason.message.endswith(f"`joinery plan --snapshot {fault.file}`")
+    again = CliRunner().invoke(root, ["plan", "--snapshot", fault.file])
+    assert "do not fit" in again.output
+
+
+def test_a_fault_that_lasts_is_written_once_and_only_the_newest_files_are_kept(tmp_path: Path) -> None:
+    faults = Faults(tmp_path)
+    assert told(faults, contradictory()).faults == told(faults, contradictory()).faults
+    assert len(list(tmp_path.iterdir())) == 1
+    for number in range(MOST + 3):
+        faults.annotate(snapshot(), Plan(NOW, faults=(Bug(f"part {number}", "broken"),)))
+    assert len(list(tmp_path.iterdir())) == MOST
+
+
+def test_a_full_disk_costs_the_file_alone() -> None:
+    (fault,) = told(Faults(Path("/dev/null/faults")), contradictory()).faults
+    assert fault.file == ""

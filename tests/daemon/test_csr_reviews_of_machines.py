@@ -1,0 +1,143 @@
+"""Where the evidence for a certificate request comes from, and whom ``admission: attested`` asks for proof."""
+
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.aws.errors import Throttled
+from agent.core.admission.client_certificates import signer_fault
+from agent.daemon.csr_reviews import Admission
+from agent.join.sts_caller_identity import NotAccepted, Signature
+from agent.model.ec2 import Machine
+from agent.model.kubernetes import CertificateRequest
+from tests.core.admission.admission_helpers import BASE, CLUSTER, ID, NOW, OURS, machine, request
+from tests.join.admitting_helpers import ATTESTED, OWN_KEY, PROOF, STOLEN_KEY, asking
+
+NAME = "i-0123456789abcdef0.ap-northeast-2.compute.internal"
+
+
+class Known:
+    """An EC2 and a cluster that know one machine, one token and some requests."""
+
+    def __init__(self, known: Machine, *requests: CertificateRequest) -> None:
+        self._known = known
+        self._requests = requests
+
+    def machine(self, instance_id: str) -> Machine | None:
+        return self._known if instance_id == self._known.id else None
+
+    def machines(self) -> tuple[Machine, ...]:
+        return (self._known,)
+
+    def items(self, kind: str) -> tuple[Any, ...]:
+        if kind == "certificatesigningrequests":
+            return self._requests
+        return (msgspec.defstruct("Token", [("id", str)])("abcdef"),) if kind == "tokens" else ()
+
+
+class Aws:
+    """Knows whose signature it is; one of somebody's key only."""
+
+    def __init__(self, caller: str = ID, fault: Exception | None = None) -> None:
+        self._caller = caller
+        self._fault = fault
+        self.asked = 0
+
+    def caller(self, _: Signature, key: str) -> str:
+        self.asked += 1
+        if self._fault is not None:
+            raise self._fault
+        if key != OWN_KEY:
+            raise NotAccepted("The request signature we calculated does not match (SignatureDoesNotMatch)")
+        return self._caller
+
+    def refusal(self, caller: str, found: Machine) -> str:
+        return signer_fault(caller, found.id)
+
+
+def admission(known: Known, aws: Aws | None = None, *, attested_only: bool = False) -> Admission:
+    anything: Any = known
+    callers: Any = aws
+    return Admission(anything, anything, CLUSTER, "instance-id", lambda: NOW, callers, attested_only=attested_only)
+
+
+def test_a_host_name_that_begins_with_an_instance_id_is_looked_up_as_a_host_name() -> None:
+    """A VPC may name its machines so."""
+    known: Any = Known(machine(private_dns=NAME))
+    review = Admission(known, known, CLUSTER, "private-dns", lambda: NOW)
+
+    assert review(request(common_name=f"system:node:{NAME}")).decision == "approve"
+
+
+@pytest.mark.parametrize(
+    ("tags", "proof", "attested_only", "decision"),
+    [
+        (ATTESTED, PROOF, False, "approve"),
+        (ATTESTED, "", False, "deny"),
+        # Older userData, Bottlerocket and Terraform's base workers.
+        (OURS, "", False, "approve"),
+        (BASE, "", False, "approve"),
+        (OURS, "", True, "deny"),
+        (BASE, "", True, "deny"),
+        (OURS, PROOF, True, "approve"),
+    ],
+)
+def test_proof_is_asked_of_whom_can_give_it_and_of_everybody_once_the_setting_says_so(
+    tags: dict[str, str], proof: str, attested_only: bool, decision: str
+) -> None:
+    review = admission(Known(machine(tags=tags)), Aws(), attested_only=attested_only)
+
+    assert review(asking(proof=proof)).decision == decision
+
+
+def test_a_proof_that_is_offered_must_be_right_even_where_none_is_needed() -> None:
+    assert admission(Known(machine(tags=OURS)), Aws("i-0fffffffffffffff0"))(asking()).decision == "deny"
+
+
+def test_without_the_setting_nobody_is_asked() -> None:
+    assert admission(Known(machine(tags=ATTESTED)))(asking(proof="")).decision == "approve"
+
+
+def test_aws_is_asked_only_about_what_all_else_speaks_for() -> None:
+    aws = Aws()
+    gone = admission(Known(machine(tags=ATTESTED, state="terminated")), aws)
+    right = admission(Known(machine(tags=ATTESTED)), aws)
+    an_hour_ago = f"ASIAEXAMPLEEXAMPLE {NOW - timedelta(hours=1):%Y%m%dT%H%M%SZ} {'a' * 64} token"
+
+    verdicts = [gone(asking()), right(asking(proof=an_hour_ago)), right(asking(proof="https://example.com"))]
+
+    assert [v.decision for v in verdicts] == ["deny"] * 3
+    assert "its clock must follow 169.254.169.123" in str(verdicts[1].reason)
+    assert aws.asked == 0
+
+
+def test_while_aws_does_not_answer_nobody_is_admitted_and_nobody_denied() -> None:
+    with pytest.raises(Throttled):
+        admission(Known(machine(tags=ATTESTED)), Aws(fault=Throttled("slow down")))(asking())
+
+
+def test_whoever_has_a_token_cannot_push_the_machines_own_request_aside() -> None:
+    """By asking later, by being denied a moment ago, or by sending the machine's own request once more."""
+    later = asking("csr-later", STOLEN_KEY, "", seconds_ago=1)
+    denied = asking("csr-denied", STOLEN_KEY, "", decided=True, refused=True)
+    copied = asking("csr-copied", decided=True, issued=True)
+    known = Known(machine(tags=ATTESTED), later, denied, copied, asking())
+
+    assert admission(known, Aws())(asking()).decision == "approve"
+    assert admission(known, Aws())(later).decision == "deny"
+
+
+def test_a_key_that_has_a_certificate_needs_no_second_proof() -> None:
+    """Kubelet asks again by itself when it runs without rotation."""
+    first = asking("csr-first", decided=True, issued=True)
+
+    assert admission(Known(machine(tags=ATTESTED), first), Aws())(asking(proof="")).decision == "approve"
+    assert admission(Known(machine(tags=ATTESTED), first), Aws())(asking(key=STOLEN_KEY, proof="")).decision == "deny"
+
+
+def test_an_instance_gets_no_certificate_for_a_second_key() -> None:
+    first = asking("csr-first", "another", decided=True, issued=True)
+
+    assert admission(Known(machine(tags=ATTESTED), first), Aws())(asking()).decision == "deny"

@@ -1,0 +1,290 @@
+"""docs/start/from-fixed-machines.md, with its own commands, on a sandbox without any right, tag or label of ours."""
+
+import json
+import re
+import shlex
+import subprocess
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.kube import api_paths
+from agent.kube.installation.object_kinds import items
+from agent.model import names
+from agent.model.times import HOURS_PER_MONTH
+from agent.sim.apiserver.http_messages import Request
+from agent.sim.aws.prices import price
+from agent.sim.aws.process import REGION
+from agent.sim.controllers.view import is_true
+from agent.sim.daemon_process import JOINERY
+from agent.sim.sandbox import Sandbox, is_ours
+from tests.docs.pages import ROOT, Page
+from tests.guides.reader_helpers import READER, reader
+from tests.migration.commands_helpers import run_aws_calls
+from tests.migration.invoice_helpers import GP3_GIB_MONTH
+from tests.migration.migration import Migration
+
+PAGE = Page(ROOT / "docs/start/from-fixed-machines.md")
+COST = Page(ROOT / "docs/start/cost.md")
+README = Page(ROOT / "README.md")
+WHICH, BUNDLE, INSTALL, FIRST_NODE, MEASURE, REPLACE, TERMINATE, BACK = (one.splitlines() for one in PAGE.blocks("sh"))
+OLD = ("worker-ai", "worker-storage")
+SCREEN = 30
+DEPLOYMENTS = "/apis/apps/v1/namespaces/team/deployments"
+pytestmark = pytest.mark.timeout(900)
+
+
+def is_rolled_out(deployment: dict[str, Any]) -> bool:
+    status = deployment["status"]
+    counts = {status.get(field) for field in ("replicas", "updatedReplicas", "availableReplicas")}
+    is_current = status["observedGeneration"] == deployment["metadata"]["generation"]
+    return is_current and counts == {deployment["spec"]["replicas"]}
+
+
+class Team(Migration):
+    """The story's cluster, and somebody who types."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self.sandbox = Sandbox(folder, bare=True, installed=False)
+        self.files: dict[str, str] = {}
+
+    def enter(self, line: str) -> str:
+        """Carry out a line of the page, and return what it prints. Nobody sits at a terminal, so `try` gets --yes."""
+        match shlex.split(line, comments=True):
+            case [] | ["pipx" | "make" | "tar" | "export" | "set", *_]:
+                pass  # the program is here already, and knows its cluster
+            case ["./install.sh", "--cluster", "team"]:
+                self.sandbox.install()
+                daemon = self.sandbox.start_daemon()
+                self.wait("a daemon without rights", lambda: bool(daemon.events("ec2.unreadable")))
+            case ["joinery", *words, "|", "kubectl", "apply", "-f", "-"]:
+                self.apply(self.joinery(*words))
+            case ["joinery", *words, file] if file.startswith(">"):
+                self.files[file[1:]] = self.joinery(*words)
+            case ["joinery", *words]:
+                return self.joinery(*words, *["--yes"] * (words[0] == "try"))
+            case ["sh", "iam.sh"]:
+                run_aws_calls(self.files["iam.sh"], self.client)
+            case ["sh", file]:
+                commands = re.findall(r"^kubectl apply -f - <<'END'$[\s\S]*?^END$|^.+", self.files[file], re.MULTILINE)
+                return "".join(map(self.enter, commands))
+            case ["kubectl", "apply", "-f", "-", "<<END", *_]:
+                self.apply("\n".join(line.splitlines()[1:-1]))
+            case ["aws", *_]:
+                run_aws_calls(line, self.client)
+            case ["kubectl", *words]:
+                self.kubectl(words)
+            case _:
+                pytest.fail(f"nobody knows how to type: {line}")
+        return ""
+
+    def kubectl(self, words: list[str]) -> None:
+        api = self.sandbox.api
+        match words:
+            case ["label", "--overwrite", "node", name, label]:
+                api.merge_patch(api_paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
+            case ["patch", "deployment", name, "-n", "team", "--type", "strategic" | "merge", "-p", patch]:
+                api.merge_patch(f"{DEPLOYMENTS}/{name}", json.loads(patch))
+            case ["taint", "node", name, removal, "||", "true"]:
+                taints = [one for one in self.nodes()[name]["spec"]["taints"] if f"{one['key']}-" != removal]
+                api.merge_patch(api_paths.nodes(name), {"spec": {"taints": taints}})
+            case ["rollout", "status", "deployment", name, "-n", "team"]:
+                self.wait("the rollout", lambda: is_rolled_out(json.loads(api.get(f"{DEPLOYMENTS}/{name}"))))
+            case ["wait", "--for=condition=Ready", _, "nodepool", *pools]:
+                for path in map(api_paths.node_pools, pools):
+                    self.wait("the pool", lambda path=path: is_true(json.loads(api.get(path)), "Ready"))
+            case ["delete", "node", name]:
+                api.delete(api_paths.nodes(name))
+            case ["delete", "nodepools.karpenter.sh", "--all"]:
+                for pool in items(api, api_paths.node_pools()):
+                    api.delete(api_paths.node_pools(pool["metadata"]["name"]))
+                self.wait("the end of the pools", lambda: not items(api, api_paths.node_pools()))
+            case _:
+                pytest.fail(f"nobody knows how to type: kubectl {words}")
+
+    def play(self, lines: list[str]) -> list[str]:
+        return [self.enter(line) for line in lines]
+
+    def cost(self) -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(self.joinery("cost", "-o", "json"))
+        return found
+
+    def cost_at(self, bill: float) -> dict[str, Any]:
+        """Return the answer of `joinery cost` once the daemon has caught up with this bill."""
+        answers = list[dict[str, Any]]()
+
+        def has_caught_up() -> bool:
+            answers.append(self.cost())
+            return bool(answers[-1]["perHour"] == pytest.approx(bill))
+
+        self.wait("Joinery's own bill", has_caught_up)
+        return answers[-1]
+
+    def cost_on_a_laptop(self, *options: str) -> str:
+        """Return what `joinery cost` prints with rights to read only, no settings and no region. Nothing is written."""
+        sandbox, asked = self.sandbox, list[tuple[str, str]]()
+        handle = sandbox.server.api.handle
+
+        def recording(request: Request) -> Any:
+            if request.user is not None and request.user.name == READER:
+                asked.append((request.method, request.path))
+            return handle(request)
+
+        vars(sandbox.server.api)["handle"] = recording
+        kubeconfig = reader(sandbox)
+        sandbox.ec2.admin("/_calls", method="DELETE")
+        command = [*JOINERY, "cost", "--kubeconfig", kubeconfig, "--settings", str(sandbox.folder / "none"), *options]
+        done = subprocess.run(
+            command, env=sandbox.environment | {"AWS_ACCESS_KEY_ID": READER}, capture_output=True, text=True, check=True
+        )
+        assert {method for method, _ in asked} == {"GET"}
+        calls = {call["action"] for call in sandbox.ec2.admin("/_calls", method="GET")}
+        assert not [action for action in calls if not action.startswith(("Describe", "Get"))]
+        [note] = re.findall(r"^\S.*", done.stderr, re.MULTILINE)
+        assert note.startswith("note: the memory that pods use is not known"), "simulated kubelets serve nothing"
+        return done.stdout
+
+    def bill(self) -> float:
+        """Return what EC2 charges an hour for the instances that run."""
+        alive = (one for one in self.sandbox.ec2.listed() if one.alive)
+        return sum(price(REGION, one.type, one.zone, one.capacity_type) for one in alive) / 1e9
+
+    def monthly_invoice(self) -> float:
+        """Return what a month of the running instances and their disks costs."""
+        alive = {one.id for one in self.sandbox.ec2.listed() if one.alive}
+        volumes = self.client("ec2").describe_volumes()["Volumes"]
+        gib = sum(one["Size"] for one in volumes if any(at["InstanceId"] in alive for at in one["Attachments"]))
+        return self.bill() * HOURS_PER_MONTH + gib * GP3_GIB_MONTH
+
+    def give_back(self, said: str) -> None:
+        """Type the commands for the emptied workers that `joinery replace` has printed, as the page shows them."""
+        for pattern in TERMINATE[1:-1]:
+            filled_in = re.findall(rf"^  ({re.sub('[A-Z]{2,}', '[^#]+?', pattern)})(?:  #.*)?$", said, re.MULTILINE)
+            assert filled_in
+            self.play(filled_in)
+
+    def ready_pods(self) -> Counter[str]:
+        """Return how many pods of each of the team's workloads are ready."""
+        ready = (pod["metadata"] for pod in items(self.sandbox.api, api_paths.pods("team")) if is_true(pod, "Ready"))
+        return Counter(meta["labels"]["app"] for meta in ready if "deletionTimestamp" not in meta)
+
+    @contextmanager
+    def fewest_ready(self) -> Iterator[Counter[str]]:
+        """Yield a counter that follows the lowest ``ready_pods`` of each workload."""
+        fewest, stop = self.ready_pods(), threading.Event()
+
+        def follow() -> None:
+            while not stop.wait(0.2):
+                fewest.subtract(fewest - self.ready_pods())
+
+        with ThreadPoolExecutor(1) as threads:
+            following = threads.submit(follow)
+            try:
+                yield fewest
+            finally:
+                stop.set()
+            following.result()
+
+    def is_at_rest(self, claims: int) -> bool:
+        """Return whether Joinery has this many nodes, and every pod runs."""
+        launched = [one for one in self.sandbox.ec2.listed() if one.alive and is_ours(one.tags)]
+        counts = {len(launched), len(items(self.sandbox.api, api_paths.node_claims()))}
+        return counts == {claims} and self.sandbox.services_ready()
+
+
+@pytest.fixture
+def team(tmp_path: Path) -> Iterator[Team]:
+    there = Team(tmp_path)
+    with there.sandbox as sandbox:
+        there.wait("eighteen nodes", lambda: sandbox.fixed_ready() == 18)
+        sandbox.start_services()
+        there.wait("the services", sandbox.services_ready)
+        yield there
+
+
+def savings(cost: dict[str, Any]) -> dict[str, float]:
+    """Return what each step of `joinery cost` saves."""
+    return {step["name"]: step["wholeSavingPerHour"] for step in cost["steps"]}
+
+
+def workers_bill(screen: str) -> int:
+    """Return the monthly dollars of all workers on the screen of `joinery cost`."""
+    [amount] = re.findall(r"workers in \S+ cost \$([\d,]+) a month", screen)
+    return int(amount.replace(",", ""))
+
+
+def test_the_page_and_a_second_step_each_lower_the_bill_of_the_readmes_example_as_promised(team: Team) -> None:
+    tags = json.dumps(team.client("ec2").describe_tags()["Tags"])
+    nodes = json.dumps([(node["metadata"]["labels"], node["spec"]) for node in team.nodes().values()])
+    assert not [word for word in ("joinery", "karpenter", "instance-type", "providerID") if word in tags + nodes]
+    before, first_invoice = team.bill(), team.monthly_invoice()
+    _, at_first, _ = team.play(WHICH)
+    assert at_first in README.blocks("text")
+    assert at_first in COST.blocks("text")
+    assert len(at_first.splitlines()) <= SCREEN
+    first_answer = json.loads(team.cost_on_a_laptop("-o", "json"))
+    promised, saving = savings(first_answer), first_answer["fixedNodes"]["savingPerHour"]
+    monthly = promised["first"] * HOURS_PER_MONTH
+    assert f"Save ${monthly:,.0f} a month" in at_first
+
+    team.play([*BUNDLE, *INSTALL])
+    assert savings(team.cost()) == promised, "also while the daemon has no right"
+    assert "NodePool workers works" in "".join(team.play(FIRST_NODE))
+    team.wait("the trial's end", lambda: team.is_at_rest(0))
+    assert savings(team.cost_at(before)) == promised
+    assert "downtime in" not in "".join(team.play(MEASURE))
+
+    api, folder = team.sandbox.api, {"name": "data", "hostPath": {"path": "/srv/db"}}
+    container = {"name": "db", "image": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
+    about = {"name": "db", "annotations": {names.SAFE_TO_EVICT: "true"}}
+    spec = {"nodeName": OLD[0], "containers": [container], "volumes": [folder]}
+    api.create(api_paths.pods("team"), {"apiVersion": "v1", "kind": "Pod", "metadata": about, "spec": spec})
+    assert team.cost()["fixedNodes"]["keptBy"][OLD[0]] == "pod team/db writes to /srv/db on its disk"
+    api.delete(api_paths.pods("team", "db"), grace_seconds=0)
+
+    *reading, script = REPLACE
+    ahead, _ = team.play(reading)
+    assert re.search(r"instead .* 1 m5\.large", ahead), "without the edits, the replicas come together"
+    assert "its script's edits, which may take more nodes" in ahead
+    assert ahead.count("terraform apply") == 1
+    assert (team.is_at_rest(0), team.bill()) == (True, before)
+
+    # To the middle and back.
+    serving = team.ready_pods()
+    with team.fewest_ready() as fewest:
+        team.enter(script)
+    assert max((serving - fewest).values()) == 1, "replicas leave in turn"
+    team.wait("the moved pods", lambda: team.is_at_rest(2))
+    team.play(BACK)
+    team.wait("the cluster as it was", lambda: team.is_at_rest(0))
+    assert team.bill() == before
+
+    # And to the end. The script's edits are still in place.
+    replace, *_, new_bill = TERMINATE
+    _, said = team.play([FIRST_NODE[2], replace])
+    assert team.bill() > before, "the emptied workers still cost money"
+    team.give_back(said)
+    team.wait("the moved pods", lambda: team.is_at_rest(2))
+    assert not team.nodes().keys() & OLD
+    assert before - team.bill() == pytest.approx(saving)
+    assert saving > before / 4
+    assert team.cost_at(team.bill())["fixedNodes"]["canGo"] == []
+    screen, second_invoice = team.enter(new_bill), team.monthly_invoice()
+    assert workers_bill(screen) == pytest.approx(workers_bill(at_first) - monthly, abs=1)
+    assert first_invoice - second_invoice == pytest.approx(monthly, rel=0.1)
+    assert f"Saved so far: ${saving * HOURS_PER_MONTH:,.0f} a month" in screen
+    assert "/h" not in screen, "one total, and no bounds"
+
+    # A second step, whose pods may take the room that the first one has left on Joinery's nodes.
+    [sharing] = re.findall(r"^  \$(\d+) +share ", screen, re.MULTILINE)
+    _, said = team.play(["joinery cost --step share >share.sh", "sh share.sh"])
+    team.give_back(said)
+    team.wait("the moved pods", team.sandbox.services_ready)
+    assert second_invoice - team.monthly_invoice() == pytest.approx(int(sharing), rel=0.1)

@@ -1,0 +1,270 @@
+"""Which instance has signed: what machines send is understood by STS, and nothing else is."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from http.server import BaseHTTPRequestHandler
+from typing import Any
+
+import boto3
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agent.aws.ec2 import Ec2
+from agent.aws.errors import AwsError, Denied, Retryable, Throttled
+from agent.aws.session import AwsSession
+from agent.join.sts_caller_identity import Callers, NotAccepted, read_signature
+from agent.join.userdata import RenderOptions, render
+from agent.join.userdata_formats import script_in
+from agent.model.ec2 import Machine
+from agent.sim.aws.sts import instance_keys
+from tests.join.classes import FACTS, node_class
+from tests.join.conftest import REGION
+from tests.join.sts_caller_identity_helpers import CLUSTER, KEY, OTHER_KEY, aws_session, signed, stand_in
+from tests.join.userdata_helpers import instance_program
+from tests.real.cluster.imds import MetadataServer, role_credentials
+from tests.sim.aws.server import Server
+
+__all__ = ["aws_session"]
+
+ATTESTED = replace(FACTS, cluster_uid=CLUSTER)
+
+
+@pytest.fixture(scope="module")
+def machines(embedded_ec2: Server) -> tuple[str, str]:
+    """Two instances of the same class."""
+    seeded = embedded_ec2.ask("/_seed", {})
+    client: Any = boto3.Session("test", "test", region_name=REGION).client("ec2", endpoint_url=embedded_ec2.endpoint)
+    first, second = (
+        client.run_instances(
+            ImageId="ami-0000000000ubu2404",
+            InstanceType="t3.medium",
+            MinCount=1,
+            MaxCount=1,
+            SubnetId=next(iter(seeded["subnets"].values())),
+            IamInstanceProfile={"Name": seeded["instanceProfile"]},
+        )["Instances"][0]["InstanceId"]
+        for _ in range(2)
+    )
+    client.close()
+    return first, second
+
+
+@pytest.fixture
+def callers(aws_session: AwsSession) -> Callers:
+    return Callers(aws_session, CLUSTER)
+
+
+def described(session: AwsSession, instance: str) -> Machine:
+    found = Ec2(session, "team", CLUSTER).machine(instance)
+    assert found is not None
+    return found
+
+
+def test_aws_names_the_instance_that_has_signed(
+    callers: Callers, aws_session: AwsSession, machines: tuple[str, str]
+) -> None:
+    caller = callers.caller(signed(machines[0]), KEY)
+
+    assert caller == f"arn:aws:sts::123456789012:assumed-role/joinery-node/{machines[0]}"
+    assert not callers.refusal(caller, described(aws_session, machines[0]))
+    assert "not by the instance itself" in callers.refusal(caller, described(aws_session, machines[1]))
+
+
+@pytest.fixture
+def metadata(machines: tuple[str, str]) -> Iterator[MetadataServer]:
+    keys = instance_keys(machines[0])
+    document = role_credentials(keys.access_key, keys.secret, keys.token)
+    server = MetadataServer(
+        {"meta-data/services/domain": "amazonaws.com", "meta-data/iam/security-credentials/joinery-node": document}
+    )
+    yield server
+    server.close()
+
+
+def by_python(metadata: MetadataServer, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata.url)
+    program = instance_program(script_in(render(node_class(), ATTESTED, options=RenderOptions(attested=True))))
+    program["FACTS"] = msgspec.json.decode(ATTESTED.text())
+    identity: Any = program["identity"]
+    return str(identity(KEY))
+
+
+def by_shell(metadata: MetadataServer, _: pytest.MonkeyPatch) -> str:
+    """Of images without Python."""
+    whole = script_in(render(node_class(amiFamily="Flatcar"), ATTESTED, options=RenderOptions(attested=True)))
+    functions = "imds=" + whole.partition("\nimds=")[2].partition("\ncertificate() {")[0]
+    script = f"set -eu\nknown() {{ echo {CLUSTER}; }}\n{functions}\nidentity {KEY}\n"
+    done = subprocess.run(
+        ["bash", "-c", script],
+        env={"PATH": "/usr/bin:/bin", "AWS_EC2_METADATA_SERVICE_ENDPOINT": metadata.url},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+@pytest.mark.parametrize("way", [by_python, by_shell])
+def test_aws_understands_what_a_machine_signs(
+    way: Callable[..., str],
+    callers: Callers,
+    machines: tuple[str, str],
+    metadata: MetadataServer,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    text = way(metadata, monkeypatch)
+
+    signature = read_signature(text)
+
+    assert signature is not None, text
+    assert callers.caller(signature, KEY).endswith(f"/{machines[0]}")
+    with pytest.raises(NotAccepted):
+        callers.caller(signature, OTHER_KEY)
+
+
+@pytest.mark.parametrize(
+    ("changes", "sentence"),
+    [
+        ({"key": OTHER_KEY}, "does not match the signature you provided"),
+        ({"cluster": "another"}, "does not match the signature you provided"),
+        ({"region": "us-east-1"}, "does not match the signature you provided"),
+        ({"host": "sts.amazonaws.com"}, "does not match the signature you provided"),
+        ({"host": "example.com"}, "does not match the signature you provided"),
+        ({"left_out": "x-joinery-key"}, "does not match the signature you provided"),
+        ({"left_out": "x-joinery-cluster"}, "does not match the signature you provided"),
+        ({"ago": timedelta(hours=1)}, "Signature expired"),
+        ({"ago": timedelta(hours=-1)}, "Signature not yet current"),
+    ],
+)
+def test_aws_does_not_accept_a_signature_for_anything_else(
+    changes: dict[str, Any], sentence: str, callers: Callers, machines: tuple[str, str]
+) -> None:
+    with pytest.raises(NotAccepted, match=sentence):
+        callers.caller(signed(machines[0], **changes), KEY)
+
+
+def test_the_signature_of_nobody_is_none(callers: Callers) -> None:
+    with pytest.raises(NotAccepted, match="InvalidClientTokenId"):
+        callers.caller(signed("i-0123456789abcdef0"), KEY)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "https://example.com/ 20260301T120000Z " + "a" * 64 + " token",
+        "ASIAEXAMPLEEXAMPLE 20260301T120000Z " + "a" * 64,
+        "ASIAEXAMPLEEXAMPLE 20260301T120000Z " + "a" * 64 + " token\r\nHost: example.com",
+        "ASIAEXAMPLEEXAMPLE 20260301T120000Z " + "a" * 64 + " token\n",
+        "ASIAEXAMPLEEXAMPLE/x 20260301T120000Z " + "a" * 64 + " token",
+        "ASIAEXAMPLEEXAMPLE 20260301T120000Z " + "a" * 64 + " " + "t" * 20_000,
+    ],
+)
+def test_anything_but_four_values_is_no_signature(text: str) -> None:
+    assert read_signature(text) is None
+
+
+@pytest.mark.parametrize(
+    ("code", "status", "kind"),
+    [
+        ("Throttling", 400, Throttled),
+        ("ServiceUnavailable", 503, Retryable),
+        ("AccessDenied", 403, Denied),
+    ],
+)
+def test_when_aws_does_not_say_nobody_is_named(
+    code: str, status: int, kind: type[AwsError], callers: Callers, embedded_ec2: Server, machines: tuple[str, str]
+) -> None:
+    embedded_ec2.fault("GetCallerIdentity", code=code, message="no", status=status)
+
+    with pytest.raises(kind, match="sts:GetCallerIdentity"):
+        callers.caller(signed(machines[0]), KEY)
+
+
+def test_a_redirect_is_not_followed(monkeypatch: pytest.MonkeyPatch, aws: str) -> None:
+    assert aws
+    asked: list[str] = []
+
+    def answer(handler: BaseHTTPRequestHandler) -> None:
+        asked.append(f"{handler.headers['Host']}{handler.path}")
+        handler.send_response(307)
+        handler.send_header("Location", "/elsewhere")
+        handler.end_headers()
+
+    server = stand_in(monkeypatch, answer)
+    session = AwsSession(REGION)
+    with pytest.raises(Retryable, match="not from AWS"):
+        Callers(session, CLUSTER).caller(signed("i-0123456789abcdef0"), KEY)
+    session.close()
+    server.close()
+
+    assert asked == [f"sts.{REGION}.amazonaws.com/"]
+
+
+def test_an_answer_without_end_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch, aws: str) -> None:
+    assert aws
+    sent: list[int] = []
+
+    def answer(handler: BaseHTTPRequestHandler) -> None:
+        handler.send_response(200)
+        handler.end_headers()
+        try:
+            while len(sent) < 10_000:
+                sent.append(handler.wfile.write(b"<a>" * 10_000))
+        except OSError:
+            return
+
+    server = stand_in(monkeypatch, answer)
+    session = AwsSession(REGION)
+    with pytest.raises(Retryable, match="not from AWS"):
+        Callers(session, CLUSTER).caller(signed("i-0123456789abcdef0"), KEY)
+    session.close()
+    server.close()
+
+    assert len(sent) < 10_000
+
+
+def test_a_network_without_a_way_to_sts_is_told_what_it_lacks(monkeypatch: pytest.MonkeyPatch, aws: str) -> None:
+    assert aws
+    stand_in(monkeypatch, lambda _: None).close()  # nobody answers there any more
+    session = AwsSession(REGION)
+
+    with pytest.raises(Retryable, match=f"create the VPC endpoint com.amazonaws.{REGION}.sts"):
+        Callers(session, CLUSTER).caller(signed("i-0123456789abcdef0"), KEY)
+
+    session.close()
+
+
+@pytest.mark.parametrize(
+    ("region", "host"),
+    [
+        ("ap-northeast-2", "sts.ap-northeast-2.amazonaws.com"),
+        ("cn-north-1", "sts.cn-north-1.amazonaws.com.cn"),
+        ("us-gov-west-1", "sts.us-gov-west-1.amazonaws.com"),
+        ("eusc-de-east-1", "sts.eusc-de-east-1.amazonaws.eu"),
+    ],
+)
+def test_every_partition_has_a_domain_of_its_own(
+    region: str, host: str, monkeypatch: pytest.MonkeyPatch, aws: str
+) -> None:
+    assert aws
+    asked: list[str] = []
+
+    def answer(handler: BaseHTTPRequestHandler) -> None:
+        asked.append(handler.headers["Host"])
+        handler.send_response(503)
+        handler.end_headers()
+
+    server = stand_in(monkeypatch, answer)
+    session = AwsSession(region)
+    with pytest.raises(Retryable):
+        Callers(session, CLUSTER).caller(signed("i-0123456789abcdef0", region=region), KEY)
+    session.close()
+    server.close()
+
+    assert asked == [host]

@@ -1,0 +1,215 @@
+"""Auto Scaling groups as NodePools: what is carried over, and what is said to be lost."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from agent.cli import root
+from agent.migration import Missing
+from tests.migration.groups import group, known, mixed, of, requirements, specs, tag, template
+
+pytestmark = pytest.mark.slow
+
+SPOT = {"OnDemandPercentageAboveBaseCapacity": 0}
+POD = """
+apiVersion: v1
+kind: Pod
+metadata: {name: web, namespace: default}
+spec:
+  containers: [{name: web, image: web, resources: {requests: {cpu: 500m, memory: 1Gi}}}]
+  tolerations: [{operator: Exists}]
+status: {conditions: [{type: PodScheduled, status: "False", reason: Unschedulable}]}
+"""
+
+
+def said(found, *words):
+    return any(all(word in note for word in words) for note in found.notes)
+
+
+def test_the_version_that_the_group_uses_counts():
+    versions = (
+        template(InstanceType="m5.large"),
+        template(InstanceType="m5.xlarge"),
+        template(InstanceType="c5.large"),
+    )
+    for version, kind in (("$Default", "m5.large"), ("$Latest", "c5.large"), ("2", "m5.xlarge"), (None, "m5.large")):
+        about = group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": version})
+        assert requirements(of(about, *versions))["instance-type In"] == [kind]
+    with pytest.raises(
+        Missing, match=r"version 4 of launch template lark .* `aws ec2 describe-launch-template-versions"
+    ):
+        of(group(LaunchTemplate={"LaunchTemplateName": "lark", "Version": "4"}), *versions)
+
+
+def test_on_demand_nodes_that_must_be_there_have_a_pool_that_is_filled_first():
+    types = ({"InstanceType": "m5.large"}, {"InstanceType": "m6i.large"})
+    found = of(group(**mixed(*types, OnDemandBaseCapacity=3, **SPOT)))
+    first, second = specs(found, "NodePool")
+    assert (first["weight"], first["limits"], second["limits"]) == (10, {"nodes": 3}, {"nodes": 7})
+    assert requirements(found)["capacity-type In"] == ["on-demand"]
+    assert requirements(found, 1)["capacity-type In"] == ["spot"]
+    whole = of(group(**mixed(*types)))
+    assert requirements(whole)["capacity-type In"] == ["on-demand"]
+    half = of(group(**mixed(*types, OnDemandPercentageAboveBaseCapacity=50)))
+    assert requirements(half)["capacity-type In"] == ["on-demand", "spot"]
+    assert said(half, "share", "50 %")
+
+
+def test_the_limit_is_what_the_group_counts():
+    heavy = [
+        {"InstanceType": "m5.xlarge", "WeightedCapacity": "4"},
+        {"InstanceType": "m6i.xlarge", "WeightedCapacity": "4"},
+    ]
+    assert specs(of(group(MaxSize=10, **mixed(*heavy, **SPOT))), "NodePool")[0]["limits"] == {"nodes": 2}
+    assert specs(of(group(DesiredCapacityType="vcpu")), "NodePool")[0]["limits"] == {"cpu": 10}
+    assert specs(of(group(DesiredCapacityType="memory-mib")), "NodePool")[0]["limits"] == {"memory": "10Mi"}
+
+
+def test_overrides_with_an_image_of_their_own_have_a_class_of_their_own():
+    other = {"InstanceType": "m6g.large", "ImageId": "ami-0aaaaaaaaaaaaaaaa"}
+    found = of(group(**mixed({"InstanceType": "m5.large"}, other, **SPOT)))
+    assert [one["amiSelectorTerms"][0]["id"][-1] for one in specs(found, "EC2NodeClass")] == ["0", "a"]
+    assert [requirements(found, n)["instance-type In"] for n in (0, 1)] == [["m5.large"], ["m6g.large"]]
+
+
+def test_attributes_become_requirements():
+    wanted = {
+        "VCpuCount": {"Min": 2, "Max": 4},
+        "MemoryMiB": {"Min": 8192},
+        "MemoryGiBPerVCpu": {"Min": 8, "Max": 8},
+        "AllowedInstanceTypes": ["r6i.*", "r7i.large"],
+        "AcceleratorCount": {"Max": 0},
+        "BurstablePerformance": "included",
+        "NetworkInterfaceCount": {"Min": 2},
+    }
+    found = of(group(**mixed({"InstanceRequirements": wanted}, **SPOT)))
+    got = requirements(found)
+    assert (got["instance-cpu Gte"], got["instance-cpu Lte"], got["instance-memory Gte"]) == (["2"], ["4"], ["8192"])
+    assert {"instance-gpu-count DoesNotExist", "instance-hypervisor Exists"} <= got.keys()
+    assert "r7i.large" in got["instance-type In"]
+    assert "r7i.xlarge" not in got["instance-type In"]
+    assert not any(key.startswith("instance-category") for key in got)
+    assert said(found, "NetworkInterfaceCount")
+
+
+def test_tags_of_cluster_autoscaler_become_labels_taints_devices_and_times():
+    about = "k8s.io/cluster-autoscaler/node-template"
+    tags = [
+        tag(f"{about}/label/tier", "web", propagate=False),
+        tag(f"{about}/label/kubernetes.io/arch", "amd64"),
+        tag(f"{about}/taint/dedicated", "web:NoSchedule"),
+        tag(f"{about}/taint/odd", "web"),
+        tag(f"{about}/resources/example.com/fuse", "5"),
+        tag(f"{about}/resources/ephemeral-storage", "50Gi"),
+        tag(f"{about}/autoscaling-options/scaledownunneededtime", "1h30m0s"),
+        tag("team", "search"),
+        tag("budget", "search", propagate=False),
+        tag("aws:cloudformation:stack-name", "lark"),
+    ]
+    found = of(group(Tags=tags))
+    (pool,), (made,), (overlay,) = (specs(found, kind) for kind in ("NodePool", "EC2NodeClass", "NodeOverlay"))
+    assert pool["template"]["metadata"]["labels"] == {"tier": "web"}
+    assert pool["template"]["spec"]["taints"] == [{"key": "dedicated", "value": "web", "effect": "NoSchedule"}]
+    assert pool["disruption"]["consolidateAfter"] == "1h30m"
+    assert overlay["capacity"] == {"example.com/fuse": "5"}
+    assert made["tags"] == {"team": "search"}
+    assert said(found, "taint odd")
+
+
+def test_reservations_are_used_as_the_template_says():
+    target = {"CapacityReservationTarget": {"CapacityReservationId": "cr-0123456789abcdef0"}}
+    found = of(None, template(CapacityReservationSpecification=target))
+    assert specs(found, "EC2NodeClass")[0]["capacityReservationSelectorTerms"] == [{"id": "cr-0123456789abcdef0"}]
+    assert requirements(found)["capacity-type In"] == ["reserved", "on-demand"]
+    only = {"CapacityReservationPreference": "capacity-reservations-only"}
+    assert requirements(of(group(CapacityReservationSpecification=only)))["capacity-type In"] == ["reserved"]
+    block = {"MarketType": "capacity-block"}
+    found = of(None, template(CapacityReservationSpecification=target, InstanceMarketOptions=block))
+    assert requirements(found)["capacity-type In"] == ["reserved"]
+
+
+def test_the_placement_group_is_that_of_the_template_or_of_the_group():
+    found = of(None, template(Placement={"GroupId": "pg-1"}))
+    assert specs(found, "EC2NodeClass")[0]["placementGroupSelector"] == {"id": "pg-1"}
+    found = of(group(PlacementGroup="near"))
+    assert specs(found, "EC2NodeClass")[0]["placementGroupSelector"] == {"name": "near"}
+
+
+def test_interfaces_for_efa_are_carried_over():
+    efa = [{"DeviceIndex": int(card > 0), "NetworkCardIndex": card, "InterfaceType": "efa"} for card in (0, 1)]
+    found = of(None, template(NetworkInterfaces=efa))
+    listed = [tuple(one.values()) for one in specs(found, "EC2NodeClass")[0]["networkInterfaces"]]
+    assert listed == [(0, 0, "interface"), (0, 1, "efa-only"), (1, 1, "efa-only")]
+
+
+def test_what_no_field_can_say_is_told():
+    lost = template(
+        KeyName="ops",
+        Placement={"HostId": "h-near", "Tenancy": "host"},
+        HibernationOptions={"Configured": True},
+        IamInstanceProfile=None,
+        BlockDeviceMappings=[{"DeviceName": "/dev/xvda", "Ebs": {"Encrypted": True}}],
+        EbsOptimized=True,
+    )
+    found = of(
+        group(MinSize=2, TargetGroupARNs=["arn:web"], HealthCheckType="ELB", WarmPoolConfiguration={"MinSize": 1}), lost
+    )
+    for words in (
+        ("h-near",),
+        ("Dedicated Hosts",),
+        ("HibernationOptions",),
+        ("<instance-profile>",),
+        ("size of disk /dev/xvda",),
+        ("at least 2",),
+        ("load balancer", "arn:web"),
+        ("health check ELB",),
+        ("warm pool",),
+    ):
+        assert said(found, *words), words
+    assert not said(found, "EbsOptimized")
+    assert specs(found, "EC2NodeClass")[0]["keyName"] == "ops"
+
+
+def test_the_image_tells_its_system_if_ec2_was_asked():
+    image = {"ImageId": "ami-0123456789abcdef0", "Name": "Rocky-9-EC2-Base-9.6", "Architecture": "arm64"}
+    found = of(None, template("#!/bin/bash\napt-get update\n"), images=[image])
+    assert specs(found, "EC2NodeClass")[0]["amiFamily"] == "RHEL"
+    assert not said(found, "guess")
+    assert said(found, "image seems to be arm64")
+
+
+def test_what_is_printed_passes_check_and_buys_what_the_group_would_have(tmp_path):
+    files = {"groups": {"AutoScalingGroups": [group(), group(AutoScalingGroupName="Owl_2")]}}
+    files["templates"] = {
+        "LaunchTemplateVersions": known(template("#!/bin/bash\nmount -a\nkubeadm join x\n")).template_versions
+    }
+    for name, content in files.items():
+        (tmp_path / f"{name}.json").write_text(json.dumps(content))
+    run, made = CliRunner().invoke, tmp_path / "made"
+    made.mkdir()
+    done = run(root, ["import", "asg", "-f", str(tmp_path)])
+    assert done.exit_code == 0, done.output
+    (made / "out.yaml").write_text(done.stdout)
+    checked = run(root, ["check", "-f", str(made)])
+    assert checked.stdout == "4 objects, no faults\n"
+    (made / "pod.yaml").write_text(POD)
+    plan = run(root, ["plan", "-f", str(made)])
+    assert "+ launch  on-demand m5.large eu-west-1a" in plan.stdout
+    one = run(root, ["import", "asg", "Owl_2", "-f", str(tmp_path)])
+    assert "name: owl-2\n" in one.stdout
+    assert "lark" not in one.stdout.replace("instanceProfile: lark", "")
+
+
+def test_files_that_do_not_fit_are_refused_with_a_sentence(tmp_path):
+    run = CliRunner().invoke
+    for text, words in (
+        ("{}", "save the whole answer"),
+        ("[", "line 2"),
+        ('{"AutoScalingGroups": []}', "no Auto Scaling group owl"),
+    ):
+        (tmp_path / "x.json").write_text(text)
+        done = run(root, ["import", "asg", "owl", "-f", str(tmp_path / "x.json")])
+        assert done.exit_code == 1
+        assert words in done.stderr
+        assert "Traceback" not in done.stderr

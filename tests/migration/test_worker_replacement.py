@@ -1,0 +1,173 @@
+"""The writes of `joinery replace` may end anywhere, and its printed commands name only the node's own machine."""
+
+import json
+import shlex
+from contextlib import suppress
+
+import pytest
+from click.testing import CliRunner
+
+from agent import wire
+from agent.cli import root
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.errors import KubeError
+from agent.kube.installation.object_kinds import raw_items
+from agent.migration.worker_replacement import Replacing, removal_commands
+from agent.model import names
+from agent.model.kubernetes import Node
+from agent.model.names import InstanceId
+from agent.model.plan import FixedInstance
+from agent.sim.apiserver import ApiServer
+from agent.sim.apiserver.http_messages import Response
+from tests.build import meta, snapshot
+from tests.migration.fixed_helpers import add_worker
+from tests.preflight.node_prerequisites.making import made
+from tests.sim.aws.server import REGION, ZONE_A
+from tests.sim.conftest import server, session, world
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["server", "session", "world"]
+WORKERS = ("a", "b", "c")
+LONG_AGO = "2026-01-01T00:00:00+00:00"
+DRAINING = {
+    "labels": {names.REPLACE: "", names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"},
+    "annotations": {names.CORDONED_AT: LONG_AGO, names.EXCLUDED_AT: LONG_AGO},
+}
+
+
+@pytest.fixture
+def cut(tmp_path):
+    """Return a client, and a function that makes the API server refuse all patches after so many."""
+    with ApiServer(tmp_path) as server, KubeApi.from_kubeconfig(str(server.write_kubeconfig(tmp_path / "conf"))) as api:
+        handle = server.api.handle
+
+        def after(patches):
+            allowed = iter(range(patches))
+
+            def answer(request):
+                is_refused = request.method == "PATCH" and next(allowed, None) is None
+                return Response(403, b"{}", "application/json") if is_refused else handle(request)
+
+            vars(server.api)["handle"] = answer
+
+        yield api, after
+
+
+def nodes_of(api):
+    return [wire.node(raw) for raw in raw_items(api, api_paths.nodes())]
+
+
+def is_safe(nodes):
+    """Return whether no node is open while the daemon would drain one."""
+    return all(node.unschedulable for node in nodes) or not any(names.REPLACE in node.meta.labels for node in nodes)
+
+
+def replace_all(api):
+    return [node.name for node in Replacing(api, snapshot(), lambda _: None).run(WORKERS, has_daemon=False)]
+
+
+@pytest.mark.parametrize("patches", range(2 * len(WORKERS)))
+def test_no_worker_is_open_beside_a_labelled_one_wherever_the_writes_end(cut, patches):
+    api, end_after = cut
+    for name in WORKERS:
+        api.create(api_paths.nodes(), {"metadata": {"name": name}})
+    end_after(patches)
+    with pytest.raises(KubeError):
+        replace_all(api)
+    assert is_safe(nodes_of(api))
+
+    if patches == len(WORKERS) - 1:
+        end_after(100)
+        assert sorted(replace_all(api)) == list(WORKERS)
+
+
+def test_the_cordon_does_not_revive_a_drain_that_a_person_has_undone(cut):
+    api, end_after = cut
+    for name in WORKERS:
+        api.create(api_paths.nodes(), {"metadata": {"name": name} | (DRAINING if name == "a" else {})})
+    end_after(1)
+    with suppress(KubeError):
+        replace_all(api)
+    assert is_safe(nodes_of(api))
+
+
+@pytest.mark.parametrize("patches", range(2 * len(WORKERS)))
+def test_the_way_back_opens_no_worker_while_another_is_drained_and_can_be_repeated(cut, patches):
+    api, end_after = cut
+    for name in WORKERS:
+        api.create(api_paths.nodes(), {"metadata": {"name": name} | DRAINING, "spec": {"unschedulable": True}})
+    replacing = Replacing(api, snapshot(), print)
+    end_after(patches)
+    with pytest.raises(KubeError):
+        replacing.undo(*nodes_of(api))
+    assert is_safe(nodes_of(api))
+
+    end_after(100)
+    replacing.undo(*nodes_of(api))
+    assert not any(node.unschedulable or node.meta.labels or node.meta.annotations for node in nodes_of(api))
+
+
+@pytest.fixture
+def cluster(world, tmp_path):
+    world.server.ask("/_delays", {"pending": 0})
+    with made({"machines": {"workers": 0, "by_address": True}}, world, tmp_path) as cluster:
+        yield cluster
+
+
+def last_step(folder, node):
+    where = ("--kubeconfig", str(folder / "admin.conf"), "--settings", str(folder / "none"))
+    done = CliRunner().invoke(root, ["replace", "--dry-run", node, *where], catch_exceptions=False)
+    assert f"kubectl delete node {node}" in done.stdout, done.output
+    return done.stdout[done.stdout.index("you give its machine back") :]
+
+
+def report_instance(cluster, node, instance):
+    cluster.api.merge_patch(api_paths.nodes(node), {"spec": {"providerID": f"aws:///{ZONE_A}/{instance}"}})
+
+
+def test_no_command_names_an_instance_that_is_not_the_nodes_machine(cluster, tmp_path):
+    instances = {name: add_worker(cluster, name) for name in ("honest", "cloned", "twin", "other", "stray", "gone")}
+    report_instance(cluster, "honest", instances["honest"])
+    report_instance(cluster, "cloned", instances["other"])
+    report_instance(cluster, "stray", instances["gone"])
+    cluster.api.delete(api_paths.nodes("gone"))
+    addresses = json.loads(cluster.api.get(api_paths.nodes("twin")))["status"]["addresses"]
+    cluster.api.create(api_paths.nodes(), {"metadata": {"name": "earlier"}})
+    cluster.api.merge_patch(api_paths.status(api_paths.nodes("earlier")), {"status": {"addresses": addresses}})
+
+    assert f"terminate-instances --region {REGION} --instance-ids {instances['honest']}" in last_step(
+        tmp_path, "honest"
+    )
+    for node, why in {"cloned": "node other claims", "stray": "none of this node's addresses", "earlier": ""}.items():
+        said = last_step(tmp_path, node)
+        assert why in said
+        assert "aws " not in said
+
+    cluster.world.server.ask("/_faults", {"action": "DescribeInstances", "code": "AuthFailure", "times": -1})
+    said = last_step(tmp_path, "honest")
+    assert "EC2 cannot be asked" in said
+    assert "aws " not in said
+
+
+def test_an_elastic_ip_address_is_named_with_the_way_to_release_it(cluster, tmp_path):
+    ec2, instance = cluster.world.session.client("ec2"), add_worker(cluster, "old")
+    address = ec2.allocate_address(Domain="vpc")
+    ec2.associate_address(AllocationId=address["AllocationId"], InstanceId=instance)
+
+    [release] = (line.strip() for line in last_step(tmp_path, "old").splitlines() if "release-address" in line)
+
+    assert release.startswith("# aws ec2 release-address")  # pasting the block gives no address away
+    look_up = shlex.split(release[release.index("$(") + 2 : release.rindex(")")])
+    [found] = ec2.describe_addresses(PublicIps=[look_up[look_up.index("--public-ips") + 1]])["Addresses"]
+    assert found["AllocationId"] == address["AllocationId"]
+
+
+def test_a_spot_request_is_cancelled_before_its_instance_is_terminated():
+    found = FixedInstance(InstanceId("i-0abc"), "t3.small", ZONE_A, "spot")
+    lines = removal_commands(Node(meta("old")), None, found=found, described={"SpotInstanceRequestId": "sir-1"})
+    assert [line for line in lines if line.startswith("aws ")] == [
+        "aws ec2 cancel-spot-instance-requests --spot-instance-request-ids sir-1",
+        "aws ec2 terminate-instances --instance-ids i-0abc",
+    ]

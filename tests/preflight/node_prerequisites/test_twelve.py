@@ -1,0 +1,58 @@
+"""In twelve real clusters, a node gets what it needs, or `joinery check` names what is missing, with a cure."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.aws.launch_templates import TemplateContent
+from agent.join.userdata_formats import script_in
+from agent.kube.api_server_versions import OLDEST_MINOR, minor_of
+from agent.kube.installation.install import InstallError, refuse_old_cluster
+from tests.preflight.node_prerequisites.making import TWELVE, Described, made
+from tests.sim.aws.server import World
+from tests.sim.conftest import server, session, world
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["server", "session", "world"]
+SUPPORTED = [one for one in TWELVE if minor_of(one.version) >= OLDEST_MINOR]
+
+
+def given(template: TemplateContent) -> list[str]:
+    """Return what a node gets beyond that of a plain cluster."""
+    script = script_in(template.user_data)
+    has = {
+        "ca-path": "ca=/etc/kubernetes/ssl/ca.crt" in script,
+        "cloud-provider": "--cloud-provider=external" in script,
+        "cluster-tag": template.tags == {"kubernetes.io/cluster/quick-start": "owned"},
+        "ecr-provider": "phase ecr" in script,
+        "local-api": "ListenStream=127.0.0.1:6443" in script,
+    }
+    return [name for name, is_there in has.items() if is_there]
+
+
+@pytest.mark.parametrize("described", SUPPORTED, ids=lambda one: one.name)
+def test_a_node_gets_what_it_needs_or_check_names_it_with_a_cure_that_works(
+    described: Described, world: World, tmp_path: Path
+) -> None:
+    with made(described, world, tmp_path) as cluster:
+        assert given(cluster.launch_template()) == described.given
+        warnings = cluster.findings("warn", "fail")
+        assert sorted({finding.check for finding in warnings}) == described.warnings
+        assert not [finding for finding in warnings if "modify-instance-metadata-options" in finding.fix]
+
+        for finding in warnings:
+            cluster.follow(finding)
+
+        assert sorted({finding.check for finding in cluster.findings("warn", "fail")}) == described.left
+        assert (cluster.launch_template().key_name or "") == described.machines.key
+
+
+@pytest.mark.parametrize("described", [one for one in TWELVE if one not in SUPPORTED], ids=lambda one: one.name)
+def test_a_cluster_that_is_too_old_is_told_so(described: Described, world: World, tmp_path: Path) -> None:
+    with made(described, world, tmp_path) as cluster:
+        with pytest.raises(InstallError, match=f"this cluster is {described.version}"):
+            refuse_old_cluster(cluster.api)
+        assert [finding.check for finding in cluster.findings("fail")] == ["api-server"]

@@ -1,0 +1,336 @@
+"""The steps of `joinery cost`: what each saves, whom it edits, and the commands that it prints."""
+
+import json
+import shlex
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from agent.aws.ebs_and_ipv4_prices import extras
+from agent.core.forecast.effects_on_workloads import answers
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.core.forecast.fixed_workers.saving_steps import Edit, FirstContainer, with_declared_needs
+from agent.core.memory_usage.effective_requests import with_used_memory
+from agent.model import names
+from agent.model.constraints import Requirement
+from agent.model.kubernetes import Budget, Closed, Service, Taint
+from agent.model.plan import Approvals
+from agent.report.costs import advice_text
+from agent.report.records.cost_before_joinery import Baseline
+from tests.build import ZONE_A, ZONE_C, amounts, meta, pool
+from tests.report.costs.advice_helpers import FAMILY, LIKE_WORKERS, MEDIUM, Team, own_report, replica, steps
+
+
+def patches(report, name):
+    """Return the patches among a step's commands, by the name of their object."""
+    commands = [shlex.split(line) for line in advice_text.commands(report, steps(report)[name]) if "\n" not in line]
+    return {words[3]: json.loads(words[-1]) for words in commands if words[1] == "patch"}
+
+
+def test_the_steps_that_gain_are_listed_the_largest_first_each_with_its_edit():
+    team = Team()
+    team.worker("a")
+    team.run("web", "a")
+    report = team.report()
+
+    gains = [(step.name, round(step.saving / 1e6)) for step in report.advice.further]
+
+    assert (report.advice.first.saving, gains) == (0, [("spot", 34), ("close", 33), ("graviton", 10), ("families", 5)])
+    [families, *_] = patches(report, "families")["workers"]["spec"]["template"]["spec"]["requirements"]
+    assert families == {"key": FAMILY, "operator": "In", "values": ["t3", "t3a"]}
+    assert advice_text.commands(report, steps(report)["families"])[-1] == "joinery replace a"
+    assert "Their savings overlap." in "\n".join(advice_text.screen(report))
+
+
+def test_closing_covers_every_pool_that_could_take_the_pods_and_no_other():
+    team = Team()
+    team.worker("a")
+    team.run("web", "a")
+    team.pools["general"] = pool("general", requirements=LIKE_WORKERS)
+    team.pools["gpu"] = pool("gpu", taints=(Taint("gpu", "NoSchedule"),))
+    report = team.report()
+
+    commands = map(shlex.split, advice_text.commands(report, steps(report)["close"]))
+
+    assert sorted(words[-2] for words in commands if words[1] == "annotate") == ["general", "workers"]
+
+
+def test_a_move_into_a_pool_that_closes_is_named():
+    team = Team()
+    team.worker("a")
+    team.run("web", "a")
+    assert team.report(price=4 * MEDIUM).advice.first.found.afterwards == ()
+
+    team.pools["workers"] = replace(team.pools["workers"], closed=(Closed("0 0 29 2 *", 3600),))
+
+    [clause] = team.report(price=4 * MEDIUM).advice.first.found.afterwards
+    assert clause.startswith("pods run in NodePool workers, and may be down at its closing time")
+
+
+def test_no_step_moves_the_data_of_an_empty_dir_off_a_node_of_joinerys():
+    assert steps(own_report(replica("db"))).keys() == {"first", "spot", "close"}
+    assert steps(own_report(replica("db", empty_dir="data"))).keys() == {"first"}
+
+
+def test_no_saving_is_promised_for_the_nodes_that_joinery_would_keep():
+    pods = [replica(name) for name in ("web", "api", "shop")]
+    services = [
+        Service(meta(name, namespace="default"), "Service", (Requirement("app", "In", (name,)),))
+        for name in ("api", "shop")
+    ]
+    free, held = own_report(*pods), own_report(*pods, services=tuple(services))
+
+    assert steps(held)["spot"].saving == steps(own_report(pods[0]))["spot"].saving < steps(free)["spot"].saving
+    assert steps(held)["close"].saving == steps(free)["close"].saving, "closing takes single replicas down"
+    assert "for 2 nodes that Joinery may not replace" in "\n".join(advice_text.screen(held))
+    for never in ({"consolidation_policy": "WhenEmpty"}, {"consolidate_after_seconds": None}):
+        assert steps(own_report(*pods, of_pool=never)).keys() == {"first", "close"}
+    assert steps(own_report(*pods, of_pool={"budgets": (Budget(nodes="0"),)})).keys() == {"first"}
+
+
+def test_sharing_takes_taints_and_selectors_but_not_from_a_machine_with_data():
+    team = Team()
+    for name in ("auth", "chat", "queue"):
+        team.worker(name, is_tainted=True)
+    team.run("auth", "auth")
+    team.run("chat", "chat")
+    team.run("queue", "queue", kind="StatefulSet", empty_dir="data")
+    report = team.report()
+
+    share = steps(report)["share"]
+
+    assert share.saving == MEDIUM
+    without_selector = {"spec": {"template": {"spec": {"nodeSelector": {"domain": None}}}}}
+    assert patches(report, "share") == dict.fromkeys(("auth", "chat"), without_selector)
+    assert "kubectl taint node auth domain- || true" in advice_text.commands(report, share)
+    for step in steps(report).values():
+        assert "queue" not in " ".join(advice_text.commands(report, step)), "a restart would lose its data"
+
+
+def test_a_single_replica_with_data_in_an_empty_dir_is_neither_moved_nor_restarted():
+    team = Team()
+    for name in "abc":
+        team.worker(name)
+    team.run("db", "a", memory="0", empty_dir="data")
+    team.run("web", "b", "b", empty_dir="data")
+    team.run("api", "c")
+    report = team.report(price=4 * MEDIUM)
+
+    assert report.advice.first.found.kept["a"][1].startswith("pod shop/db-0 seems to keep data in the emptyDir data;")
+    assert report.advice.first.found.nodes == ("b", "c")
+    assert [one.workload.key for one in answers(report.snapshot) if one.data.may_be_lost] == ["shop/db"]
+    containers = dict.fromkeys(team.workloads, FirstContainer("main"))
+    assert not with_declared_needs(report.advice.first.edit, ["a"], containers).workloads
+
+
+def test_a_single_store_without_a_volume_is_neither_moved_nor_restarted():
+    team = Team()
+    team.worker("a")
+    team.worker("b")
+    team.run("queue", "a", memory="0", kind="StatefulSet", sign_of_store="port 6379")
+    team.run("api", "b")
+    first = team.report(price=4 * MEDIUM).advice.first
+
+    assert first.found.nodes == ("b",)
+    assert "(it has port 6379); if that is only a cache, annotate" in first.found.kept["a"][1]
+    assert not with_declared_needs(first.edit, ["a"], dict.fromkeys(team.workloads, FirstContainer("main"))).workloads
+
+
+def test_no_pool_closes_or_buys_spot_for_a_single_store_without_a_volume():
+    service = Service(meta("queue", namespace="default"), "Service", (Requirement("app", "In", ("queue",)),))
+    report = own_report(replica("web"), replica("queue", sign_of_store="port 6379"), services=(service,))
+    assert steps(report).keys() == {"first"}
+
+
+def test_stateful_pods_are_kept_off_spot_or_their_pool_gets_none():
+    def with_database(**fields):
+        team = Team()
+        team.worker("a")
+        team.run("web", "a", memory="3Gi")
+        team.worker("b")
+        team.run("db", "b", memory="3Gi", kind="StatefulSet", **fields)
+        return team.report()
+
+    report = with_database()
+    assert steps(report)["spot"].found.nodes == ("a",)
+    assert '"operator": "NotIn", "values": ["spot"]' in json.dumps(patches(report, "spot")["db"])
+    assert "spot" not in steps(with_database(operator="uid-of-an-operators-object"))
+
+
+def test_replicas_get_a_spread_constraint_where_smaller_nodes_would_gather_them():
+    team = Team()
+    team.worker("a")
+    team.worker("c", ZONE_C)
+    team.run("web", "a", "c")
+    report = team.report(price=4 * MEDIUM)
+
+    first = report.advice.first
+
+    assert (first.declares, sorted(launch.zone for launch in first.found.launches)) == (True, [ZONE_A, ZONE_C])
+    [rule] = patches(report, "first")["web"]["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    assert (rule["topologyKey"], rule["minDomains"], rule["whenUnsatisfiable"]) == (names.ZONE, 2, "DoNotSchedule")
+    assert "with edits to 1 workload:" in "\n".join(advice_text.screen(report))
+
+
+@pytest.mark.parametrize("zone", [ZONE_A, ZONE_C])
+def test_a_workload_that_an_autoscaler_may_scale_gets_no_spread_constraint(zone):
+    def edited(autoscaled):
+        team = Team()
+        team.worker("a")
+        team.worker("b", zone)
+        team.run("web", "a", "b")
+        report = team.report(price=4 * MEDIUM, autoscaled=autoscaled)
+        return "topologySpread" in json.dumps(advice_text.document(report))
+
+    assert edited(frozenset({("Deployment", "other", "web")}))
+    assert not edited(frozenset({("Deployment", "shop", "web")}))
+    assert not edited(None), "the autoscalers are not known"
+
+
+def test_the_details_say_that_the_bill_leaves_out_the_control_plane():
+    team = Team()
+    team.worker("a")
+    assert "control plane" not in " ".join(advice_text.screen(team.report(), is_verbose=True))
+    labels = team.nodes[0].meta.labels | {names.CONTROL_PLANE: ""}
+    team.nodes.append(replace(team.nodes[0], meta=meta("control", labels=labels)))
+
+    lines = advice_text.screen(team.report(), is_verbose=True)
+
+    assert lines[0].startswith("1 worker in ap-northeast-2 costs $38 a month")
+    assert lines[2] == "This leaves out the control plane ($38), which `joinery status` counts."
+
+
+@pytest.mark.parametrize(
+    ("then", "unpriced", "said"),
+    [
+        (0.152, 0, ["Saved so far: $73 a month on machines, against the fixed ones of 2026-05-01."]),
+        (0.052, 0, ["Saved so far: nothing. The machines cost as much as the fixed ones of 2026-05-01."]),
+        (0.042, 0, ["Saved so far: nothing. The machines cost $7 a month more than the fixed ones of 2026-05-01."]),
+        (0.042, 1, []),
+    ],
+)
+def test_what_has_been_saved_is_said_unless_a_price_is_lacking(then, unpriced, said):
+    team = Team()
+    team.worker("a")
+    report = replace(team.report(), baseline=Baseline(datetime(2026, 5, 1, tzinfo=UTC), 3, then, unpriced))
+
+    assert [line for line in advice_text.screen(report) if line.startswith("Saved")] == said
+
+
+def test_room_on_joinerys_nodes_takes_a_fixed_workers_pods_or_is_given_up_but_not_both():
+    def spot_step(*pods, **fields):
+        return steps(own_report(*pods, **fields))["spot"]
+
+    team = Team()
+    team.worker("a")
+    team.run("api", "a", memory="3Gi")
+    web = replace(replica("web"), requests=amounts("100m", "6Gi"))
+
+    beside_fixed = spot_step(web, fixed=team)
+
+    assert (beside_fixed.found.nodes, beside_fixed.found.launches) == (("a",), ())
+    assert {pod for launch in beside_fixed.own.after for pod in launch.pods} == {"default/web", "shop/api-0"}
+    assert beside_fixed.own_saving < spot_step(web).own_saving
+
+
+def charts(workers="a", apps=6, used_mib=700):
+    """Return a team whose workloads request no memory, and what its pods use."""
+    team = Team()
+    for name in workers:
+        team.worker(name)
+    for number in range(apps):
+        team.run(f"app-{number}", workers[number % len(workers)], memory="0")
+    return team, {one.key: used_mib << 20 for one in team.pods}
+
+
+def requests(report):
+    """Return the request that the first step writes for each workload."""
+    commands = map(shlex.split, advice_text.commands(report, report.advice.first))
+    return {words[4]: words[-1].rpartition("=")[2] for words in commands if words[1] == "set"}
+
+
+def test_a_guess_is_called_an_estimate_and_never_written_as_a_request():
+    team, _ = charts("ab", apps=20)
+    report = team.report(price=4 * MEDIUM)
+
+    lines = advice_text.screen(report)
+
+    assert "This is an estimate: 20 pods without a memory request or metrics count as 200 MiB each." in lines
+    assert "set resources" not in json.dumps(advice_text.document(report))
+    assert max(map(len, lines)) <= 100
+
+
+def test_use_that_the_daemon_cannot_see_is_written_down_one_workload_after_the_other():
+    team, used = charts("abc")
+    report = team.report(measured=Measured.of(used, {}), lacks_metrics_api=True)
+
+    assert len(report.advice.first.found.nodes) == 1
+    assert requests(report) == {f"app-{number}": "896Mi" for number in range(6)}
+    assert [line.split()[1] for line in advice_text.commands(report, report.advice.first)][:-1] == [
+        "set",
+        "rollout",
+    ] * 6
+    assert "6 pods use more memory than they request. The daemon needs" in " ".join(advice_text.screen(report))
+
+
+def test_use_that_the_daemon_sees_needs_no_edit_and_its_peak_counts():
+    team, used = charts("abc")
+    team.seen = {"used_memory": used}
+    report = team.report(measured=Measured.of(used, {}))
+    assert (len(report.advice.first.found.nodes), requests(report)) == (1, {})
+
+    peaks = with_used_memory(replace(report.snapshot, used_memory=dict.fromkeys(used, 1100 << 20))).memory.peak_memory
+    team.seen |= {"approvals": Approvals(peak_memory=peaks)}
+    assert team.report(measured=Measured.of(used, {})).advice.first.found.nodes == ()
+
+
+def test_a_leaking_replica_does_not_set_the_request_of_the_others():
+    team, used = charts("abc", apps=3)
+    team.run("web", "a", "a", "a", memory="0")
+    used |= {"shop/web-0": 100 << 20, "shop/web-1": 100 << 20, "shop/web-2": 1500 << 20}
+    edit = team.report(measured=Measured.of(used, {})).advice.first.edit
+    plain = Edit(replace(edit.snapshot, pods=tuple(team.pods)), edit.facts)
+
+    commands = with_declared_needs(plain, "a", dict.fromkeys(team.workloads, FirstContainer("main"))).commands
+
+    assert [command[-1] for command in commands if "web" in command] == ["--requests=memory=128Mi"]
+
+
+def test_it_says_what_metrics_server_would_save_by_a_lower_floor():
+    team, used = charts(apps=2)
+    floor = Requirement(names.INSTANCE_MEMORY, "Gt", ("8191",))
+    team.pools["workers"] = replace(team.pools["workers"], requirements=(*LIKE_WORKERS, floor))
+    facts = {"measured": Measured.of(used, {}), "lacks_metrics_api": True, "measured_floors": {"workers": 4096}}
+
+    lines = advice_text.screen(team.report(price=2 * MEDIUM, **facts))
+
+    assert "No fixed worker can safely go for a saving as things are." in lines
+    assert "With metrics-server, you would save about $38 a month; see docs/workloads/memory.md." in lines
+
+
+def test_disks_are_priced_by_type_size_speed_and_region():
+    def monthly(region, **volume):
+        return round(extras(region, [volume], 0).disks * 730 / 1e9, 2)
+
+    assert monthly("ap-northeast-2", VolumeType="gp3", Size=100, Iops=3000, Throughput=125) == 9.12
+    assert monthly("us-east-1", VolumeType="gp3", Size=100, Iops=4000, Throughput=225) == 8 + 5 + 4
+    assert monthly("us-east-1", VolumeType="gp2", Size=100, Iops=300) == 10
+
+
+def test_an_emptied_machine_is_told_of_and_is_part_of_no_new_saving():
+    team = Team()
+    for name in ("a", "b", "old"):
+        team.worker(name)
+    team.run("web", "a")
+    old = team.nodes.pop()
+    about = replace(old.meta, labels=old.meta.labels | {names.REPLACE: names.DRAINED})
+    team.nodes.append(replace(old, meta=about, unschedulable=True))
+    report = team.report()
+
+    assert not any("old" in step.found.nodes for step in steps(report).values())
+    assert report.advice.first.saving == MEDIUM
+    lines = advice_text.screen(report)
+    assert any(line.startswith("1 emptied machine still runs, for $38 a month.") for line in lines)
+    assert "  joinery replace old" in lines
+    assert any(line.startswith("You would then have 1 worker.") for line in lines)

@@ -1,0 +1,103 @@
+"""A price that is not known is shown as that, and never as $0. Before the rights come, nobody is alarmed."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from agent.cli.commands.history import history_table
+from agent.core.forecast.history_replay.replay import Replay
+from agent.report.costs import cost_text
+from agent.report.problems.detection import token_not_renewed
+from agent.report.records.cost_history import Entry, spent
+from agent.report.records.replay_comparison import comparison_table
+from agent.report.serving.status_page import curve
+from agent.report.status import status_text
+from agent.report.status_document import Change, Running, Share, needs_attention, verdict
+from tests.build import NOW, snapshot
+from tests.report.fleets import drawn, world
+from tests.report.serving.metrics_helpers import of, samples
+from tests.report.serving.page_helpers import draw
+
+MINUTE = timedelta(minutes=1)
+UNPRICED = world(instance_types={}, pods=())
+DENIED = ("EC2 cannot be read: not allowed; allow it", "the catalogue cannot be read: not allowed; allow it")
+
+
+def entry(minutes_ago, dollars, unpriced=0, **fields):
+    return Entry(
+        NOW - minutes_ago * MINUTE, (Share("", "on-demand", 18, dollars, 0),), unpriced_nodes=unpriced, **fields
+    )
+
+
+def test_status_pools_and_the_page_show_no_amount():
+    bought = Change(NOW, "bought", "workers-1", "workers", "t3.large", "spot", 0, "for a pod")
+    fleet, screen = replace(drawn(UNPRICED)[2], changes=(bought,)), status_text.Screen()
+    assert "The cost is not known" in status_text.status(fleet, screen)
+    for text in (status_text.status(fleet, screen), status_text.pools(fleet, screen), draw(fleet).words):
+        assert "$" not in text
+
+
+def test_the_metrics_have_no_cost_but_count_the_nodes():
+    found = samples(of(UNPRICED))
+    assert not [name for name, _ in found if "dollars" in name]
+    assert found["joinery_unpriced_nodes", ()] == 4
+
+
+def test_the_last_day_does_not_rise_from_the_time_without_prices():
+    found = curve([entry(50, 0, 18), entry(40, 0.1, 17), entry(30, 2)], NOW)
+    assert (found.least, found.since) == (2, NOW - 30 * MINUTE)
+
+
+def test_a_past_period_says_for_how_long_it_lacks_prices():
+    assert "For 10m of this time, nodes whose price" in cost_text.past(
+        spent([entry(20, 0, 18), entry(10, 6)], None, NOW)
+    )
+    assert "$" not in cost_text.past(spent([entry(10, 0, 18)], None, NOW))
+
+
+def test_the_history_shows_no_amount():
+    gone = Change(NOW, "removed", "workers-1", "workers", "t3.large", "spot", 0, "empty", bought_at=NOW - 9 * MINUTE)
+    text = history_table([entry(0, 0, 18, changes=(gone,))], NOW - MINUTE)
+    assert "it ran for 9m" in text
+    assert "$" not in text
+
+
+def test_replacing_fixed_nodes_without_a_price_is_not_called_dearer():
+    about = {"bought": 0, "moved": 0, "arrivals": (), "unserved": 0, "prices": ()}
+    before = Replay(began=NOW - timedelta(days=1), ended=NOW, days=(), **about)
+    after = Replay(began=before.began, ended=NOW, days=((NOW, 10**9),), **about)
+    text = comparison_table(before, after, (0, 0), (18, 1))
+    assert "$1.00+?" in text
+    assert text.endswith("The difference in cost is not known, since no price was found for 17 fixed nodes.\n")
+
+
+def without_rights(seen, faults=DENIED, *, is_denied=True):
+    fleet = drawn(replace(seen, machines=None, machines_at=NOW))[2]
+    daemon = Running("1", faults=faults, is_denied=is_denied)
+    return replace(fleet, daemon=daemon, trouble=(*fleet.trouble, token_not_renewed("not allowed")))
+
+
+def test_the_rights_are_one_next_step_of_a_new_installation_and_no_alarm():
+    fleet = without_rights(snapshot(pools=(), classes=(), instance_types={}))
+    assert (needs_attention(fleet), verdict(fleet)) == ((), (True, "The daemon has no rights in AWS yet"))
+    for text in (status_text.status(fleet, status_text.Screen()), draw(fleet).words):
+        assert text.count("not allowed") == 1
+        assert text.index("not allowed") < text.index("there is no NodePool")
+
+
+@pytest.mark.parametrize(
+    "fleet",
+    [
+        pytest.param(without_rights(snapshot()), id="a pool"),
+        pytest.param(without_rights(world(pools=(), pods=())), id="nodes of a deleted pool"),
+        pytest.param(without_rights(snapshot(pools=()), is_denied=False), id="EC2 is down"),
+    ],
+)
+def test_any_other_daemon_that_cannot_read_ec2_alarms(fleet):
+    assert verdict(fleet)[1].startswith("EC2 cannot be read")
+
+
+def test_the_api_server_alarms_also_before_the_rights_come():
+    fleet = without_rights(snapshot(pools=()), (*DENIED, "the API server cannot be read: timeout"))
+    assert verdict(fleet) == (False, "The API server cannot be read")

@@ -1,0 +1,35 @@
+"""The status and the page speak of gangs in their words."""
+
+from datetime import timedelta
+
+from msgspec.structs import replace
+
+from agent.core.decide import decide
+from agent.model.plan import Approvals, Snapshot
+from agent.report.status.status_text import Screen, status
+from tests.core.disruption.methods.partial_gangs_helpers import half
+from tests.core.provisioning.gangs_helpers import gang, limited
+from tests.report.fleets import drawn
+from tests.report.serving.page_helpers import draw
+
+
+def shown(asked: Snapshot) -> tuple[str, str]:
+    """Return the text of the status and that of the page."""
+    fleet = drawn(asked)[2]
+    return " ".join(status(fleet, Screen()).split()), draw(fleet).words
+
+
+def test_a_gang_at_a_limit_is_shown_with_the_room_that_there_is() -> None:
+    sentence = "waits with 7 others: room for 5 of 8, then NodePool workers is at its limit (nodes: 5)"
+    assert all(sentence in text for text in shown(limited(5, *gang("a", 8))))
+
+
+def test_a_half_set_is_shown_for_as_long_as_its_gang_waits_for_the_next_attempt() -> None:
+    paused = half(approvals=Approvals(holds=decide(half()).holds))
+    sentence = (
+        "Gang default/a could not start on the nodes that it got (room for 2 of 4, then NodePool workers: EC2 has no "
+        "capacity for any suitable type (no capacity)). They are given back, and it is tried again at 12:03 UTC"
+    )
+    assert all(sentence in text for text in shown(paused))
+    later = replace(paused, now=paused.now + timedelta(minutes=3), claims=(), nodes=(), machines=())
+    assert not any("given back" in text for asked in (later, replace(paused, pods=())) for text in shown(asked))

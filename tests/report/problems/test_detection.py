@@ -1,0 +1,213 @@
+"""The headline: what needs a person, once, worst first; and nothing that the daemon copes with by itself."""
+
+from datetime import timedelta
+
+import msgspec
+import pytest
+
+from agent.aws.bundled_instance_types import PriceTable, price_table
+from agent.kube.lease_holders import LeaseSpec
+from agent.model.constraints import PodCount
+from agent.model.ec2 import CapacityError
+from agent.model.kubernetes import Condition
+from agent.model.names import ClaimUid, PodKey, PoolName
+from agent.model.plan import Backoff, DecisionSettings, LastAnswer, Memory, Notice, Plan, Snapshot, StoredState
+from agent.model.reasons import Reason
+from agent.report.problems.detection import no_leader, token_expires, worst_first
+from agent.report.problems.missing_leader import no_leader_clause
+from agent.report.serving.status_page import page
+from agent.report.status import status_text
+from agent.report.status.document_builder import summary
+from agent.report.status.status_text import Screen
+from agent.report.status_document import Fleet, Running, needs_attention, verdict
+from tests.build import NOW, claim, conditions, machine, meta, pod, pool, snapshot
+from tests.core.disruption.rules_disruption_helpers import guard
+from tests.core.draining.termination_helpers import after, marked
+from tests.report.fleets import LABELS, drawn
+
+MINUTE = timedelta(minutes=1)
+
+
+def headline(seen: Snapshot) -> str:
+    fleet = msgspec.structs.replace(drawn(seen)[2], daemon=Running("1"))
+    return verdict(fleet)[1]
+
+
+def test_spot_that_is_short_while_on_demand_runs_the_pods_is_no_trouble_and_stands_below() -> None:
+    short = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a")
+    other = msgspec.structs.replace(short, zone="c")
+    seen = snapshot(pods=(pod(),), memory=Memory(capacity_errors=(short, other)))
+    assert headline(seen) == "All is well"
+    lines = status_text.status(drawn(seen)[2], Screen()).splitlines()
+    assert lines[-2].endswith("(and 1 more like it)")
+    assert lines[-1] == "    The next attempt is after 12:03 UTC."
+    assert not any(line.startswith("!") for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("minutes", "said"), [(2, "All is well"), (6, "workers-3 takes long to join")], ids=["usual", "long"]
+)
+def test_a_node_that_has_been_joining_for_longer_than_nodes_take_is_named(minutes: float, said: str) -> None:
+    instance = machine(3, claim="workers-3")
+    coming = claim("workers-3", instance=instance, conditions=conditions("Launched", at=NOW - minutes * MINUTE))
+    seen = snapshot(claims=(coming,), machines=(instance,))
+    assert headline(seen) == said
+    if minutes > 5:
+        assert (
+            drawn(seen)[2].trouble[0].message.endswith("joining for 6m; to see how far it is: `joinery logs workers-3`")
+        )
+
+
+def test_a_launch_that_ec2_refuses_is_told_with_its_own_words() -> None:
+    wanted = claim("workers-4", meta=meta("workers-4", labels=LABELS, created_at=NOW - 2 * MINUTE))
+    answer = LastAnswer(1, "UnauthorizedOperation", "not allowed: ec2:RunInstances", False, NOW, NOW + MINUTE)
+    seen = snapshot(claims=(wanted,), memory=Memory(answers={ClaimUid(wanted.uid): answer}))
+    assert headline(seen) == "EC2 refuses to launch nodes"
+    assert "refused to launch workers-4 for 2m: not allowed: ec2:RunInstances" in drawn(seen)[2].trouble[0].message
+
+
+def test_a_class_that_is_not_ready_is_why_a_pool_launches_nothing_and_its_pods_are_not_told_again() -> None:
+    why = Condition("Ready", "False", "NodeClassNotReady", "EC2NodeClass default: no subnet has the tag", NOW)
+    broken = msgspec.structs.replace(pool(), conditions=(why,))
+    assert headline(snapshot(pools=(broken,), pods=(pod(),))) == "NodePool workers launches nothing"
+
+
+def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None:
+    memory = Memory(join_failures={PoolName("workers"): 3})
+    instance = machine(3, claim="workers-3")
+    slow = claim("workers-3", instance=instance, conditions=conditions("Launched", at=NOW - 6 * MINUTE))
+    seen = snapshot(
+        claims=(slow,),
+        machines=(instance,),
+        pods=(pod("a", cpu="4"), pod("b", cpu="4")),
+        limits=DecisionSettings(max_price_nano_usd=1),
+        memory=memory,
+    )
+    assert headline(seen) == (
+        "Nodes of NodePool workers do not join; workers-3 takes long to join; maxPricePerHour is reached"
+    )
+    fleet = drawn(seen)[2]
+    late = worst_first((*fleet.trouble, no_leader("no daemon has led since 11:57 UTC")))
+    assert verdict(Fleet(NOW, trouble=late))[1] == (
+        "No daemon has led since 11:57 UTC; nodes of NodePool workers do not join; 2 more things need attention"
+    )
+
+
+def test_nodes_that_were_bought_in_vain_are_told_from_the_second_on() -> None:
+    gone = Reason("InstanceGone", "instance i-1 was terminated (Client.InternalError)")
+    once = Backoff(1, NOW, NOW + MINUTE, gone, PodKey("default/web"), pool=PoolName("workers"))
+    for tries, said in ((1, "All is well"), (2, "New nodes for pod default/web do not serve it")):
+        plan = Plan(NOW, holds=StoredState(backoffs={"default/web": msgspec.structs.replace(once, tries=tries)}))
+        fleet = summary(snapshot(pods=(pod("web"),)), plan, PriceTable("", "", "", exact=True))
+        assert verdict(msgspec.structs.replace(fleet, daemon=Running("1")))[1] == said
+    assert "the last because instance i-1 was terminated (Client.InternalError)" in fleet.trouble[0].message
+    assert not summary(snapshot(), plan, PriceTable("", "", "", exact=True)).trouble, "no pod waits any more"
+
+
+def test_failed_joins_leave_the_headline_when_nothing_waits_for_a_node() -> None:
+    memory = Memory(join_failures={PoolName("workers"): 1})
+    assert headline(snapshot(pods=(pod(),), memory=memory)) == "Nodes of NodePool workers do not join"
+    assert headline(snapshot(memory=memory)) == "All is well"
+
+
+def test_a_warning_of_the_plan_needs_attention_whatever_its_code_and_other_notices_do_not() -> None:
+    new = Notice("Node", "i-1", Reason("NeverSeenBefore", "put the tag back"))
+    for notice, expected in ((new, ["put the tag back"]), (msgspec.structs.replace(new, warning=False), [])):
+        fleet = summary(snapshot(), Plan(NOW, notices=(notice,)), PriceTable("", "", "", exact=True))
+        assert [trouble.message for trouble in needs_attention(fleet)] == expected
+
+
+def test_a_limit_is_spelt_as_in_the_settings_and_says_how_to_raise_it() -> None:
+    seen = snapshot(pods=(pod(),), limits=DecisionSettings(max_price_nano_usd=1))
+    assert headline(seen) == "maxPricePerHour is reached"
+    assert "to raise it: change maxPricePerHour in the settings" in drawn(seen)[2].trouble[0].message
+
+
+def test_pods_with_one_reason_are_one_row_and_one_trouble() -> None:
+    pods = (*(pod(f"big-{n}", cpu="64") for n in range(60)), pod("odd-1", node_selector={"disk": "ssd"}))
+    fleet = drawn(snapshot(pods=pods, limits=DecisionSettings(max_price_nano_usd=5 * 10**9)))[2]
+    assert [trouble.name for trouble in needs_attention(fleet)] == ["default/big", "default/odd"]
+    assert verdict(fleet)[1] == "61 pods cannot get a node"
+    rows = status_text.pending(fleet, Screen()).splitlines()[1:]
+    assert [row.split("  ")[0] for row in rows] == ["default/big-0 (+59)", "default/odd-1"]
+    assert len(status_text.pending(fleet, Screen(), wide=True).splitlines()) == 62
+    html = page(fleet, verdict(fleet), (), {}, None).decode()
+    assert html.count("default/big-0 (+59)") == 2, "under Needs attention, and among the pending pods"
+    assert "default/big-1" not in html
+    assert "of at most $5.00" in html
+
+
+def test_a_quota_is_not_called_want_of_capacity() -> None:
+    full = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", "a", code="VcpuLimitExceeded")
+    [trouble] = drawn(snapshot(memory=Memory(capacity_errors=(full,))))[2].trouble
+    assert trouble.message.startswith("the account's quota has no room for spot t3.large a")
+
+
+def test_advice_is_no_trouble() -> None:
+    advice = Notice("Node", "i-1", Reason("MarkIgnored", "its annotation keeps nothing"))
+    fleet = summary(snapshot(), Plan(NOW, notices=(advice,)), PriceTable("", "", "", exact=True))
+    assert verdict(msgspec.structs.replace(fleet, daemon=Running("1"))) == (True, "All is well")
+    assert "its annotation keeps nothing" in status_text.status(fleet, Screen()).splitlines()[-1]
+
+
+def test_a_token_that_should_have_been_replaced_by_now_is_told() -> None:
+    assert not [*token_expires(NOW + 61 * MINUTE, NOW), *token_expires(None, NOW)]
+    [trouble] = token_expires(NOW + 20 * MINUTE, NOW)
+    assert "expires at 12:20 UTC, and nobody has renewed it; to see why: `joinery token rotate`" in trouble.message
+
+
+def test_a_lease_says_since_when_nobody_leads() -> None:
+    led = LeaseSpec("cp-1_7", 15, NOW)
+    assert no_leader_clause(led, NOW + timedelta(seconds=14)) == ""
+    assert no_leader_clause(led, NOW + 3 * MINUTE) == "no daemon has led since 12:00 UTC"
+    assert no_leader_clause(LeaseSpec("", 1, NOW), NOW) == "no daemon has led since 12:00 UTC", "it was stopped"
+    assert no_leader_clause(LeaseSpec(), NOW) == "no daemon has led this cluster yet"
+
+
+def test_what_blocks_a_drain_is_told_once() -> None:
+    seen = after(600, pod("web", node=marked().name), pdbs=(guard(max_unavailable=PodCount(0)),))
+    fleet = drawn(seen)[2]
+    [blocked] = fleet.trouble
+    assert verdict(fleet)[1] == f"Node {blocked.name} cannot be drained"
+    text = status_text.status(fleet, Screen())
+    assert text.count("PodDisruptionBudget default/web") == 1
+    assert "PodDisruptionBudget default/web" in status_text.nodes(fleet, Screen())
+
+
+def test_a_full_quota_is_called_a_quota_with_where_to_raise_it() -> None:
+    full = CapacityError("on-demand", NOW + 3 * MINUTE, code="VcpuLimitExceeded")
+
+    [waiting] = drawn(snapshot(pods=(pod(),), memory=Memory(capacity_errors=(full,))))[2].pending_pods
+
+    assert "no capacity" not in waiting.message
+    assert 'quota is full (VcpuLimitExceeded); raise "Running On-Demand Standard instances"' in waiting.message
+
+
+def test_what_has_not_been_read_yet_is_not_unreadable() -> None:
+    assert headline(snapshot(machines=None, machines_at=None)) == "All is well"
+    assert headline(snapshot(machines=None, machines_at=NOW)) == "EC2 cannot be read"
+
+
+def test_without_a_pool_the_status_gives_the_next_step_and_alarms_nobody() -> None:
+    fleet = drawn(snapshot(pools=()))[2]
+
+    assert verdict(fleet) == (True, "There is no NodePool, so nothing is bought")
+    assert "      joinery import node" in status_text.status(fleet, Screen(80)).splitlines()
+
+
+def test_all_is_not_well_between_a_node_that_never_became_ready_and_the_next() -> None:
+    def failed(code: str, message: str, minutes: int) -> Backoff:
+        about = {"pod": PodKey("default/web"), "pool": PoolName("workers")}
+        return Backoff(1, NOW - MINUTE, NOW + minutes * MINUTE, Reason(code, message), **about)
+
+    launch = {"default/web": failed("InstanceGone", "instance i-1 was terminated", -1)}
+    start = {"join/workers/a/t3.large": failed("Avoided", "instance i-1 joined, but did not become ready", 29)}
+
+    def told(backoffs: dict[str, Backoff]) -> list[str]:
+        plan = Plan(NOW, holds=StoredState(backoffs=backoffs))
+        return [
+            one.message for one in needs_attention(summary(snapshot(pods=(pod(),)), plan, price_table("us-east-1")))
+        ]
+
+    assert told(launch) == []
+    assert ["did not become ready" in message for message in told(launch | start)] == [True]

@@ -1,0 +1,110 @@
+"""What the status page calls saved is measured against the fixed machines that the cluster had."""
+
+from datetime import timedelta
+
+import msgspec
+import pytest
+
+from agent.report.records.cost_history import History
+from agent.report.records.log_and_events import Journal
+from agent.report.serving.cost_chart import picture
+from agent.report.serving.status_page import page
+from agent.report.status_document import Fleet, Money, Share, verdict
+from tests.build import NOW, snapshot
+from tests.report.serving.page_helpers import Document
+
+STEP = timedelta(minutes=15)
+EMPTY = snapshot()
+
+
+def costs(machines, fixed, launched=0.0, unpriced=0):
+    shares = [Share("", "on-demand", machines, fixed, 0), *[Share("workers", "spot", 2, launched, 0)] * bool(launched)]
+    return Money(per_hour=fixed + launched, shares=tuple(shares), unpriced_nodes=unpriced)
+
+
+BEFORE, FIRST_NODE, AFTER = costs(18, 1), costs(18, 1, 0.2), costs(5, 0.3, 0.2)
+MOVED = [(2, BEFORE), (1, FIRST_NODE), (48, AFTER)]
+"""Hours and their costs: $0.20 more for an hour, and then $0.50 less for two days."""
+SAVED = 48 * 0.5 - 0.2
+
+
+def moments(story):
+    """Yield the time and the costs of each quarter of an hour, up to now."""
+    quarters = [money for hours, money in story for _ in range(4 * hours)]
+    for number, money in enumerate([*quarters, quarters[-1]]):
+        yield NOW - (len(quarters) - number) * STEP, money
+
+
+def recorded(path, story, most_bytes=1 << 30):
+    history = History(path, most_bytes)
+    for at, money in moments(story):
+        history.update(msgspec.structs.replace(EMPTY, now=at), Fleet(at, money=money), Journal(None))
+    return history
+
+
+def saved(history):
+    return picture(history.hours, None, NOW).saved
+
+
+def words(history):
+    fleet = Fleet(NOW)
+    html = page(fleet, verdict(fleet), history.entries, history.hours, None, history.baseline)
+    return " ".join(Document(html).words.split())
+
+
+def test_the_page_names_the_saving_and_the_machines_before_and_after_a_restart(tmp_path):
+    for history in (recorded(tmp_path / "h", MOVED), History(tmp_path / "h")):
+        assert "$23.80 saved in that time, against keeping the 18 fixed machines of 2026-11-23 at $1.00" in words(
+            history
+        )
+        assert "an hour; without disks, CPU credits, Reserved Instances and Savings Plans" in words(history)
+
+
+@pytest.mark.parametrize("position", range(len(MOVED) + 1))
+@pytest.mark.parametrize("mistake", [costs(18, 1, 2), costs(28, 3), costs(18, 1, 2, unpriced=3)])
+def test_a_mistake_never_raises_it(tmp_path, position, mistake):
+    story = [(1, BEFORE), *MOVED[:position], (2, mistake), *MOVED[position:]]
+    assert 0 < saved(recorded(tmp_path / "h", story)) <= SAVED + 1e-9
+
+
+@pytest.mark.parametrize(
+    "story",
+    [
+        pytest.param([(30, costs(18, 0, unpriced=18)), (48, BEFORE)], id="late rights"),
+        pytest.param([(30, costs(18, 0.7)), (2, BEFORE), (48, FIRST_NODE)], id="prices of another region at first"),
+        pytest.param([(2, costs(17, 1.2)), (2, BEFORE), (1, FIRST_NODE), (48, BEFORE)], id="fewer, at dearer prices"),
+        pytest.param([(30, BEFORE), (2, costs(18, 1, 2)), (30, BEFORE)], id="only a mistake"),
+        pytest.param([(1, costs(1, 0.1)), *2 * [(12, costs(3, 0.3, 5)), (12, costs(1, 0.1, 0.1))]], id="new cluster"),
+        pytest.param([(12, costs(5, 0.3)), (6, BEFORE), (1, FIRST_NODE), (30, costs(5, 0.3))], id="scaled by others"),
+        pytest.param([(2, BEFORE), (1, FIRST_NODE), (48, costs(18, 0.1, 0.2, unpriced=17))], id="prices are lost"),
+    ],
+)
+def test_a_cluster_that_saved_nothing_shows_no_saving(tmp_path, story):
+    assert "saved in that time" not in words(recorded(tmp_path / "h", story))
+
+
+def test_prices_that_come_only_with_the_first_node_correct_those_of_another_region(tmp_path):
+    assert recorded(tmp_path / "h", [(2, costs(18, 0.8)), *MOVED[1:]]).baseline.per_hour == 1
+
+
+def test_a_machine_that_never_has_a_price_hides_no_saving(tmp_path):
+    story = [(hours, msgspec.structs.replace(money, unpriced_nodes=1)) for hours, money in MOVED]
+    history = recorded(tmp_path / "h", story)
+    assert saved(history) == pytest.approx(SAVED)
+    assert "not counting nodes while their price was not known" in words(history)
+
+
+def test_the_baseline_outlasts_the_lines_that_had_those_machines(tmp_path):
+    recorded(tmp_path / "h", [*MOVED, (48, AFTER)], most_bytes=20_000)
+    history = History(tmp_path / "h")
+    assert {entry.per_hour for entry in history.entries} == {0.5}
+    assert min(history.hours) > history.baseline.at + timedelta(days=1)
+    assert (history.baseline.nodes, history.baseline.per_hour) == (18, 1)
+    assert all(hour.saved == pytest.approx(0.5 * hour.seconds / 3600) for hour in history.hours.values())
+
+
+def test_a_record_of_0_7_0_gives_its_baseline(tmp_path):
+    story = [(30, costs(18, 0, unpriced=18)), *MOVED]
+    lines = ({"at": at, "shares": money.shares, "unpricedNodes": money.unpriced_nodes} for at, money in moments(story))
+    (tmp_path / "h").write_bytes(msgspec.json.Encoder().encode_lines(lines))
+    assert saved(History(tmp_path / "h")) == pytest.approx(SAVED)

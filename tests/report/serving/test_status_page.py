@@ -1,0 +1,104 @@
+"""The status page: one document without scripts, in which text of the cluster stays text."""
+
+from datetime import timedelta
+
+import msgspec
+import pytest
+
+from agent.report.records.cost_history import DAY, Entry
+from agent.report.records.daily_costs import with_cost_added
+from agent.report.records.replay_comparison import Day, Replayed
+from agent.report.serving.status_page import curve
+from agent.report.status_document import Change, FleetPool, Running, Share, Trouble
+from tests.build import NOW, snapshot
+from tests.report.fleets import drawn
+from tests.report.serving.page_helpers import draw
+
+
+def test_the_page_answers_the_questions_in_the_order_in_which_they_are_asked() -> None:
+    shown = draw(drawn()[2])
+    assert shown.open == []
+    parts = [
+        "Pod default/huge cannot get a node",
+        "Money",
+        "Node pools",
+        "1 pending pod",
+        "4 nodes",
+        "Plan of the last cycle",
+    ]
+    assert [shown.words.index(part) for part in parts] == sorted(shown.words.index(part) for part in parts)
+    assert "$0.294 an hour at list price" in shown.words
+    assert "cpu 4 of 20" in shown.words
+    assert "Draining 90s node i-2 has been empty for 31 s" in shown.words
+
+
+def test_nothing_runs_in_it() -> None:
+    assert not draw(drawn()[2]).tags & {"script", "iframe", "form", "img", "link", "object"}
+
+
+def test_text_of_the_cluster_stays_text() -> None:
+    evil = "</p><script>alert(1)</script>\"' onclick=x"
+    fleet = drawn()[2]
+    node = msgspec.structs.replace(fleet.nodes[0], name=evil, reason=evil, zone=evil, node_pool=evil)
+    pod = msgspec.structs.replace(fleet.pending_pods[0], name=evil, message=evil)
+    fleet = msgspec.structs.replace(
+        fleet,
+        cluster=evil,
+        nodes=(node,),
+        pending_pods=(pod,),
+        trouble=(Trouble(evil, evil, evil, evil),),
+        changes=(Change(NOW, "bought", evil, evil, evil, evil, 1, evil),),
+        daemon=Running(evil, evil, leader=evil, leading=False, faults=(evil,)),
+    )
+    hours = with_cost_added({}, NOW - 2 * DAY, NOW, (Share(evil, evil, 1, 1, 0),))
+    shown = draw(fleet, hours, Replayed(evil, NOW - DAY, NOW, (Day(NOW - DAY, 1, 1),)))
+    assert "script" not in shown.tags
+    assert shown.words.count("alert(1)") > 10
+
+
+@pytest.mark.parametrize("seen", [snapshot(), snapshot(pools=(), classes=(), instance_types={})])
+def test_an_empty_cluster_has_a_page_too(seen) -> None:
+    shown = draw(msgspec.structs.replace(drawn(seen)[2], daemon=Running("1")))
+    assert shown.open == []
+    assert ("All is well" in shown.words, "joinery import node" in shown.words) == (bool(seen.pools), not seen.pools)
+
+
+def test_a_refusal_is_shown_once_and_empty_pools_share_a_line() -> None:
+    fleet = drawn()[2]
+    empty = tuple(FleetPool(name) for name in ("auth", "chat"))
+
+    shown = draw(msgspec.structs.replace(fleet, pools=(*fleet.pools, *empty)))
+
+    assert shown.words.count(fleet.pending_pods[0].message.partition(";")[0]) == 1
+    assert "Without nodes: auth, chat." in shown.words
+
+
+def test_the_last_day_is_a_line_of_steps() -> None:
+    def entry(hours: float, price: float) -> Entry:
+        return Entry(NOW - timedelta(hours=hours), (Share("workers", "spot", 1, price, 0),))
+
+    found = curve([entry(30, 9), entry(12, 2), entry(6, 4)], NOW)
+    assert found is not None
+    assert found.points == "0.0,50.0 500.0,50.0 500.0,0.0 1000.0,0.0"
+    assert found.since == NOW - timedelta(hours=12)
+    assert (found.least, found.most) == (2, 4)
+    assert curve([], NOW) is None
+
+
+def test_long_lists_end_with_how_many_more_there_are() -> None:
+    fleet = drawn()[2]
+    pods = tuple(msgspec.structs.replace(fleet.pending_pods[0], cpu=number // 2) for number in range(150))
+    shown = draw(msgspec.structs.replace(fleet, pending_pods=pods))
+    assert "150 pending pods" in shown.words
+    assert "and 120 more: joinery pending" in shown.words
+
+
+def test_the_last_weeks_are_a_picture_with_a_table_behind_it() -> None:
+    day = NOW.replace(hour=0) - DAY
+    hours = with_cost_added({}, day - DAY, NOW, (Share("workers", "spot", 4, 1, 0),))
+    shown = draw(drawn()[2], hours, Replayed("with spot.yaml", day, day + DAY, (Day(day, 24, 9),), 38, 2))
+    assert "$60.00 for all nodes in 2 days, at list price" in shown.words
+    assert "$9.00 instead of $24.00: 24 hours played again with spot.yaml; pods wait 38 s longer" in shown.words
+    assert "but 2 pods would have got no node" in shown.words
+    assert "2026-11-24 4.0 $24.00 $0.00 $9.00" in shown.words
+    assert "drawn here once Joinery has seen two days" in draw(drawn()[2]).words

@@ -1,0 +1,179 @@
+"""The simulated AWS says no where AWS does: to rights, to parameters, to disks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import pytest
+from botocore.exceptions import ClientError
+from msgspec.structs import replace
+
+from agent.aws import errors
+from agent.aws.ec2 import Ec2
+from agent.aws.launch_templates import Templates, template_content
+from agent.aws.session import AwsSession
+from agent.aws.ssm import Ssm
+from agent.model.names import ClassName
+from agent.sim.aws.iam import CONTROL_PLANE, NODE
+from agent.sim.machines.identity import JoinFailed, read_parameter
+from tests.join.classes import FACTS
+from tests.sim.aws.server import CLUSTER, CLUSTER_UID, REGION, UBUNTU, ZONE_A, World, class_spec
+
+
+@pytest.fixture
+def daemon(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[AwsSession]:
+    """AWS as the daemon has it: with the role of a control-plane machine, and the policies of Terraform's module."""
+    world.server.ask("/_policies", {"name": CLUSTER})
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", CONTROL_PLANE)
+    session = AwsSession(REGION)
+    yield session
+    session.close()
+
+
+def test_the_daemons_policy_allows_a_launch_and_its_end(world: World, daemon: AwsSession) -> None:
+    content = template_content(class_spec(), world.resolved(), ClassName("default"), "#!/bin/sh\n")
+    template_id, _ = Templates(daemon, CLUSTER, CLUSTER_UID).ensure(content)
+    ec2 = Ec2(daemon, CLUSTER, CLUSTER_UID)
+    answer = ec2.create_fleet(msgspec.structs.replace(world.request(), template_id=template_id), "token")
+    assert answer.instance is not None
+    ec2.terminate(answer.instance.id)
+    assert [m.alive for m in ec2.machines()] == [False]
+
+
+def test_the_daemons_policy_allows_to_read_the_consoles_of_its_own_cluster(world: World, daemon: AwsSession) -> None:
+    ec2 = Ec2(daemon, CLUSTER, CLUSTER_UID)
+    own = world.launch()
+    [other] = world.session.once().run_instances(
+        ImageId=UBUNTU, InstanceType="t3.small", SubnetId=world.subnets[ZONE_A], MinCount=1, MaxCount=1
+    )["Instances"]
+    world.server.ask("/_instances", {"do": "console", "id": own, "text": "joinery: phase=begin"})
+    assert ec2.console_output(own) == "joinery: phase=begin"
+    with pytest.raises(errors.Denied, match="ec2:GetConsoleOutput"):
+        ec2.console_output(other["InstanceId"])
+
+
+def test_what_the_policy_does_not_allow_is_denied_with_its_resource(world: World, daemon: AwsSession) -> None:
+    ec2 = daemon.once()
+    with pytest.raises(errors.Denied, match=r"not allowed: ec2:DescribeVolumes on \*"), errors.mapped("ec2:x"):
+        ec2.describe_volumes()
+    launch: dict[str, Any] = {"ImageId": UBUNTU, "InstanceType": "t3.small", "SubnetId": world.subnets[ZONE_A]}
+    with pytest.raises(errors.Denied, match=r"ec2:RunInstances on arn:aws:ec2:.*:instance/new"), errors.mapped("ec2:x"):
+        ec2.run_instances(MinCount=1, MaxCount=1, **launch)
+    with pytest.raises(errors.Denied, match=r"ssm:GetParameter on .*/joinery/other/bootstrap-token"):
+        Ssm(daemon).get("/joinery/other/bootstrap-token")
+
+
+def test_iam_answers_for_the_node_role_by_its_policy(world: World, daemon: AwsSession) -> None:
+    iam = world.session.client("iam")
+
+    def decided(name: str) -> str:
+        arn = f"arn:aws:ssm:{REGION}:123456789012:parameter/joinery/{CLUSTER}/{name}"
+        answer = iam.simulate_principal_policy(
+            PolicySourceArn=f"arn:aws:iam::123456789012:role/{NODE}",
+            ActionNames=["ssm:GetParameter"],
+            ResourceArns=[arn],
+        )
+        return answer["EvaluationResults"][0]["EvalDecision"]
+
+    assert (decided("bootstrap-token"), decided("control-plane/join")) == ("allowed", "implicitDeny")
+    assert daemon.client("sts").get_caller_identity()["Arn"].split("/")[1] == CONTROL_PLANE
+
+
+@pytest.mark.usefixtures("daemon")
+def test_a_machine_is_held_to_the_policy_of_its_role(world: World) -> None:
+    launched = world.launch()
+    own = f"/joinery/{CLUSTER}/bootstrap-token"
+    world.session.client("ssm").put_parameter(Name=own, Value="abcdef.0123456789abcdef", Type="SecureString")
+
+    assert read_parameter(replace(FACTS, token_parameter=own), world.server.endpoint, launched).startswith("abcdef")
+    with pytest.raises(JoinFailed, match=r"the instance's role may not ssm:GetParameter .*/joinery/other/token"):
+        read_parameter(replace(FACTS, token_parameter="/joinery/other/token"), world.server.endpoint, launched)
+
+
+def test_a_disk_whose_key_the_daemon_may_not_use_ends_its_instance(world: World, daemon: AwsSession) -> None:
+    disk = {"deviceName": "/dev/sda1", "ebs": {"volumeSize": "20Gi", "encrypted": True, "kmsKeyID": "1234"}}
+    template_id, _ = world.template(blockDeviceMappings=[disk])
+    request = msgspec.structs.replace(world.request(), template_id=template_id)
+    answer = Ec2(daemon, CLUSTER, CLUSTER_UID).create_fleet(request, "token")
+    assert answer.instance is not None
+    ended = world.ec2.machine(answer.instance.id)
+    assert ended is not None
+    assert (ended.alive, ended.state_reason) == (False, "Client.InternalError")
+
+
+def test_a_key_of_its_own_is_enough_to_encrypt_a_disk(world: World) -> None:
+    disk = {"deviceName": "/dev/sda1", "ebs": {"volumeSize": "20Gi", "kmsKeyID": "1234"}}
+    template_id, _ = world.template(blockDeviceMappings=[disk])
+    answer = world.ec2.create_fleet(msgspec.structs.replace(world.request(), template_id=template_id), "token")
+    assert (answer.errors, answer.instance is not None) == ((), True)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "said"),
+    [
+        ({"InstanceInitiatedShutdownBehavior": "vanish"}, "must be one of stop, terminate"),
+        ({"MetadataOptions": {"HttpTokens": "maybe"}}, "must be one of"),
+        ({"TagSpecifications": [{"ResourceType": "instance", "Tags": [{"Key": "aws:x", "Value": ""}]}]}, "aws:"),
+        (
+            {"TagSpecifications": [{"ResourceType": "instance", "Tags": [{"Key": "x" * 128, "Value": ""}]}]},
+            "at most 127",
+        ),
+    ],
+)
+def test_a_value_that_the_service_model_does_not_have_is_refused(
+    world: World, parameters: dict[str, Any], said: str
+) -> None:
+    launch: dict[str, Any] = {"ImageId": UBUNTU, "InstanceType": "t3.small", "SubnetId": world.subnets[ZONE_A]}
+    with pytest.raises(ClientError, match=said):
+        world.session.once().run_instances(MinCount=1, MaxCount=1, **launch, **parameters)
+
+
+@pytest.mark.parametrize(
+    ("ebs", "code"),
+    [
+        ({"VolumeSize": 4}, "InvalidBlockDeviceMapping"),
+        ({"VolumeSize": 40, "Iops": 4000}, "InvalidParameterCombination"),
+        ({"VolumeSize": 40, "VolumeType": "gp3", "Iops": 2000}, "InvalidParameterValue"),
+        ({"VolumeSize": 40, "VolumeType": "gp3", "Throughput": 1000}, "InvalidParameterValue"),
+        ({"VolumeSize": 40, "VolumeType": "st1"}, "InvalidParameterValue"),
+    ],
+)
+def test_a_disk_that_ebs_does_not_make_is_refused(world: World, ebs: dict[str, Any], code: str) -> None:
+    with pytest.raises(ClientError, match=code):
+        world.session.once().run_instances(
+            ImageId=UBUNTU,
+            InstanceType="t3.small",
+            SubnetId=world.subnets[ZONE_A],
+            MinCount=1,
+            MaxCount=1,
+            BlockDeviceMappings=[{"DeviceName": "/dev/sda1", "Ebs": ebs}],  # type: ignore[list-item]
+        )
+
+
+def test_a_disk_that_a_class_adds_is_there_beside_the_images_own(world: World) -> None:
+    template_id, _ = world.template(blockDeviceMappings=[{"deviceName": "/dev/sdf", "ebs": {"volumeSize": "20Gi"}}])
+    request = msgspec.structs.replace(world.request(), template_id=template_id)
+    answer = world.ec2.create_fleet(request, world.token())
+    assert answer.instance is not None
+    ec2 = world.session.client("ec2")
+    shown = ec2.describe_instances(InstanceIds=[answer.instance.id])["Reservations"][0]["Instances"][0]
+    assert {m["DeviceName"] for m in shown["BlockDeviceMappings"]} == {"/dev/sda1", "/dev/sdf"}
+
+
+def test_notices_come_late_and_twice_when_they_are_told_to(world: World) -> None:
+    sqs = world.session.client("sqs")
+    url = sqs.create_queue(QueueName="notices")["QueueUrl"]
+    instance = world.launch()
+    while "running" not in str(sqs.receive_message(QueueUrl=url, WaitTimeSeconds=1).get("Messages")):
+        pass  # the launch has notices of its own, which may come at any time
+    sqs.purge_queue(QueueUrl=url)
+    world.server.ask("/_delays", {"message": 0.1})
+    seen: list[str] = []
+    for notice in ("rebalance", "schedule"):
+        world.server.ask(f"/_instances/{instance}/{notice}", {})
+    while len(seen) < 3:
+        answer = sqs.receive_message(QueueUrl=url, WaitTimeSeconds=1, MaxNumberOfMessages=10)
+        seen += [msgspec.json.decode(m["Body"])["id"] for m in answer.get("Messages", ())]
+    assert len(set(seen)) == 2
