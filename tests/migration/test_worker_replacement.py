@@ -148,6 +148,7 @@ def test_no_command_names_an_instance_that_is_not_the_nodes_machine(cluster, tmp
     cluster.world.server.ask("/_faults", {"action": "DescribeInstances", "code": "AuthFailure", "times": -1})
     said = last_step(tmp_path, "honest")
     assert "EC2 cannot be asked" in said
+    assert all(caution in said for caution in ("load balancer", "Auto Scaling", "Terraform"))
     assert "aws " not in said
 
 
