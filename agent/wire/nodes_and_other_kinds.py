@@ -13,6 +13,7 @@ from agent.model.durations import readable_duration
 from agent.model.kubernetes import (
     Condition,
     DaemonSet,
+    Meta,
     Namespace,
     Node,
     NodeClaim,
@@ -74,9 +75,10 @@ class WireNode(msgspec.Struct, gc=False):
 def node_model(wire: WireNode) -> Node:
     """Convert a Node to its model. Heartbeat times are dropped, so that a heartbeat alone is not a change."""
     spec, status = wire.spec or _NodeSpec(), wire.status or _NodeStatus()
-    ready = next((c.model() for c in status.conditions or () if c.type == "Ready"), Condition("Ready", "Unknown"))
+    meta = wire.metadata.model(names.NODE_ANNOTATIONS)
+    ready = _ready_condition(meta, status)
     return Node(
-        meta=wire.metadata.model(names.NODE_ANNOTATIONS),
+        meta=meta,
         provider_id=ProviderId(spec.provider_id) if spec.provider_id else None,
         unschedulable=bool(spec.unschedulable),
         taints=tuple(t.model() for t in spec.taints or () if t.key not in {names.IDLE_TAINT, names.MEMORY_TAINT}),
@@ -93,6 +95,19 @@ def node_model(wire: WireNode) -> Node:
             msgspec.structs.replace(c.model(), message="") for c in status.conditions or () if _reports_problem(c)
         ),
     )
+
+
+def _ready_condition(meta: Meta, status: _NodeStatus) -> Condition:
+    """Return a node's Ready condition. An initialized node's failure without a time counts from its creation.
+
+    The node would otherwise never be due for repair, and use up its pool's disruption budget for ever.
+    """
+    ready = next((c.model() for c in status.conditions or () if c.type == "Ready"), None)
+    if ready is None:
+        return Condition("Ready", "Unknown")
+    if ready.status != "True" and ready.last_transition is None and names.INITIALIZED in meta.labels:
+        return msgspec.structs.replace(ready, last_transition=meta.created_at)
+    return ready
 
 
 def _reports_problem(condition: WireCondition) -> bool:

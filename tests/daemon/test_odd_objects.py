@@ -163,8 +163,8 @@ def played(victim: str, patch) -> None:
         assert not c.failures()
 
 
-def not_ready_since(time: str | None):
-    return {"status": {"conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": time}]}}
+def not_ready_since(time: str | None, status: str = "False"):
+    return {"status": {"conditions": [{"type": "Ready", "status": status, "lastTransitionTime": time}]}}
 
 
 RESIZED = {"name": "main", "resources": {"requests": {"memory": "8Gi"}}, "state": {"running": {}}}
@@ -175,6 +175,7 @@ RESIZED = {"name": "main", "resources": {"requests": {"memory": "8Gi"}}, "state"
     ("victim", "patch"),
     [
         ("Node", not_ready_since(None)),
+        ("Node", not_ready_since(None, "Unknown")),
         ("Node", not_ready_since("9999-12-31T23:59:59Z")),
         ("Node", {"status": {"allocatable": {"memory": "1Gi"}}}),
         ("ReplicaSet", {"spec": {"terminationGracePeriodSeconds": INT64}}),

@@ -48,9 +48,7 @@ def _corrected_node(node: Node, latest: datetime) -> Node:
     created = node.meta.created_at
     if created is None:
         return node
-    # A failure without a time would never be due for repair either.
-    is_undated = node.ready == "False" and node.ready_since is None and names.INITIALIZED in node.meta.labels
-    if is_undated or (node.ready_since or latest) > latest:
+    if (node.ready_since or latest) > latest:
         node = replace(node, ready_since=created)
     if any((one.last_transition or latest) > latest for one in node.problems):
         problems = (

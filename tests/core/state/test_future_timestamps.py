@@ -7,6 +7,7 @@ import pytest
 
 from agent import wire
 from agent.core.state.future_timestamps import without_future_times
+from agent.core.state.node_health import due_problems
 from agent.model import names
 from agent.model.times import rfc3339
 from tests.build import NOW, snapshot
@@ -40,3 +41,13 @@ def test_every_time_of_a_status_or_an_annotation_is_bounded(written: str, read: 
     times = (pod.started_at, pod.ready_since, pod.crashed_at, pod.oom_kill[0])
     assert set(map(rfc3339, (*times, node.ready_since, node.problems[0].last_transition))) == {read}
     assert pod.meta.annotations == node.meta.annotations == {names.HANDED_OVER: read}
+
+
+@pytest.mark.parametrize("status", ["False", "Unknown"])
+def test_a_failure_without_a_time_becomes_due_for_repair(status: str) -> None:
+    metadata = {"name": "a", "creationTimestamp": CREATED, "labels": {names.INITIALIZED: "true"}}
+    raw = msgspec.json.encode({"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": status}]}})
+
+    seen = snapshot(nodes=(wire.node(raw),))
+
+    assert due_problems(seen.nodes[0], seen.settings, NOW)

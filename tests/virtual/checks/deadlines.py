@@ -104,7 +104,7 @@ class Deadlines:
         for condition in node.get("status", {}).get("conditions", ()):
             tolerated = TOLERATED_SECONDS.get((condition["type"], condition["status"]))
             is_ignored = condition["type"] in self._settings.repair_ignored_conditions
-            if tolerated is not None and "lastTransitionTime" in condition and not is_ignored:
+            if tolerated is not None and condition.get("lastTransitionTime") and not is_ignored:
                 faults.append(Fault(time_of(condition["lastTransitionTime"]) + tolerated, LONGEST_DRAIN[tolerated]))
         return faults
 
