@@ -407,7 +407,7 @@ def test_of_a_saved_snapshot_a_part_can_be_planned_again(tmp_path: Path) -> None
             "-: Pod/a: the time 2026-11-20T00:00:00 has no time zone; write 2026-11-20T00:00:00Z",
         ),
         (
-            "kind: Pod\napiVersion: v1\nmetadata: {name: a, creationTimestamp: '9999-12-31T23:59:59Z'}",
+            "kind: Pod\napiVersion: v1\nmetadata: {name: a, creationTimestamp: '9999-12-31 23:59:59Z'}",
             "-: Pod/a: the time 9999-12-31T23:59:59+00:00 is too late",
         ),
         (
