@@ -1,4 +1,4 @@
-"""Helpers that test_parts.py shares with other tests."""
+"""Helpers that test_fault_barrier.py shares with other tests."""
 
 from typing import Any
 

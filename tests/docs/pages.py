@@ -75,7 +75,7 @@ class Page:
 
 
 def pages() -> list[Page]:
-    top = [ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md")]
+    top = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md")]
     beside = [ROOT / folder / "README.md" for folder in ("benchmarks", "tests", "tests/virtual", "tests/real/nodes")]
     beside.append(ROOT / "benchmarks/results.md")
     return [Page(path) for path in (*top, *beside, *sorted((ROOT / "docs").rglob("*.md")))]

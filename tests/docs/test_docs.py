@@ -135,6 +135,13 @@ def test_every_page_that_a_message_or_an_example_names_exists() -> None:
     assert [name for name in named if not (ROOT / name).exists()] == []
 
 
+@pytest.mark.parametrize("name", ["ARCHITECTURE.md", "CONTRIBUTING.md"])
+def test_every_module_and_folder_that_a_page_for_developers_names_exists(name: str) -> None:
+    paths = re.findall(r"`(\w+/[\w/]*(?:\.py)?)`", Page(ROOT / name).prose)
+    assert paths
+    assert [path for path in paths if not ((ROOT / path).exists() or (ROOT / "agent" / path).exists())] == []
+
+
 def test_the_readmes_way_to_a_lower_bill_has_the_commands_of_the_page_that_is_played_in_their_order() -> None:
     shown = list(README.shell_commands())
     way, played = (

@@ -1,4 +1,4 @@
-"""Helpers that test_admitting.py shares with other tests."""
+"""Helpers that test_csr_reviews_of_machines.py shares with other tests."""
 
 from datetime import timedelta
 from typing import Any

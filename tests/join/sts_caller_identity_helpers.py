@@ -1,4 +1,4 @@
-"""Helpers that test_caller.py shares with other tests."""
+"""Helpers that test_sts_caller_identity.py shares with other tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that test_live.py shares with other tests."""
+"""Helpers that test_plan_live.py shares with other tests."""
 
 from collections.abc import Iterator
 from pathlib import Path

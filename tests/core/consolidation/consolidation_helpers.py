@@ -1,4 +1,4 @@
-"""Helpers that test_consolidation.py shares with other tests."""
+"""Helpers that test_underutilized_nodes.py shares with other tests."""
 
 import random
 

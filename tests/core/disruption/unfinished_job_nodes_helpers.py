@@ -1,4 +1,4 @@
-"""Helpers that test_work_finishes.py shares with other tests."""
+"""Helpers that test_unfinished_job_nodes.py shares with other tests."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Helpers that test_rules_reserved.py shares with other tests."""
+"""Helpers that test_capacity_reservations.py shares with other tests."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Helpers that test_runaway.py shares with other tests."""
+"""Helpers that test_runaway_launches.py shares with other tests."""
 
 from __future__ import annotations
 

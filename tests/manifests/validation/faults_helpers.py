@@ -1,4 +1,4 @@
-"""Helpers that test_faults.py shares with other tests."""
+"""Helpers that test_error_messages.py shares with other tests."""
 
 import json
 

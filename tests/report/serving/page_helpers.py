@@ -1,4 +1,4 @@
-"""Helpers that test_page.py shares with other tests."""
+"""Helpers that test_status_page.py shares with other tests."""
 
 from html.parser import HTMLParser
 

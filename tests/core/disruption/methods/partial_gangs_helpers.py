@@ -1,4 +1,4 @@
-"""Helpers that test_half_gangs.py shares with other tests."""
+"""Helpers that test_partial_gangs.py shares with other tests."""
 
 from datetime import timedelta
 from typing import Any

@@ -1,4 +1,4 @@
-"""Helpers that test_fixed_nodes.py shares with other tests."""
+"""Helpers that test_removable_workers.py shares with other tests."""
 
 from agent.model.kubernetes import Node, Taint
 from tests.build import amounts, meta

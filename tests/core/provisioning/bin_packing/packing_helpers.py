@@ -1,4 +1,4 @@
-"""Helpers that test_packing.py shares with other tests."""
+"""Helpers that test_cheapest_nodes.py shares with other tests."""
 
 import msgspec
 
