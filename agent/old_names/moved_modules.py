@@ -246,6 +246,7 @@ NEW_PATHS: dict[str, str] = {
     "daemon.chores": "daemon.housekeeping",
     "daemon.classes": "daemon.nodeclass_cache",
     "daemon.consolidating": "daemon.consolidation_runner",
+    "daemon.default_spread": "daemon.watches",
     "daemon.faults": "daemon.crash_snapshots",
     "daemon.jobs": "daemon.periodic_tasks",
     "daemon.kinds": "daemon.watches",

@@ -10,11 +10,10 @@ from agent.cli.planning.input_and_result import Question
 from agent.cli.planning.snapshot_input import plan_sources
 from agent.core.decide import decide
 from agent.daemon.capacity_buffers import CapacityBuffers
-from agent.daemon.default_spread import selecting_kinds
 from agent.daemon.instance_poller import Machines
 from agent.daemon.nodeclass_cache import Classes
 from agent.daemon.observe import NotYet, Observer
-from agent.daemon.watches import CLASSES, kinds
+from agent.daemon.watches import CLASSES, kinds, selecting_kinds
 from agent.join.userdata import RenderOptions
 from agent.kube import api_paths, approvals_configmap
 from agent.kube.api import KubeApi
