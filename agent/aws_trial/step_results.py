@@ -5,7 +5,16 @@ from typing import Final, Literal
 import msgspec
 
 STEPS: Final = ("nodes", "try", "check", "token", "scale up", "attested", "same token", "scale down", "poweroff")
-"""The steps that the control plane runs, in their order."""
+"""The steps that the control plane runs, in their order. Each shows on AWS what a simulation can only assume:
+
+* nodes, try, check: the fixed nodes are ready, and `joinery try` and `joinery check` pass.
+* token: the token is rotated, so that the later nodes join with the new one.
+* scale up: a pending pod gets a node, and in how many seconds.
+* attested: that node has proved through STS which instance it is.
+* same token: a repeated CreateFleet request buys no second instance.
+* scale down: the empty node is terminated.
+* poweroff: `poweroff` on a node stops its instance, and does not terminate it.
+"""
 RESULT_MARK: Final = "result="
 
 

@@ -1,6 +1,12 @@
 """Converts fixed workers into the EC2NodeClasses and NodePools that make more nodes like them.
 
 An instance is first written as the launch template that would launch it, and then converted as a group's template is.
+
+A class copies the workers' subnets, security groups, instance profile, key pair, public address, metadata options,
+source/destination check and target groups. Its image is the current one of the workers' release, or their own if they
+have one. Its disks are empty ones of the same size and type, with a root disk of at least ``LEAST_DISK_GIB``.
+A pool copies labels, taints, architecture and capacity type, and allows each size of the workers' families above a
+floor of memory.
 """
 
 import re

@@ -117,7 +117,10 @@ def _open_node_step(cluster: ClusterState, places: Places, node: Node) -> Step:
 
 
 def _reopening(cluster: ClusterState, drain: Drain) -> Step | None:
-    """Return the step that opens a fixed node whose pods have no place, for pending pods that have none either."""
+    """Return the step that opens a fixed node whose pods have no place, for pending pods that have none either.
+
+    Without this, a cordon that achieves nothing would keep those pods down. The drain goes on once there is room.
+    """
     node = drain.node
     refused = drain.places.refused
     reason = Reason("DisruptionBlocked", f"node {node.name} takes pending pods until its own have a place")

@@ -1,6 +1,6 @@
 # Fixed workers. They join by themselves with the token that Joinery publishes, and are admitted for their tags
 # joinery.sh/cluster and joinery.sh/role=base. The tag joinery.sh/attested says that they prove which instance they are,
-# so that the token alone admits nobody in their name. Joinery never drains or terminates them.
+# so that the token alone admits nobody in their name. Joinery never terminates them, and drains them only on request.
 
 # The region is taken from its endpoint: version 5 of the provider lacks `region`, and version 6 warns of `name`.
 data "aws_region" "current" {}

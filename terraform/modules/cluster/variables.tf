@@ -107,7 +107,7 @@ variable "create_kms_key" {
 }
 
 variable "interruption_queue" {
-  description = "Make the queue of interruption notices, and let Joinery read it. Spot nodes need it."
+  description = "Make the queue of interruption notices, and let Joinery read it. Without it, Joinery asks EC2 for spot notices every 30 seconds."
   type        = bool
   default     = false
 }

@@ -68,7 +68,7 @@ variable "subnet_ids" {
 }
 
 variable "machines" {
-  description = "1, or 3 behind a network load balancer."
+  description = "1, or 3 behind a network load balancer. Choose at the creation, because a running control plane cannot get the load balancer."
   type        = number
   default     = 1
 
