@@ -6,7 +6,7 @@ region: ap-northeast-2
 # Where machines reach the API server. Unset: what the cluster's own cluster-info says.
 # apiServerEndpoint: 10.0.0.10:6443
 
-# Brakes over all pools, so that one wrong manifest has a bounded price.
+# Limits over all pools, so that one wrong manifest has a bounded price.
 maxNodes: 100
 # maxPricePerHour: 5
 launchesPerMinute: 20

@@ -21,7 +21,7 @@ USAGE: Final = 64
 SECTIONS: Final = {
     "What most people need": {
         "cost": ("cost", "Show what the cluster costs, and what it could safely save."),
-        "workloads": ("workloads", "List what a saving and an upgrade do to each workload, and the edits that help."),
+        "workloads": ("workloads", "List what consolidation and drift do to each workload, and the edits that help."),
         "import": ("import_asg", "Write manifests for what runs today."),
         "check": ("check", "Check the installation, or with -f the manifests or settings in files."),
         "try": ("try_node", "Buy a NodePool's cheapest machine, see that it joins and runs a pod, and give it back."),
@@ -201,7 +201,11 @@ def _open_devnull() -> TextIO:
     return Path(os.devnull).open("w")
 
 
-@click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.group(
+    cls=Commands,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    epilog="Messages name pages of the manual. On a control-plane node, these are in /opt/joinery/docs.",
+)
 @click.version_option(__version__, prog_name="joinery")
 def root() -> None:
     """Node autoscaling for self-managed kubeadm clusters on EC2."""

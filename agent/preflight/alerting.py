@@ -24,11 +24,11 @@ def check_messages(site: Site) -> Iterator[Finding]:
         message = f"{who}, unless Prometheus alerts on the daemon's metrics"
         yield Finding(CHECK, "warn", message, "set webhookUrl in the settings to a webhook of your chat")
     elif "heartbeatUrl" not in urls:
-        message = "trouble is posted to webhookUrl, but nobody is notified if the machine dies or loses its network"
+        message = "problems are posted to webhookUrl, but nobody is notified if the machine dies or loses its network"
         yield Finding(CHECK, "warn", message, "set heartbeatUrl in the settings to a monitor that expects requests")
     elif all(map(webhook.host_of, urls.values())):
         chat, monitor = map(webhook.host_of, urls.values())
-        yield Finding(CHECK, "ok", f"trouble goes to {chat} and a heartbeat to {monitor}; --send-test tries both")
+        yield Finding(CHECK, "ok", f"problems go to {chat} and a heartbeat to {monitor}; --send-test tries both")
 
 
 def send_test(settings: Settings) -> Iterator[Finding]:

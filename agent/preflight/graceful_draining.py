@@ -48,9 +48,9 @@ def check_single_replicas(site: Site) -> Iterator[Finding]:
 
     clauses = list[str]()
     if unprobed := [one.workload.key for one in found if one.saving.cause is Cause.NO_PROBE]:
-        clauses.append(f"without a readiness probe, no saving moves {listing(unprobed)}")
+        clauses.append(f"without a readiness probe, consolidation does not move {listing(unprobed)}")
     if workers := [one.workload.key for one in found if one.saving.cause is Cause.NO_SERVICE]:
-        clauses.append(f"any saving may restart {listing(workers)}")
+        clauses.append(f"consolidation may restart {listing(workers)}")
     if clauses:
         yield Remark(REPLICAS, "ok", "; ".join(clauses), "to see what helps: `joinery workloads -v`")
 

@@ -16,7 +16,7 @@ CHAT, MONITOR = "webhookUrl=http://127.0.0.1:1/secret", "heartbeatUrl=http://127
         ((), "warn", "nobody is notified when something fails"),
         ((MONITOR,), "warn", "only a daemon that is down"),
         ((CHAT,), "warn", "nobody is notified if the machine dies"),
-        ((CHAT, MONITOR), "ok", "trouble goes to 127.0.0.1"),
+        ((CHAT, MONITOR), "ok", "problems go to 127.0.0.1"),
         (("webhookUrl=chat/secret", MONITOR), "fail", "webhookUrl is not a URL"),
     ],
 )

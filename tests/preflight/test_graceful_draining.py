@@ -189,4 +189,6 @@ def test_every_store_is_named_and_routine_workloads_share_one_note(site, tmp_pat
         stores, note = check_single_replicas(other)
     assert "the data of Deployment shop/a, shop/b, shop/c, shop/d, shop/queue:" in stores.message
     assert isinstance(note, Remark)
-    assert note.message == "without a readiness probe, no saving moves shop/plain; any saving may restart shop/bot"
+    assert note.message == (
+        "without a readiness probe, consolidation does not move shop/plain; consolidation may restart shop/bot"
+    )

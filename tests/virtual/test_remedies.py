@@ -328,7 +328,7 @@ def printed(team: Site, case: Case) -> set[tuple[tuple[str, frozenset[Edit]], ..
         advice = {key: one.clause for one, keys in staying.by_advice.items() for key in keys}
         sources.append({key.removeprefix("default/"): clause for key, clause in advice.items()})
         first_hold = team.what_keeps(*team.nodes()).partition("something else keeps the node too")[0]
-        sources.append({"app": first_hold.partition("to let savings move the pod, ")[2]})
+        sources.append({"app": first_hold.partition("to let consolidation move the pod, ")[2]})
     offers = set()
     for source in sources:
         choices = ([(name, edits_in(one)) for one in text.split("; or ")] for name, text in sorted(source.items()))

@@ -155,7 +155,7 @@ def _with_obstacle(snapshot: Snapshot, explained: NodeExplained) -> NodeExplaine
     cause, why = found.kept.get(explained.node, (Cause.UNKNOWN, ""))
     more = f"Nor can it go as things are: {why}"
     if cause is Cause.UNKNOWN:
-        more = "To see whether it can safely go for a saving: `joinery cost -v`"
+        more = "To see whether it can safely go to save money: `joinery cost -v`"
     return msgspec.structs.replace(explained, message=f"{explained.message}. {more}")
 
 

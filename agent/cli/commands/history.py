@@ -32,7 +32,7 @@ _DOWN = "the daemon did not run"
 def history(since: datetime | None, settings: str, record: Path | None, output: str) -> None:
     """List the nodes that were bought and removed, when and why, and what the cluster cost from then on.
 
-    Then follow the troubles, and the times without a daemon. It reads the record that the daemon keeps on its
+    Then follow the problems, and the times without a daemon. It reads the record that the daemon keeps on its
     machine, which goes back about a month.
 
     Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
@@ -118,7 +118,7 @@ def history_table(entries: Sequence[Entry], since: datetime) -> str:
         )
     lines = aligned(rows) if listed else []
     if troubles := [_incident_row(one) for one in incidents(entries, since)]:
-        lines += [*[""] * bool(lines), *aligned([("UTC", "FOR", "TROUBLE"), *troubles]), ""]
+        lines += [*[""] * bool(lines), *aligned([("UTC", "FOR", "PROBLEM"), *troubles]), ""]
     return "\n".join([*lines, _summary_line(entries, [change for change, _ in listed])]) + "\n"
 
 

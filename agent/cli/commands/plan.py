@@ -61,8 +61,8 @@ def plan(
 ) -> None:
     """Show which nodes would be launched and disrupted now, and why.
 
-    Nothing is changed. With --with or --without, show what an edit would change, over the next cycles until nothing
-    more happens.
+    Nothing is changed. With --with or --without, show what an edit would change, from now until nothing more
+    happens.
 
     Exit codes: 0 planned, 1 faults in the input, 64 wrong usage; with --detailed-exitcode, 2 if there is something to
     do.

@@ -26,7 +26,7 @@ from agent.settings import Settings, SettingsError, left_empty, load
 @settings_option
 @daemon_kubeconfig_option
 @click.option("--dry-run", is_flag=True, help="Log what would be done, and change nothing.")
-@click.option("--once", is_flag=True, help="Run one cycle, then exit.")
+@click.option("--once", is_flag=True, help="Decide and act once, then exit.")
 def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> None:
     """Run the autoscaler until SIGTERM or Ctrl-C.
 

@@ -1,4 +1,4 @@
-"""`joinery workloads`: what a saving and an upgrade do to each workload, and the edit that helps."""
+"""`joinery workloads`: what consolidation and drift do to each workload, and the edit that helps."""
 
 import click
 
@@ -34,7 +34,7 @@ Examples:
 def workloads(
     *, files: tuple[str, ...], namespace: str | None, settings: str, kubeconfig: str | None, verbose: bool, output: str
 ) -> None:
-    """List what a saving and an upgrade do to each workload, and the edits that help.
+    """List what consolidation and drift do to each workload, and the edits that help.
 
     It names the workloads that may lose data or have downtime, and counts the others. -v shows them all, and -o wide
     shows them as a table. It only reads the cluster, and needs neither AWS nor an installed Joinery.

@@ -81,8 +81,8 @@ def failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Re
             before = backoffs.last(snapshot, BackoffKind.MOVE, owner)
             until = backoffs.next_end(snapshot.now, BackoffKind.MOVE, before)
             sentence = (
-                f"when such a pod was last moved, its successor {pod.key} {why}; such pods "
-                f"are not moved for a saving before {until:%Y-%m-%d}, or `joinery resume`"
+                f"when such a pod was last moved, its successor {pod.key} {why}; "
+                f"consolidation does not move such pods before {until:%Y-%m-%d}, or `joinery resume`"
             )
             started[owner] = backoffs.after_failure(
                 cluster, BackoffKind.MOVE, before, Reason(BackoffKind.MOVE.code, sentence)
@@ -118,7 +118,7 @@ def moves_past_replacements(cluster: ClusterState) -> Backoffs:
         until = rest_ends if before is None else backoffs.next_end(snapshot.now, BackoffKind.MOVE, before)
         sentence = (
             f"when such a pod was last moved, kube-scheduler did not put its successor {pod.key} on its new node; "
-            f"such pods are not moved for a saving before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
+            f"consolidation does not move such pods before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
         )
         reason = Reason(BackoffKind.MOVE.code, sentence)
         backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, before, reason, claim=replacement.name)

@@ -116,8 +116,8 @@ def why_it_stays(cluster: ClusterState, pod: Pod) -> str:
         return f"pod {pod.key} is not ready, and a move would keep Service {service} down for longer"
     cause = single_replica_hand_over.why_not_for_saving(cluster, pod)
     if cause is not None and single_replica_hand_over.why_evicted(cluster, pod, is_saving=False) is None:
-        why = cause.why
-        return f"pod {pod.key} is the only ready pod behind Service {service}, and no saving hands it over: {why}"
+        only = f"pod {pod.key} is the only ready pod behind Service {service}"
+        return f"{only}, and consolidation does not hand it over: {cause.why}"
     return f"a move would take Service {service} down, because pod {pod.key} is the only ready pod behind it"
 
 
@@ -132,16 +132,16 @@ def ways_to_move(cluster: ClusterState, pod: Pod, pool: NodePool) -> list[Remedy
 
 
 def remedies(cluster: ClusterState, pod: Pod, pool: NodePool) -> str:
-    """Return a clause with the ways to let savings move such a pod: its workload's own first, then the pool's."""
+    """Return a clause with the ways to let consolidation move such a pod: its workload's own first, then the pool's."""
     return worded(filter(None, ways_to_move(cluster, pod, pool))) or "let its PodDisruptionBudget allow an eviction"
 
 
 def how_to_free_node(cluster: ClusterState, pods: Sequence[Pod], pool: NodePool) -> str:
-    """Return a clause on how to let savings move all these pods, which stay on one node."""
+    """Return a clause on how to let consolidation move all these pods, which stay on one node."""
     first, *others = {workload_of(cluster, pod.owner_uid): pod for pod in pods}.values()
     remedy = remedies(cluster, first, pool)
     if not others:
-        return f"to let savings move the pod, {remedy}"
+        return f"to let consolidation move the pod, {remedy}"
     clause = f"{len(others) + 1} workloads keep the node, and it goes only once all are edited"
     if all(remedies(cluster, pod, pool) == remedy for pod in others):
         return f"{clause}; for each of them, {remedy}"

@@ -231,7 +231,7 @@ def _others_first(plan: Plan) -> str:
     """
     going = [a for a in plan.actions if isinstance(a, DisruptNode)]
     if not going:
-        return "this was not checked in this cycle"
+        return "this was not checked for the current plan"
     nodes = "another node is being removed" if len(going) == 1 else f"{len(going)} other nodes are being removed"
     return f"{nodes} first ({going[0].reason.code}); it is checked again after that"
 

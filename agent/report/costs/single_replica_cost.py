@@ -124,7 +124,8 @@ def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
         return []
     price, waste = monthly(dollars(kept.price)), monthly(dollars(kept.saving))
     wasted = f"about {waste} is wasted on average" if kept.is_estimate else f"{waste} is wasted"
-    found = [f"Pods that no saving may move keep {count(len(kept.nodes), 'node')} for {price} a month; {wasted}."]
+    nodes = count(len(kept.nodes), "node")
+    found = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
     found += (f"  {clause}" for clause in kept.staying.clauses(names_all=is_verbose))
     if kept.staying.pools:
         found += [f"As a last resort, {ACCEPT_DOWNTIME}:", f"  {kept.staying.downtime_command}"]

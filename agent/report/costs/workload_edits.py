@@ -59,12 +59,14 @@ _HAND_OVER_IS_OFF: Final = (
     "run joinery install and restart the daemon."
 )
 _PROBES: Final = (
-    "These servers have no readiness probe, so each keeps whichever node it runs on. With a probe, a saving may hand "
-    "a pod over on its first day. Where you add a probe by hand, first make sure that the server listens on its port."
+    "These Deployments have no readiness probe, so each keeps whichever node it runs on. With a probe, consolidation "
+    "may hand a pod over on its first day. Where you add a probe by hand, first make sure that the pod listens on its "
+    "port."
 )
 _OPT_INS: Final = (
-    "These servers keep a node because their pods are more than a day old. The annotation lets savings replace them "
-    "at any age. DELETE THE LINES OF ANY THAT KEEPS DATA in its memory or its files: Joinery cannot see that."
+    "These Deployments keep a node because their pods are more than a day old. The annotation lets consolidation "
+    "replace the pods at any age. DELETE THE LINES OF ANY THAT KEEPS DATA in its memory or its files: Joinery cannot "
+    "see that."
 )
 
 

@@ -24,7 +24,10 @@ _BELOW_LABEL: Final = " " * 9
 _COLUMN: Final = 39
 """Two columns of names fill a terminal of 80 characters."""
 _FIXED_SPACE: Final = "␣"
-_INTRO: Final = "A saving moves pods to cheaper nodes, and an upgrade to new ones."
+_INTRO: Final = (
+    "Consolidation moves pods to cheaper nodes. Drift moves them to new ones, for example after you have changed the "
+    "nodes' image."
+)
 _GUESSED: Final = "it seems to keep data, and has no volume for it; this is a guess"
 _UNSEEN_DATA: Final = (
     "every move empties a pod's memory and files, and Joinery cannot see all data. To keep a pod in place, annotate "
@@ -67,10 +70,10 @@ class _Fates(NamedTuple):
     def heading(self) -> str:
         upgrade, saving = self.upgrade.value.capitalize(), self.saving.value
         if self.upgrade is self.saving:
-            return f"{upgrade} in savings and upgrades"
+            return f"{upgrade} under consolidation and drift"
         if self == (_Fate.MOVES, _Fate.FIRST_DAY):
-            return f"{upgrade}, but in a saving on its first day only"
-        return f"{upgrade} in an upgrade, and {saving} in a saving"
+            return f"{upgrade}, but under consolidation on its first day only"
+        return f"{upgrade} under drift, and {saving} under consolidation"
 
 
 _HARMS: Final = (_Fate.LOSES_DATA, _Fate.DOWN)
@@ -90,14 +93,14 @@ def short_screen(answers: Sequence[WorkloadAnswer], width: int, more: Iterable[S
                 lines += [*why([_GUESSED], width), *to_do([_KEEP_OR_GIVE_UP], width)]
         else:
             lines = list(_reasons(these, names, width, _whys_of_downtime, _remedies_for_downtime))
-        moves = "savings and upgrades" if in_savings else "an upgrade"
-        sections.append(Section(f"{harm.value.capitalize()} in {moves} ({len(these)})", lines))
+        moves = "consolidation and drift" if in_savings else "drift"
+        sections.append(Section(f"{harm.value.capitalize()} under {moves} ({len(these)})", lines))
     rest = _counted(groups.get(None, []), len(answers))
     return [*sections, *more, Section("", [*_paragraph((rest, _MORE), width), *_paragraph([_UNSEEN_DATA], width)])]
 
 
 def _harm(answer: WorkloadAnswer) -> tuple[_Fate, bool] | None:
-    """Return the worst harm that a move does to the workload, and whether savings do it too. None: there is none."""
+    """Return the worst harm that a move does to the workload, and whether consolidation does too. None: no harm."""
     upgrade, saving = _fate(answer, answer.upgrade), _fate(answer, answer.saving)
     return next(((harm, harm is saving) for harm in _HARMS if harm in {upgrade, saving}), None)
 
@@ -216,7 +219,7 @@ def _reasons(
 
 
 def _whys(answer: WorkloadAnswer) -> tuple[str, ...]:
-    """Return why an upgrade and a saving treat it so. Why a move does no harm is said only if neither does any.
+    """Return why drift and consolidation treat it so. Why a move does no harm is said only if neither does any.
 
     What keeps a pod may be all that protects its data, so that loss is named before the edit that frees its node.
     """
@@ -226,12 +229,12 @@ def _whys(answer: WorkloadAnswer) -> tuple[str, ...]:
 
 
 def _remedies(answer: WorkloadAnswer) -> tuple[str, ...]:
-    """Return what helps in an upgrade and in a saving. If both keep the node, different edits say which they allow."""
+    """Return what helps under drift and consolidation. If both keep the node, different edits say which they allow."""
     upgrade, saving = answer.upgrade, answer.saving
     if upgrade.remedy == saving.remedy:
         return (_remedy(upgrade, ""),) if upgrade.remedy else ()
     differ = upgrade.outcome is saving.outcome
-    remedies = (_remedy(upgrade, " for upgrades" * differ), _remedy(saving, " for savings" * differ))
+    remedies = (_remedy(upgrade, " for drift" * differ), _remedy(saving, " for consolidation" * differ))
     return tuple(filter(None, remedies))
 
 

@@ -13,7 +13,7 @@ from agent.report.formatting.columns import GAP, aligned
 from agent.report.formatting.json_output import Json
 
 WIDTH: Final = 100
-_HEADINGS: Final = ("PODS", "SAVING", "UPGRADE", "DATA", "WHY")
+_HEADINGS: Final = ("PODS", "CONSOLIDATION", "DRIFT", "DATA", "WHY")
 _NARROWEST_NAME: Final = 24
 _OUTCOMES: Final = {
     Outcome.RESTARTED: "it is down until its new pod has started",
@@ -60,7 +60,7 @@ def _legend(answers: Sequence[WorkloadAnswer], width: int) -> Iterator[str]:
             remedies[one.cause] = "what helps depends on the workload, and is shown by -v without -o wide"
     whys = {Data.EMPTY_DIR: f"{Data.EMPTY_DIR.why}: {_empty_dirs(answers)}"}
     columns = {
-        "SAVING, UPGRADE": [(str(one), text, "") for one, text in _OUTCOMES.items() if one in outcomes],
+        "CONSOLIDATION, DRIFT": [(str(one), text, "") for one, text in _OUTCOMES.items() if one in outcomes],
         "DATA": [(_data_word(one), whys.get(one, one.why), one.remedy) for one in Data if one in data],
         "WHY": [(cause.word, cause.why, remedy) for cause, remedy in remedies.items()],
     }
@@ -107,18 +107,18 @@ def paragraph(answer: WorkloadAnswer, width: int | None) -> list[str]:
     saving, upgrade, data, remedy = answer.saving, answer.upgrade, answer.data, answer.data_remedy
     sign = f" It has {answer.sign_of_data}." if answer.sign_of_data else ""
     entries = {
-        "saving": _explained(saving),
-        "upgrade": _explained(upgrade, saving.remedy),
+        "consolidation": _explained(saving),
+        "drift": _explained(upgrade, saving.remedy),
         "data": f"{_data_word(data)}: {data.why}.{sign} {sentence(remedy) if remedy else ''}".strip(),
     }
     lines = ["On a node of Joinery's, a move does this to it:"]
     for label, text in entries.items():
-        lines += wrapped(text, width, f"  {label:9}", " " * 11)
+        lines += wrapped(text, width, f"  {label:15}", " " * 17)
     return lines
 
 
 def harms(answers: Iterable[WorkloadAnswer]) -> Iterator[Harm]:
-    """Yield the lost data and the outages of an upgrade or of `joinery replace`, by cause, with every workload."""
+    """Yield the lost data and the outages of drift or of `joinery replace`, by cause, with every workload."""
     losing, down = list[WorkloadAnswer](), defaultdict[MoveEffect, list[WorkloadAnswer]](list)
     for answer in answers:
         if answer.data.may_be_lost:
@@ -138,7 +138,7 @@ def warnings(answers: Sequence[WorkloadAnswer]) -> list[str]:
 
 
 def blockers(answers: Iterable[WorkloadAnswer]) -> Iterator[str]:
-    """Yield a line for each cause by which workloads keep their nodes from an upgrade."""
+    """Yield a line for each cause by which workloads keep their nodes from being replaced."""
     staying = defaultdict[MoveEffect, list[WorkloadAnswer]](list)
     for answer in answers:
         if answer.upgrade.outcome is Outcome.STAYS:

@@ -212,7 +212,7 @@ FIXED = {
     [
         ({}, {}, "Nor can it go as things are: pod default/p has no controller"),
         (OWNED, {"nodeSelector": {"disk": "ssd"}}, "Nor can it go as things are: pod default/p would have no place"),
-        (OWNED, {}, "To see whether it can safely go for a saving: `joinery cost -v`"),
+        (OWNED, {}, "To see whether it can safely go to save money: `joinery cost -v`"),
     ],
 )
 def test_a_fixed_node_says_what_keeps_it(

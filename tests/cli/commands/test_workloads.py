@@ -73,16 +73,16 @@ def test_the_whole_screen_puts_each_workload_under_what_happens_to_it_and_the_wo
     guarded_cache = [workload("cache", image="redis"), service("cache"), budget("cache")]
     text = of_files([*CHART, controller, *guarded_cache], "-v").stdout
     assert list(sections(text).items()) == [
-        ("May lose data in savings and upgrades", ["controller"]),
-        ("May lose data in an upgrade, and keeps its node in a saving", ["queue", "tsdb"]),
-        ("Has downtime in savings and upgrades", ["worker"]),
-        ("Has downtime in an upgrade, and keeps its node in a saving", ["dns", "db"]),
-        ("Keeps its node in savings and upgrades", ["cache", "guarded"]),
-        ("Moves without downtime in an upgrade, and keeps its node in a saving", ["plain"]),
-        ("Moves without downtime, but in a saving on its first day only", ["api"]),
-        ("Moves without downtime in savings and upgrades", ["web"]),
-        ("Begins again in savings and upgrades", ["import"]),
-        ("Runs to its end in savings and upgrades", ["migrate"]),
+        ("May lose data under consolidation and drift", ["controller"]),
+        ("May lose data under drift, and keeps its node under consolidation", ["queue", "tsdb"]),
+        ("Has downtime under consolidation and drift", ["worker"]),
+        ("Has downtime under drift, and keeps its node under consolidation", ["dns", "db"]),
+        ("Keeps its node under consolidation and drift", ["cache", "guarded"]),
+        ("Moves without downtime under drift, and keeps its node under consolidation", ["plain"]),
+        ("Moves without downtime, but under consolidation on its first day only", ["api"]),
+        ("Moves without downtime under consolidation and drift", ["web"]),
+        ("Begins again under consolidation and drift", ["import"]),
+        ("Runs to its end under consolidation and drift", ["migrate"]),
     ]
     assert re.search(r"default/queue +may lose data in memory \(an image of redis\)", text)
     assert re.search(r"default/tsdb +may lose data in the emptyDir data", text)
@@ -93,10 +93,10 @@ def test_by_default_only_what_could_hurt_is_named_and_the_rest_is_counted():
     unsaved = [workload("passwords", "StatefulSet"), service("passwords")]
     result = of_files([*CHART, workload("controller", pod=FILES), *unsaved])
     assert list(sections(result.stdout).items()) == [
-        ("May lose data in savings and upgrades", ["controller"]),
-        ("May lose data in an upgrade", ["queue", "tsdb"]),
-        ("Has downtime in savings and upgrades", ["worker"]),
-        ("Has downtime in an upgrade", ["db", "dns", "passwords"]),
+        ("May lose data under consolidation and drift", ["controller"]),
+        ("May lose data under drift", ["queue", "tsdb"]),
+        ("Has downtime under consolidation and drift", ["worker"]),
+        ("Has downtime under drift", ["db", "dns", "passwords"]),
     ]
     text = " ".join(result.stdout.split())
     assert "default/passwords Why: It is a StatefulSet without a volume" in text
@@ -177,7 +177,8 @@ def test_an_edit_that_frees_a_node_comes_with_the_data_that_is_then_lost():
 
 
 @pytest.mark.parametrize(("output", "width"), [("text", 80), ("wide", 100)])
-def test_sixty_workloads_fit_the_terminal_and_get_each_remedy_once(output, width):
+def test_sixty_workloads_fit_the_terminal_and_get_each_remedy_once(output, width, monkeypatch):
+    monkeypatch.setattr("agent.cli.workloads_report.terminal_width", lambda: width)
     named = [f"service-with-a-long-name-{number}" for number in range(49)]
     store = workload("a-store-with-no-room-for-a-column-too", image="redis")
     objects = [*CHART, store, *(workload(name, probe={}) for name in named), *map(service, named)]
@@ -362,7 +363,7 @@ def test_a_workload_in_files_is_explained(target):
 def test_explain_and_a_dry_upgrade_give_the_same_answer(shop):
     first = json.loads(shop.joinery("workloads", "-o", "json").stdout)["workloads"][0]
     assert json.loads(shop.joinery("explain", "pod/shop/queue-a-0", "-o", "json").stdout)["workload"] == first
-    assert "upgrade  handed over" in shop.joinery("explain", "pod/shop/queue-a-0").stdout
+    assert "drift          handed over" in shop.joinery("explain", "pod/shop/queue-a-0").stdout
     warnings = shop.joinery("upgrade-nodes", "--dry-run").stderr
     assert "may lose the data of Deployment shop/queue" in warnings
     assert names.DISPOSABLE in warnings

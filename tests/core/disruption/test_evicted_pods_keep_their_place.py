@@ -54,7 +54,7 @@ def test_savings_wait_three_minutes_for_an_only_pod_to_be_created_again(node):
     waiting = decide(world(node, approvals=after_move(1, seconds_ago=170)))
 
     assert not going(waiting)
-    assert "the successor of an evicted pod" in kept(waiting)
+    assert "an evicted pod's successor" in kept(waiting)
     assert going(decide(world(node, approvals=after_move(1, seconds_ago=180))))
 
 

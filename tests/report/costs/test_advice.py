@@ -305,7 +305,7 @@ def test_it_says_what_metrics_server_would_save_by_a_lower_floor():
 
     lines = advice_text.screen(team.report(price=2 * MEDIUM, **facts))
 
-    assert "No fixed worker can safely go for a saving as things are." in lines
+    assert "No fixed worker can safely go and save money as things are." in lines
     assert "With metrics-server, you would save about $38 a month; see docs/workloads/memory.md." in lines
 
 

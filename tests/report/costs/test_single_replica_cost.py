@@ -35,14 +35,14 @@ def cluster(*pods_by_node, **fields):
 
 def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() -> None:
     assert lines(kept_by_only_replicas(cluster([single()]))) == [
-        "Pods that no saving may move keep 1 node for $152 a month; about $114 is wasted on average.",
+        "Pods that consolidation may not move keep 1 node for $152 a month; about $114 is wasted on average.",
         (
             "  default/db (single): it has one replica, and only a Deployment can start its new pod first, "
             "so only the last resort below frees its node"
         ),
         (
-            "As a last resort, accept that savings interrupt all the pool's single replicas, "
-            "and erase what these keep outside a persistent volume:"
+            "As a last resort, accept that consolidation interrupts all the pool's single replicas, "
+            "and erases what these keep outside a persistent volume:"
         ),
         "  kubectl annotate nodepool workers joinery.sh/allow-downtime=true",
     ]

@@ -103,7 +103,7 @@ def test_the_history_has_the_nights_troubles_and_each_restart(tmp_path: Path) ->
 
     said = CliRunner().invoke(command, ["--record", str(tmp_path / "h"), "--since", "2026-11-25T00:00:00Z"]).stdout
 
-    assert said.partition("TROUBLE\n")[2].splitlines() == [
+    assert said.partition("PROBLEM\n")[2].splitlines() == [
         "11-25 12:00:00  4m        EC2 cannot be read",
         "11-25 12:04:00  up to 3m  the daemon did not run",
         "11-25 12:07:00  not over  EC2 cannot be read",

@@ -73,13 +73,13 @@ class Cause(Enum):
     WORK = "runs-once", "nothing would run it again, so its node waits for it", ""
     RETRIED = (
         "retries",
-        "its Job runs it again; a saving waits for it after ten minutes, unless the Job ignores evictions",
+        "its Job runs it again; consolidation waits for it after ten minutes, unless the Job ignores evictions",
         f'if it must not begin again, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
     )
     YOUNG = (
         "new-pod",
         "after a day it keeps its node, since it may have state in its memory",
-        f'{Edit.OPT_IN}; if it does, "false" stops savings from moving it',
+        f'{Edit.OPT_IN}; if it does, "false" stops consolidation from moving it',
     )
     SURGE = "", "its new pod is ready before the old one stops", ""
     REPLICAS = "", "its other replicas serve meanwhile", ""

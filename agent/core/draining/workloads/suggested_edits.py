@@ -26,7 +26,7 @@ class Edit(StrEnum):
         f"copy its data to a network volume or, if the data may be lost, annotate its pod template {_DISPOSABLE}"
     )
     ALLOW_DOWNTIME = (
-        "if savings may interrupt all single replicas of its NodePool and erase what these keep outside a "
+        "if consolidation may interrupt all single replicas of its NodePool and erase what these keep outside a "
         f'persistent volume, annotate the pool {names.ALLOW_DOWNTIME}: "true"'
     )
     NETWORK_VOLUME = "copy its data to a network volume, and delete the local claim and its PersistentVolume"
