@@ -54,7 +54,7 @@ class Search(Consolidation):
         """Prepare a search among ``candidates``: group their pods and estimate prices on new nodes.
 
         All their pods must be in ``inputs``. A scheduling preference that is met now must still be met after a move,
-        and replicas on several nodes must not end up on one, unless ``is_frugal`` is set. No saving is proposed for
+        and replicas on several nodes must not end up on one, unless ``is_frugal`` is set. Nothing is proposed for
         which ``why_refused`` returns a sentence.
         """
         self._cluster = cluster

@@ -1,4 +1,4 @@
-"""Adds up what each pool wastes on nodes that a saving would remove or shrink, if nothing kept them.
+"""Adds up what each pool wastes on nodes that consolidation would remove or shrink, if nothing kept them.
 
 The waste is an estimate from the pods' requests. Its average over several days decides on the warning, because a daily
 peak uses these nodes well for some hours, and must neither hide the waste nor end its warning. That average lags, so
@@ -37,7 +37,7 @@ LARGE: Final = 50 * 10**9 // HOURS_PER_MONTH
 MOST_USED: Final = 0.5
 """A node of which a larger share is requested is not too large, though other nodes may have room for its pods."""
 FEWEST_NODES: Final = 2
-"""Savings keep replicas on two nodes, so a pool's last two can only shrink."""
+"""Consolidation keeps replicas on two nodes, so a pool's last two can only shrink."""
 LONGEST_PEAK: Final = timedelta(hours=20)
 """The waste is over once its nodes have been well used for this long."""
 MEASURE_EVERY: Final = timedelta(minutes=5)
@@ -87,7 +87,7 @@ def _share(requested: Resources, node: Node) -> float:
 
 
 def _wants_savings(pool: NodePool) -> bool:
-    """Return False if the pool's consolidateAfter or one of its budgets forbids savings at all times."""
+    """Return False if the pool's consolidateAfter or one of its budgets forbids consolidation at all times."""
     return pool.consolidate_after_seconds is not None and not is_always_forbidden(pool, Underutilized.reason)
 
 
@@ -155,7 +155,7 @@ def running_nodes(cluster: ClusterState, claims: Iterable[NodeClaim]) -> Iterato
 
 
 class _Load(NamedTuple):
-    """A node's pods and its free room, after the savings so far."""
+    """A node's pods and its free room, after the consolidations so far."""
 
     pods: tuple[Pod, ...]
     room: Resources
@@ -214,7 +214,7 @@ def _may_move(cluster: ClusterState, pod: Pod, old: Node, new: Node, neighbours:
 
 
 def _lasting_hold(cluster: ClusterState, candidate: Candidate) -> Hold | None:
-    """Return what keeps a saving from the node until a person acts. None: nothing does, or it is kept on purpose."""
+    """Return what blocks the node's consolidation until a person acts. None: nothing, or it is kept on purpose."""
     if not Underutilized().why(cluster, candidate):
         return None
     for hold in holds(cluster, candidate, Underutilized.reason):

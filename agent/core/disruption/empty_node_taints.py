@@ -1,6 +1,6 @@
 """Lets empty nodes stay empty, and leave their load balancers while consolidateAfter runs out.
 
-kube-scheduler prefers the emptiest node, so each new pod would keep a node that is about to go, or take spare room that
+kube-scheduler prefers the emptiest node, so each new pod would keep a node that is about to go, or take headroom that
 is then bought again. It would also send evicted pods to nodes that are replaced next. The taint is soft: the node still
 takes a pod for which no other has room.
 """
@@ -48,7 +48,7 @@ def idle_actions(planning: Planning) -> tuple[SetIdle, ...]:
 
 
 def _spare_nodes(planning: Planning) -> set[str]:
-    """Return the names of the nodes that keep spare room, and either have no pod or could get an evicted one."""
+    """Return the names of the nodes that keep headroom, and either have no pod or could get an evicted one."""
     moving = moving_pods(planning.cluster)
     are_pods_moving = bool(moving or planning.actions)
     awaited = {pod.key for pod in pods_to_make_room_for(planning.cluster)}

@@ -55,7 +55,7 @@ class Planning:
         self.times: list[datetime] = list(filter(None, [cluster.once(savings_wait_until)]))
         """The times at which the decision may change just because time has passed."""
         self.homeless = set[PodKey]()
-        """The pods that would have no place, and whose node is to go for more than a saving."""
+        """The pods that would have no place, and whose node is to go for another reason than consolidation."""
         self.gone = set[str]()
         """Names of the nodes and claims that this plan disrupts."""
         self.kept_for_gangs = kept_for_gangs(cluster, self.pods)

@@ -1,7 +1,8 @@
-"""Keeps measured memory from leaving a pod pending, or from holding up an upgrade or a repair.
+"""Keeps measured memory from leaving a pod pending, or from holding up a replacement or a repair.
 
 A pod may use more than the largest allowed node has, or than a limit leaves. It then counts for as much of its use as
-gets it a place, and at least for its request. Savings and `joinery replace` get no such relief: their pods can stay.
+gets it a place, and at least for its request. Consolidation and `joinery replace` get no such relief: their pods
+can stay.
 """
 
 from collections.abc import Callable

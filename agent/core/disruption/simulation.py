@@ -94,7 +94,7 @@ def simulate(
     if policy.is_saving:
         return _simulate(cluster, with_assumed_memory(inputs), going, code)
     if policy.urgency < Urgency.REPAIR and not policy.is_ordered:
-        # An upgrade takes the same care as a saving where it can, but it is not held up by that.
+        # Drift takes the same care as consolidation where it can, but it is not held up by that.
         careful = with_assumed_memory(replace(inputs, pods=kept_apart(cluster, going, inputs.pods)))
         simulation = _simulate(cluster, careful, going, code)
         if not (simulation.refusals or simulation.homeless):
@@ -196,14 +196,14 @@ def _pods_at_limits(cluster: ClusterState, scheduled: SchedulingResult, pools: C
 
 
 def _may_be_replaced_in_steps(going: Sequence[Candidate], code: ReasonCode) -> bool:
-    """Return whether a single node may go before all its replacements are launched. Savings and gangs need them all."""
+    """Return whether a single node may go before all its replacements are launched. Not in consolidation or a gang."""
     return len(going) == 1 and not going[0].gangs and not policy_of(code).is_saving
 
 
 def _is_bought_afterwards(cluster: ClusterState, refusal: Refusal | None, code: ReasonCode) -> bool:
-    """Return whether spare room can wait until the node is gone, because the node counts against what refuses it.
+    """Return whether headroom can wait until the node is gone, because the node counts against what refuses it.
 
-    For a saving it need not. A reservation's place is given up only with terminateFirst, because others may take it.
+    In consolidation it need not. A reservation's place is given up only with terminateFirst, since others may take it.
     """
     if refusal is None or policy_of(code).is_saving:
         return False

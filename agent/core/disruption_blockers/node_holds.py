@@ -242,7 +242,7 @@ def opens_when_asked(cluster: ClusterState, candidate: Candidate, hold: Hold, re
     """Return whether the hold is a PodDisruptionBudget that an operator may open if the node is cordoned.
 
     That is possible for the budget of a node pod. It is also possible for a budget that is closed although all its
-    pods are ready, but no switchover is caused for a saving. It is not tried again during a back-off.
+    pods are ready, but no switchover is caused for consolidation. It is not tried again during a back-off.
     """
     if backoffs.active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None:
         return False
@@ -722,7 +722,7 @@ class Rule(NamedTuple):
     """The most urgent reasons that it holds against."""
     lowest: Urgency = Urgency.SAVING
     ends_at_deadline: bool = False
-    """Whether terminationGracePeriod and EC2's deadline override it. That is never so for a saving."""
+    """Whether terminationGracePeriod and EC2's deadline override it. That is never so for consolidation."""
     yields_to_order: bool = False
     """Whether it is left out if a person has ordered the node to go."""
     is_about_pod: bool = False

@@ -103,7 +103,7 @@ def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tupl
 
 
 def moves_past_replacements(cluster: ClusterState) -> Backoffs:
-    """Return a back-off for each controller whose pods were moved for a saving, and left their new node empty.
+    """Return a back-off for each controller whose pods left empty the node that consolidation had bought for them.
 
     The first back-off lasts only as long as moved pods stay anyway, because other room may just have become free.
     """
@@ -127,7 +127,7 @@ def moves_past_replacements(cluster: ClusterState) -> Backoffs:
 
 
 def _missed_replacements(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
-    """Yield each replacement for a saving that is still empty after the drain, with each pod that went elsewhere."""
+    """Yield each node bought by consolidation that is empty after the drain, with each pod that went elsewhere."""
     for departure, node in cluster.departures():
         claim = departure.claim
         if claim is None or claim.meta.deleted_at is None or not departure.policy.is_saving:

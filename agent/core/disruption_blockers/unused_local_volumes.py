@@ -1,8 +1,8 @@
-"""Keeps savings from filling the room beside a local volume whose pod is away. That pod can return to no other node.
+"""Keeps consolidation from filling the room beside a local volume whose pod is away, and can return nowhere else.
 
 No saving plans with such room. But kube-scheduler may still choose it, so while the volume's workload is known to be
-scaled to zero, no saving moves pods that could leave too little of it. Other claims may be abandoned, and must not stop
-savings.
+scaled to zero, consolidation moves no pods that could leave too little of it. Other claims may be abandoned, and must
+not stop consolidation.
 """
 
 import re

@@ -347,7 +347,8 @@ def _first_target_found_at(cluster: ClusterState) -> datetime | None:
 def _replacements_found_at(cluster: ClusterState, drain: Drain) -> Iterator[datetime]:
     """Yield when load balancers should use each replacement of the node that is not known to be healthy yet.
 
-    Yields nothing if no other node is drained, or for a saving: load balancers can spare one node, and underused ones.
+    Yields nothing if no other node is drained, or in consolidation: load balancers can spare one node, and
+    underused ones.
     """
     claim = drain.departure.claim
     is_only_drain = cluster.once(_draining_nodes) <= {drain.node.name}

@@ -97,7 +97,7 @@ def _victims(cluster: ClusterState) -> dict[str, list[KubeletEviction]]:
 
 
 def rests(cluster: ClusterState) -> Backoffs:
-    """Return the records that keep savings from moving a crowded-out pod's successor before it is measured."""
+    """Return the records that keep consolidation from moving a crowded-out pod's successor before it is measured."""
     found = dict[str, Backoff]()
     for key, (_, pod) in cluster.once(crowded_out).items():
         at = cluster.once(_victims)[key][-1].at

@@ -1,4 +1,4 @@
-"""Says whether a saving would lose a pod's data or take a Service's only ready pod, and what helps.
+"""Says whether consolidation would lose a pod's data or take a Service's only ready pod, and what helps.
 
 So the node that was bought while a fixed worker was drained stays when that worker is back, until its single replicas
 that cannot run twice are restarted by hand.
@@ -55,7 +55,7 @@ def is_only_replica(cluster: ClusterState, pod: Pod) -> bool:
 
 
 def cause_to_stay(cluster: ClusterState, pod: Pod, pool: NodePool) -> Cause | None:
-    """Return why no saving may move the pod, or None if one may. A pool that allows downtime gives no data up."""
+    """Return why consolidation may not move the pod, or None. A pool that allows downtime gives no data up."""
     if (cause := _data_at_stake(cluster, pod)) is not None:
         return cause
     if pool.allows_downtime or not is_only_replica(cluster, pod):
@@ -69,7 +69,7 @@ def has_data_to_lose(cluster: ClusterState, pod: Pod) -> bool:
 
 
 def _data_at_stake(cluster: ClusterState, pod: Pod) -> Cause | None:
-    """Return which data of the pod keeps savings away, or None.
+    """Return which data of the pod keeps consolidation away, or None.
 
     A Deployment without a Service is left out, because the emptyDirs of many controllers only look like data.
     """

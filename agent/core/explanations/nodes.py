@@ -126,7 +126,7 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
 def _harms(
     cluster: ClusterState, claim: NodeClaim, pods: Iterable[Pod]
 ) -> tuple[tuple[Interruption, ...], tuple[Interruption, ...]]:
-    """Return the workloads that an upgrade of the claim's node would interrupt, and those whose data it may lose."""
+    """Return the workloads that replacing the claim's node would interrupt, and those whose data it may lose."""
     pool = cluster.pool_of(claim) or NodePool(Meta(""), claim.node_class)
     down, losing = dict[WorkloadName, Interruption](), dict[WorkloadName, Interruption]()
     for pod in (pod for pod in pods if is_active(pod) and pod.owner_uid):

@@ -144,7 +144,7 @@ def _is_useless(cluster: ClusterState, claim: NodeClaim, node: Node, pod: Pod) -
     """
     there = _pods_of(cluster, claim)
     if pod.placeholder_for is not None:
-        # Spare room that a real pod has taken has served its purpose.
+        # Headroom that a real pod has taken has served its purpose.
         return not there and not claim.is_leaving
     joined = node.meta.created_at or cluster.snapshot.now
     if (pod.meta.created_at or joined) > joined:

@@ -1,4 +1,4 @@
-"""Keeps spare room for future pods, as NodePools and CapacityBuffers request.
+"""Keeps headroom for future pods, as NodePools and CapacityBuffers request.
 
 The room is reserved by placeholder pods, which exist only in plans.
 """
@@ -20,7 +20,7 @@ from agent.model.resources import ZERO, Resources
 
 
 def headroom(cluster: ClusterState) -> Iterator[Pod]:
-    """Yield the placeholder pods that reserve spare room now, for CapacityBuffers and for the pools' headroom."""
+    """Yield the placeholder pods that reserve headroom now, for CapacityBuffers and for NodePools."""
     now = cluster.snapshot.now
     # The lowest priority that still buys nodes, so that real pods come first when limits are tight.
     priority = cluster.snapshot.settings.expendable_pods_priority_cutoff

@@ -198,7 +198,7 @@ def scarce_slot(claim: NodeClaim, pool: NodePool | None) -> str:
 def deadline_of(claim: NodeClaim, repair_limit: timedelta = node_health.USUAL.drain_limit) -> datetime | None:
     """Return the deadline that is annotated on the claim, or else the one that follows from its deletion, or None.
 
-    That is the end of terminationGracePeriod, and for a repair at most ``repair_limit``. A saving has no deadline.
+    That is the end of terminationGracePeriod, and for a repair at most ``repair_limit``. Consolidation has none.
     """
     marked = marked_reason(claim)
     if marked is not None and policy_of(marked.code).is_saving and claim.interruption is None:

@@ -1,4 +1,4 @@
-"""Checks that a plan neither buys nodes for half of a gang nor moves half of one for a saving."""
+"""Checks that a plan neither buys nodes for half of a gang nor moves half of one in consolidation."""
 
 from collections.abc import Collection, Iterable
 from typing import Final

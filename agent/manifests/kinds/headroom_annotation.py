@@ -44,7 +44,7 @@ class _Annotation(Written):
 def parse_headroom(text: str) -> tuple[tuple[Headroom, ...], tuple[str, ...]]:
     """Parse the text of the headroom annotation. Returns its entries and the error messages.
 
-    If there is any error, no entries are returned, so the pool keeps no spare room.
+    If there is any error, no entries are returned, so the pool keeps no headroom.
     """
     if not text:
         return (), ()

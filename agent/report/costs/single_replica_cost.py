@@ -1,4 +1,4 @@
-"""Says which of Joinery's nodes stay because no saving may move their pods, what that costs, and which edits help."""
+"""Says which of Joinery's nodes stay because consolidation may not move their pods, what that costs, and what helps."""
 
 from collections.abc import Collection, Sequence
 from datetime import timedelta
@@ -33,7 +33,7 @@ _HORIZON: Final = timedelta(days=1)
 
 
 class KeptNode(msgspec.Struct, frozen=True):
-    """A node that a saving would remove, if it might evict these pods."""
+    """A node that consolidation would remove, if it might evict these pods."""
 
     node: str
     pool: str
@@ -57,7 +57,7 @@ class Kept(msgspec.Struct, frozen=True):
 
 
 def kept_by_only_replicas(snapshot: Snapshot) -> Kept:
-    """Return the nodes that are kept from a saving. A pool of which the daemon warns has that warning's figure.
+    """Return the nodes that are kept from consolidation. A pool of which the daemon warns has that warning's figure.
 
     A forecast sees only this moment, and at the day's peak no saving is possible. So it answers for the other pools.
     """
@@ -74,9 +74,9 @@ def kept_by_only_replicas(snapshot: Snapshot) -> Kept:
 
 
 def _forecast(cluster: ClusterState, left_out: Collection[str]) -> tuple[list[Candidate], int]:
-    """Return the nodes that would go within a day if savings might interrupt and empty single replicas, and the saving.
+    """Return the nodes gone within a day if consolidation might interrupt and empty single replicas, and the saving.
 
-    The pools that are ``left_out`` stay as they are. No saving would remove a full node, so it is not returned.
+    The pools that are ``left_out`` stay as they are. Consolidation would not remove a full node, so it is not returned.
     """
     snapshot = cluster.snapshot
     held, with_data = list[Candidate](), set[str]()

@@ -1,4 +1,4 @@
-"""The step `workloads` of `joinery cost`: the edits that let savings hand single servers over."""
+"""The step `workloads` of `joinery cost`: the edits that let consolidation hand a Deployment's only pod over."""
 
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

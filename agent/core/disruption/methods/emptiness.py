@@ -29,7 +29,7 @@ class Empty(Method):
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return a sentence about how long the node has been empty.
 
-        Returns None if the node has pods or reserves spare room, or if its pool keeps empty nodes.
+        Returns None if the node has pods or reserves headroom, or if its pool keeps empty nodes.
         """
         pool = candidate.pool
         since = candidate.idle_since
@@ -42,7 +42,7 @@ class Empty(Method):
     def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
         """Return why the node is not removed as empty, or the empty string if there is no such reason.
 
-        The reason is a pod that would need another node, a static pool, or reserved spare room.
+        The reason is a pod that would need another node, a static pool, or reserved headroom.
         """
         del cluster
         if not candidate.pods:
@@ -109,7 +109,7 @@ def going_empty(planning: Planning) -> list[Candidate]:
 def always_kept(candidate: Candidate) -> str:
     """Return why the node is never consolidated, or the empty string if it may be.
 
-    A node is kept if its pool is static, or if it reserves spare room for future pods.
+    A node is kept if its pool is static, or if it reserves headroom for future pods.
     """
     pool = candidate.pool
     room = candidate.headroom

@@ -4,7 +4,7 @@ A move has to restore what served before it, and no more. So each controller's r
 reaches them, and only that controller's later pods are successors.
 
 An evicted pod keeps its claim to a place until its successor exists. While it ends, plans keep room for it. From then
-on, no saving begins, and its old machine is still the way back.
+on, no consolidation begins, and its old machine is still the way back.
 """
 
 from collections import Counter, defaultdict
@@ -330,7 +330,7 @@ def unplanned_successors(cluster: ClusterState) -> dict[str, datetime]:
 
 
 def savings_wait_until(cluster: ClusterState) -> datetime | None:
-    """Return until when savings wait for a successor that is not created yet, or None. It may need any room."""
+    """Return until when consolidation waits for a successor that is not created yet, or None. It may need any room."""
     owners = _unplanned_owners(cluster)
     return max((until for owner, until in owners if replicas_of(cluster, owner).is_between_pods), default=None)
 
