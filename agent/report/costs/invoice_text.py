@@ -79,7 +79,7 @@ def credits_clause(effect: Effect) -> str:
 
 def credits_of_steps(by_step: Mapping[str, Credits]) -> str:
     """Return a sentence on what CPU credits take of the figures of these steps."""
-    amounts = ", ".join(f"{_amount(added)} more with {name}" for name, added in by_step.items())
+    amounts = ", ".join(f"{_amount(added)} more in step {name}" for name, added in by_step.items())
     basis = max(added.basis for added in by_step.values())
     return f"CPU credits of T instances cost {amounts}, {_IF[basis]}."
 

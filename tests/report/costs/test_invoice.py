@@ -84,7 +84,7 @@ def test_credits_stand_beside_the_further_steps_that_bring_them():
 
     report = team.report(measured=Measured(cpu={pod.key: 400 for pod in team.pods}))
 
-    assert "CPU credits of T instances cost $15 more with share, at the pods'" in said(advice_text.screen(report))
+    assert "CPU credits of T instances cost $15 more in step share, at the pods'" in said(advice_text.screen(report))
 
 
 def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_data():
