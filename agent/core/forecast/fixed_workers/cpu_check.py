@@ -37,7 +37,7 @@ def too_few_cpus(cluster: ClusterState, going: Collection[str], ahead: Outlook, 
     targets = {node.name: node for node in (*map(launched_node, ahead.launches), *ready)}
     types = {node.name: instance_type_of(snapshot, node) for node in snapshot.nodes}
     types |= {name: launch.instance_type for name, launch in launched.items()}
-    t2 = {name for name in targets if t2_baseline(types[name])}
+    t2 = {name for name, node in targets.items() if t2_baseline(types[name]) and not cluster.is_control_plane(node)}
     if not measured.cpu and not t2:
         return ""  # the plan has room for the requests
 

@@ -29,7 +29,9 @@ def machine_drawbacks(
     snapshot = cluster.snapshot
     # Only one pod is named, so those with most to lose come first.
     pods = sorted(pods, key=lambda pod: (not pod.claims, pod.owner_kind != "StatefulSet", pod.key))
-    staying = [node for node in snapshot.nodes if node.name not in going and not node.unschedulable]
+    # CoreDNS fits on every control-plane node. For applications, that place has a warning of its own.
+    workers = (node for node in snapshot.nodes if not cluster.is_control_plane(node))
+    staying = [node for node in workers if node.name not in going and not node.unschedulable]
     spot = {node.name for node in snapshot.nodes if _is_spot(snapshot, node)}
     yield from _moves_to(
         _SPOT,

@@ -11,7 +11,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering
-from agent.model.kubernetes import Node, Taint
+from agent.model.kubernetes import Node, Taint, Toleration
 from agent.model.plan import FixedInstance
 from tests.build import ZONE_A, amounts, instance_type, meta, pod, pool, snapshot
 from tests.report.costs.advice_helpers import LIKE_WORKERS, Team
@@ -115,3 +115,13 @@ def test_the_shared_pool_copies_no_spot_pool_while_another_buys_on_demand():
     team.pools["batch"] = replace(team.pools["batch"], requirements=spot, limits={"cpu": 100_000})
     shared = with_shared_nodes(team.report().advice.first.edit).snapshot.pools[-1]
     assert (shared.name, shared.requirements) == ("shared", LIKE_WORKERS)
+
+
+def test_a_t2_control_plane_that_only_coredns_tolerates_is_not_blamed():
+    seen = cluster({"control": "t2.medium", "a": "m5.large", "b": "m5.large"}, "m5.large")
+    about = meta("control", labels={names.CONTROL_PLANE: ""})
+    seen = with_node(seen, "control", meta=about, taints=(Taint(names.CONTROL_PLANE, "NoSchedule"),))
+    dns = pod("a-dns", node="b", owner_kind="ReplicaSet", tolerations=(Toleration(names.CONTROL_PLANE, "Exists"),))
+    seen = replace(seen, pods=(dns, *seen.pods))
+    assert not outlook(seen, ["b"]).afterwards
+    assert lack(seen, "b", 600).endswith("give them CPU requests, so that Joinery buys enough")
