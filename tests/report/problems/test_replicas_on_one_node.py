@@ -76,3 +76,16 @@ def test_replicas_that_would_overfill_the_worker_are_led_to_a_new_node():
     followed = Workers().fixed("attic", replica("db-v1-0", "6Gi")).bought(web(0, "2Gi", spread=spread))
     followed.pods.append(replace(web(1, "2Gi", spread=spread), ready=False))
     assert len(decide(followed.snapshot()).launches) == 1
+
+
+def test_a_workload_with_an_autoscaler_is_led_away_from_a_spread_that_would_buy_a_node_for_each_replica():
+    (note,) = notes(gathered().snapshot())
+    assert note.index("if an autoscaler changes their number, let them tolerate") < note.index("topology spread")
+
+    def launches(**advised):
+        workers = Workers().fixed("attic", replica("db-v1-0", "6Gi"), web(0, **advised)).bought(web(1, **advised))
+        workers.pods += [replace(web(number, "2Gi", **advised), ready=False) for number in range(2, 10)]
+        return len(decide(workers.snapshot()).launches)
+
+    tolerant = launches(tolerations=(Toleration(names.MEMORY_TAINT, "Exists"),))
+    assert tolerant == launches() < launches(spread=(TopologySpread(names.HOSTNAME, 1, WEB),))
