@@ -1,6 +1,7 @@
 """Keeps a move from gathering a Service's replicas on one node, whose failure would then take the Service down."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,7 +10,7 @@ from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.full_node_taints import tainted_during
 from agent.core.draining.single_replicas import is_serving
-from agent.core.draining.untainted_full_workers import prefers_untainted, spared_workers
+from agent.core.draining.untainted_full_workers import keys_that_part, prefers_untainted, spared_workers
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.memory_usage.full_nodes import full_nodes
 from agent.core.scheduling.node_fit import fits, unrequested_on
@@ -18,7 +19,7 @@ from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import names
 from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, Pod
-from agent.model.names import PodKey
+from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
 from agent.model.resources import Resources
 
@@ -54,18 +55,32 @@ def apart_from(cluster: ClusterState, pod: Pod, beside: Node) -> Pod:
     full = cluster.once(full_nodes)
     if not full or not fits(cluster, pod, beside):
         return avoiding(pod, beside)
-    tainted = full - spared_workers(cluster, full, {pod.node_name or ""})
-    nodes = (cluster.once(nodes_by_name)[name] for name in sorted(tainted) if beside.name not in tainted)
-    return avoiding(pod, beside, *(node for node in nodes if prefers_untainted(pod, node, beside)))
+    spared = frozenset(spared_workers(cluster, full, {pod.node_name or ""}))
+    if beside.name in full and beside.name not in spared:
+        return avoiding(pod, beside)
+    groups = cluster.once(_tainted_hosts, spared, keys_that_part(pod))
+    passed = (hosts for node, hosts in groups if prefers_untainted(pod, node, beside))
+    return avoiding(pod, beside, chain.from_iterable(passed))
 
 
-def avoiding(pod: Pod, node: Node, *others: Node) -> Pod:
-    """Return a copy of the pod that may not go to these nodes.
+def _tainted_hosts(
+    cluster: ClusterState, spared: frozenset[NodeName], keys: frozenset[str]
+) -> list[tuple[Node, list[str]]]:
+    """Group the tainted nodes by their labels with these keys. Return a node of each group, with all its hostnames."""
+    groups = dict[tuple[str | None, ...], tuple[Node, list[str]]]()
+    for name in sorted(cluster.once(full_nodes) - spared) if names.HOSTNAME not in keys else ():
+        node = cluster.once(nodes_by_name)[name]
+        _, hosts = groups.setdefault(tuple(map(node.meta.labels.get, keys)), (node, []))
+        hosts.append(node.meta.labels.get(names.HOSTNAME, name))
+    return list(groups.values())
+
+
+def avoiding(pod: Pod, node: Node, other_hosts: Iterable[str] = ()) -> Pod:
+    """Return a copy of the pod that may go neither to the node nor to the other hosts.
 
     The restriction is added to ``volume_terms``. As a node affinity, it would also change the pod's topology spread.
     """
-    hosts = tuple(one.meta.labels.get(names.HOSTNAME, one.name) for one in (node, *others))
-    elsewhere = Requirement(names.HOSTNAME, "NotIn", hosts)
+    elsewhere = Requirement(names.HOSTNAME, "NotIn", (node.meta.labels.get(names.HOSTNAME, node.name), *other_hosts))
     return replace(pod, volume_terms=tuple((*term, elsewhere) for term in pod.volume_terms or ((),)))
 
 

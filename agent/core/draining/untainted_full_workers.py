@@ -33,11 +33,11 @@ def spared_workers(
 
     The ``going`` nodes are no choice. The roomiest worker is spared, but none that the ``moving`` pods could overfill.
     """
-    fixed, bought = cluster.once(open_nodes)
+    fixed, _ = cluster.once(open_nodes)
     tainted = [node for node in fixed if node.name in full and node.name not in going]
     choices = list[list[Node]]()
-    for pod in cluster.once(_kinds_of_replicas) if tainted else ():
-        if any(node.name not in going and may_choose(cluster, pod, node) for node in bought):
+    for kind, pod in enumerate(cluster.once(_kinds_of_replicas) if tainted else ()):
+        if any(name not in going for name in cluster.once(_bought_choices, kind, len(going) + 1)):
             continue
         others = (node for node in fixed if node.name not in full and node.name not in going)
         # With two untainted nodes the replicas are apart, so further ones need no look.
@@ -87,9 +87,15 @@ def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
 
     The taint outweighs every preference. Only a toleration helps, or a required rule that tells the two nodes apart.
     """
-    keys = {term.topology_key for term in pod.anti_affinity} | {one.topology_key for one in pod.spread if one.hard}
+    keys = keys_that_part(pod)
     differing = (key for key in keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
     return _avoids_full_nodes(pod) and names.HOSTNAME not in keys and not any(differing)
+
+
+def keys_that_part(pod: Pod) -> frozenset[str]:
+    """Return the topology keys of the pod's required anti-affinity and required spread."""
+    spread = (one.topology_key for one in pod.spread if one.hard)
+    return frozenset((*(term.topology_key for term in pod.anti_affinity), *spread))
 
 
 def _avoids_full_nodes(pod: Pod) -> bool:
@@ -109,6 +115,12 @@ def _kinds_of_replicas(cluster: ClusterState) -> list[Pod]:
             rules = pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms
             kinds.setdefault(rules, replace(pod, claims=(), volume_terms=()))  # each replica has volumes of its own
     return [Pod(Meta("")), *kinds.values()]
+
+
+def _bought_choices(cluster: ClusterState, kind: int, most: int) -> list[NodeName]:
+    """Return the first of Joinery's nodes that one of the ``_kinds_of_replicas`` may choose."""
+    pod, (_, bought) = cluster.once(_kinds_of_replicas)[kind], cluster.once(open_nodes)
+    return list(islice((node.name for node in bought if may_choose(cluster, pod, node)), most))
 
 
 def _has_room(cluster: ClusterState, node: Node, moving: Iterable[Pod]) -> bool:
