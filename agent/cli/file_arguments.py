@@ -108,7 +108,7 @@ def read_text(file: str) -> str:
         raise click.ClickException(f"{file}: {error}") from error
 
 
-def unusable_class_faults(documents: Iterable[Document]) -> Iterable[Fault]:
+def unusable_class_faults(documents: Iterable[Document], *, attested: bool = False) -> Iterable[Fault]:
     """Return faults for the EC2NodeClasses that pass validation but that the daemon still could not use."""
     classes = (document for document in documents if document.kind == "EC2NodeClass" and document.model is not None)
     doubtful = [document for document in classes if not is_surely_valid_class(document.obj)]
@@ -116,4 +116,4 @@ def unusable_class_faults(documents: Iterable[Document]) -> Iterable[Fault]:
         return ()
     from agent.join.nodeclass_readiness import node_class_faults  # noqa: PLC0415 - loads AWS's client, which plain classes do not need
 
-    return node_class_faults(doubtful)
+    return node_class_faults(doubtful, attested=attested)

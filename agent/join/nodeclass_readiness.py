@@ -27,14 +27,13 @@ _FACTS: Final = JoinFacts(
     cluster_uid=_NOISE[32:50].hex(),
 )
 """Placeholder details of a cluster. userData's size is limited, so they are as long and as random as real ones."""
-_OPTIONS: Final = RenderOptions(attested=True)
-"""As install.sh sets them. The proof of a machine's identity takes about 1,200 bytes of the limit."""
 
 
-def node_class_faults(documents: Iterable[Document]) -> Iterator[Fault]:
+def node_class_faults(documents: Iterable[Document], *, attested: bool = False) -> Iterator[Fault]:
     """Yield a fault for each EC2NodeClass that has no usable image, or whose userData cannot be rendered.
 
-    Classes that fail to parse are skipped, because their faults are reported elsewhere.
+    Classes that fail to parse are skipped, because their faults are reported elsewhere. With ``attested``, the proof
+    of a machine's identity takes about 1,200 bytes of userData's limit.
     """
     for document in documents:
         if document.kind != "EC2NodeClass" or document.model is None:
@@ -52,7 +51,7 @@ def node_class_faults(documents: Iterable[Document]) -> Iterator[Fault]:
             path, why = "spec.amiSelectorTerms", f"is required: amiFamily {spec.family} has no default image"
         else:
             try:
-                render(spec, _FACTS, node_class.meta.annotations, _OPTIONS)
+                render(spec, _FACTS, node_class.meta.annotations, RenderOptions(attested=attested))
             except TemplateFault as error:
                 path, why = "", str(error)
             else:

@@ -72,3 +72,12 @@ def test_user_data_that_is_not_looked_into_fits_beside_everything_that_a_cluster
     facts = replace(KUBESPRAY, uses_ecr=True, cluster_uid=ATTESTED.cluster_uid, certificate_authority=AUTHORITY)
     spec = node_class(userData=f"#!/bin/bash\n# {noise(PLAIN_BYTES)}\n", instanceStorePolicy="RAID0")
     assert render(spec, facts, options=PROVING)
+
+
+@pytest.mark.parametrize("flag", ["-f", "--settings"])
+@pytest.mark.parametrize(("admission", "code"), [("", 0), ("admission: verified", 0), ("admission: attested", 1)])
+def test_the_proof_of_identity_counts_only_if_the_settings_ask_for_it(tmp_path, flag, admission, code) -> None:
+    (settings := tmp_path / "agent.yaml").write_text(f"clusterName: shop\nregion: us-east-1\n{admission}\n")
+    written = CLASS | {"spec": CLASS["spec"] | {"userData": f"#!/bin/bash\n# {noise(3900)}\n"}}
+    done = CliRunner().invoke(root, ["check", "-f", "-", flag, str(settings)], input=json.dumps(written))
+    assert (done.exit_code, "that EC2 accepts" in done.stderr) == (code, bool(code))

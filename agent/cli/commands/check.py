@@ -1,5 +1,6 @@
 """`joinery check`: checks the installation or, with -f, manifests and settings (without cluster or AWS)."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -44,20 +45,21 @@ def check(
     if files and send_test:
         raise click.UsageError("--send-test checks no files; leave out -f")
     if files:
-        _check_files(expand_folders(files, also=_is_settings_file), output)
+        _check_files(expand_folders(files, also=_is_settings_file), settings, output)
     else:
         from agent.cli.check_installation import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
 
         check_installation(settings, kubeconfig, output, only_test=send_test, verbose=verbose)
 
 
-def _check_files(files: tuple[str, ...], output: str) -> None:
+def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> None:
     """Check the manifests in the files and print notes and faults. Exit with code 1 if there are faults."""
     faults: list[Fault] = []
     notes: list[Note] = []
     objects = 0
-    for name in files:
-        file = read_documents(name)
+    read = [(name, read_documents(name)) for name in files]
+    attested = _is_attested([file for _, file in read], settings_path)
+    for name, file in read:
         if (settings := _settings_in(file)) is not None:
             faults += _settings_faults(name, settings)
             notes += (
@@ -66,7 +68,7 @@ def _check_files(files: tuple[str, ...], output: str) -> None:
             objects += 1
             continue
         checked = check_documents(file.documents, advise=True)
-        faults += [*file.faults, *checked.faults, *unusable_class_faults(file.documents)]
+        faults += [*file.faults, *checked.faults, *unusable_class_faults(file.documents, attested=attested)]
         notes += [*_skipped_notes(file, checked), *checked.notes]
         objects += sum(document.model is not None for document in file.documents)
         if not (file.documents or file.faults or file.lists):
@@ -88,6 +90,18 @@ def _check_files(files: tuple[str, ...], output: str) -> None:
         click.echo(f"{count(objects, 'object')}, no faults")
     if faults:
         raise click.exceptions.Exit(1)
+
+
+def _is_attested(files: list[Documents], settings_path: str) -> bool:
+    """Return whether `admission` is `attested` in the settings among the files, or else in those of this machine.
+
+    Without either, it is taken to be so, as install.sh sets it.
+    """
+    installed = list[Documents]()
+    with suppress(click.ClickException):
+        installed.append(read_documents(settings_path))
+    known = filter(None, map(_settings_in, (*files, *installed)))
+    return next((settings.get("admission") == "attested" for settings in known), True)
 
 
 def _is_settings_file(name: str) -> bool:
