@@ -154,7 +154,7 @@ def _with_obstacle(snapshot: Snapshot, explained: NodeExplained) -> NodeExplaine
     found = replaceable(snapshot, known_from(snapshot, {explained.node: _ANY_PRICE}).facts)
     cause, why = found.kept.get(explained.node, (Cause.UNKNOWN, ""))
     more = f"Nor can it go as things are: {why}"
-    if cause is Cause.UNKNOWN:
+    if cause in {Cause.UNKNOWN, Cause.CPU}:  # only `joinery cost` measures the use of CPU
         more = "To see whether it can safely go to save money: `joinery cost -v`"
     return msgspec.structs.replace(explained, message=f"{explained.message}. {more}")
 

@@ -223,6 +223,15 @@ def test_a_fixed_node_says_what_keeps_it(
     assert said in explained("a", *world(tmp_path, pool(), FIXED, there))["message"]
 
 
+def test_cpu_requests_do_not_keep_a_t2_worker_since_only_cost_measures_the_use(tmp_path: Path) -> None:
+    labels = {names.INSTANCE_TYPE: "t2.xlarge"}
+    workers = [FIXED | {"metadata": {"name": name, "labels": labels}} for name in "ab"]
+    there = pod("p", nodeName="a") | {"status": {"phase": "Running"}}
+    there["metadata"] |= OWNED
+    there["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "2", "memory": "1Gi"}}
+    assert explained("a", *world(tmp_path, pool(), *workers, there))["message"].endswith("`joinery cost -v`")
+
+
 def test_the_namespace_may_be_said_in_either_place(tmp_path: Path) -> None:
     there = pod("p")
     there["metadata"]["namespace"] = "shop"
