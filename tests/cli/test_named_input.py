@@ -32,7 +32,7 @@ def address() -> Iterator[str]:
     server.stop()
 
 
-@pytest.mark.parametrize("command", ["status", "cost"])
+@pytest.mark.parametrize("command", ["status", "cost -v"])
 @pytest.mark.parametrize("uid", ["ours", "another"])
 def test_with_a_kubeconfig_only_that_clusters_daemon_answers(
     address: str, tmp_path: Path, command: str, uid: str
@@ -42,7 +42,7 @@ def test_with_a_kubeconfig_only_that_clusters_daemon_answers(
     try:
         server.store("/api/v1/namespaces/kube-system", {"metadata": {"name": "kube-system", "uid": uid}})
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
-        done = CliRunner().invoke(root, [command, "--settings", str(settings), "--kubeconfig", kubeconfig])
+        done = CliRunner().invoke(root, [*command.split(), "--settings", str(settings), "--kubeconfig", kubeconfig])
     finally:
         server.close()
     assert ("$0.294/h" in done.stdout, "is of another cluster" in done.stderr) == (uid == "ours", uid != "ours")
