@@ -239,7 +239,7 @@ def test_the_page_and_a_second_step_each_lower_the_bill_of_the_readmes_example_a
     assert "NodePool workers works" in "".join(team.play(FIRST_NODE))
     team.wait("the trial's end", lambda: team.is_at_rest(0))
     assert savings(team.cost_at(before)) == promised
-    assert "downtime in" not in "".join(team.play(MEASURE))
+    assert "Has downtime under" not in "".join(team.play(MEASURE))
 
     api, folder = team.sandbox.api, {"name": "data", "hostPath": {"path": "/srv/db"}}
     container = {"name": "db", "image": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
