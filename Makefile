@@ -44,7 +44,7 @@ demo: $(SMALL)  ## Show nodes being launched for a queue and removed again (abou
 
 picture: $(STAMP)  ## Draw docs/images/demo.svg from the demo's output
 	CLICOLOR_FORCE=1 $(BIN)/python -m agent demo >docs/images/demo.ansi
-	$(BIN)/python -m agent.sim.demo.picture <docs/images/demo.ansi >docs/images/demo.svg
+	$(BIN)/python -m agent.sim.demo.svg_recording <docs/images/demo.ansi >docs/images/demo.svg
 	rm docs/images/demo.ansi
 
 bundle:  ## Make one archive that installs Joinery on a control-plane node (ARGS=--offline: with all packages)
@@ -73,7 +73,7 @@ check: $(STAMP)  ## Check formatting, lint, types, layers and generated files
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python -m agent.manifests --check
-	$(BIN)/python -m agent.report.reference_pages --check
+	$(BIN)/python -m agent.report.rights_and_metrics_docs --check
 	$(BIN)/python -m agent.join.terraform_userdata --check
 
 test-quick: $(STAMP)  ## Test the decision and what is stored, without servers and generated cases (about a minute)
@@ -184,7 +184,7 @@ hours: $(STAMP)  ## Play 10,000 hours of clusters with failures from SEED on, an
 
 generate: $(STAMP)  ## Write the CRDs, the manual's generated pages and Terraform's scripts
 	$(BIN)/python -m agent.manifests --write
-	$(BIN)/python -m agent.report.reference_pages --write
+	$(BIN)/python -m agent.report.rights_and_metrics_docs --write
 	$(BIN)/python -m agent.join.terraform_userdata --write
 
 UV_COMPILE := uv pip compile -q --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.devices.drivers import USUAL_CLASSES
-from agent.core.devices.snapshot_rewriting import with_devices
+from agent.core.devices.snapshot_with_device_resources import with_devices
 from agent.manifests.device_selectors import matches
 from agent.model.devices import DeviceObjects, ResourceClaim
 from agent.model.kubernetes import RESOURCE_CLAIMS, PodResourceClaim

@@ -8,11 +8,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, PreferredTerm, Requirement, Selector, TopologySpread
 from agent.model.ec2 import CapacityType, InstanceType, Offering
 from agent.model.kubernetes import Pod
 from agent.model.names import InstanceTypeName, Zone
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement, Selector, TopologySpread
 from benchmarks.workloads import MIB, pending_pod
 
 ZONES: Final = (Zone("test-zone-1"), Zone("test-zone-2"), Zone("test-zone-3"))

@@ -16,7 +16,7 @@ import pytest
 
 from agent.aws.session import AwsSession
 from agent.model import names
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from agent.sim.daemon_process import DaemonProcess
 from agent.sim.machines.environment import NODES, Pace
 from agent.sim.sandbox import CLUSTER, QUEUE, Sandbox

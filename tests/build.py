@@ -4,7 +4,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Image, InstanceType, Machine, NodeClass, Offering, Subnet
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import (
@@ -20,6 +19,7 @@ from agent.model.plan import Approvals, Backoff, Cluster, Snapshot, StoredState
 from agent.model.quantity import parse_resources
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 
 NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
 CLUSTER = Cluster("team", "uid-of-kube-system", "ap-northeast-2")

@@ -19,8 +19,8 @@ from agent.manifests import EC2NodeClassSpec
 from agent.manifests.kinds.ec2nodeclass_selectors import AmiSelectorTerm
 from agent.manifests.userdata_checks.ami_families import Published, default_alias, published
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Image
+from agent.model.scheduling_constraints import Requirement
 from agent.model.times import parse_time
 
 if TYPE_CHECKING:

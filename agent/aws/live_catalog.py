@@ -3,9 +3,9 @@
 import msgspec
 
 from agent.aws.bundled_instance_types import PriceTable
+from agent.aws.catalog_for_manifests import types_of_class
 from agent.aws.errors import AwsError
 from agent.aws.instance_types import Catalog, describe_catalog
-from agent.aws.offline_catalog import types_of_class
 from agent.aws.prices import Prices
 from agent.aws.session import AwsSession
 from agent.model.ec2 import InstanceType, NodeClass

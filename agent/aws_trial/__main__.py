@@ -14,12 +14,12 @@ import click
 from agent import __version__
 from agent.aws.errors import AwsError
 from agent.aws.session import AwsSession
-from agent.aws_trial.abandoned_instances import terminate_abandoned
 from agent.aws_trial.account_checks import IDLE_USD_PER_HOUR, make_offer
 from agent.aws_trial.credentials import ask_for_mfa_once, refuse_short_keys
 from agent.aws_trial.errors import TrialError, describe
 from agent.aws_trial.runner import TrialRun
 from agent.aws_trial.state_file import CLONE, Trial, load_trial, removal_command, save_trial
+from agent.aws_trial.terminate_command import terminate_abandoned
 from agent.aws_trial.terraform import find_terraform
 
 KUBERNETES: Final = "1.35.3"

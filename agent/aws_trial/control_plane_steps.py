@@ -27,7 +27,7 @@ from agent.aws_trial.step_results import STEPS, Result, encode_result
 from agent.model import names
 from agent.model.ec2 import LaunchRequest
 from agent.settings import DEFAULT_PATH, Settings, load
-from agent.try_node.test_pods import IMAGE
+from agent.try_node.probe_pods import IMAGE
 
 Manifest = dict[str, Any]
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from typing import Final
 
 from agent import __version__
 from agent.aws.session import AwsSession
-from agent.aws_trial.console_output import Consoles
+from agent.aws_trial.ec2_console_reader import Consoles
 from agent.aws_trial.errors import TrialError, describe
 from agent.aws_trial.progress_report import Report, show
 from agent.aws_trial.removal import Removal

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from agent.daemon.consolidation_process import MEMORY_MIB
+from agent.daemon.consolidation_subprocess_main import MEMORY_MIB
 from agent.model.names import NAMESPACE, ClaimName
 from agent.model.plan import Bug, Consolidated, Notice, Plan, Snapshot
 from agent.model.reasons import Reason, duration
@@ -42,7 +42,7 @@ class SearchFailed(Exception):  # noqa: N818 - a state, not a fault
 
 
 class SearchProcess:
-    """Runs `agent.daemon.consolidation_process`, one process at a time."""
+    """Runs `agent.daemon.consolidation_subprocess_main`, one process at a time."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -59,7 +59,7 @@ class SearchProcess:
             if self._stopped:
                 raise SearchFailed("the daemon is stopping")
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "agent.daemon.consolidation_process"],
+                [sys.executable, "-P", "-m", "agent.daemon.consolidation_subprocess_main"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,

@@ -15,12 +15,12 @@ from agent.aws.launch_templates import ListedTemplate, Templates
 from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
 from agent.core.lifecycle.nodeclaims import intent_of
-from agent.core.nodeclaim_statuses import claim_writes
+from agent.core.nodeclaim_finalizers_and_conditions import claim_writes
 from agent.daemon.nodeclass_cache import Classes
 from agent.join.cluster_info import facts_for
 from agent.join.errors import JoinError
 from agent.join.existing_workers import Worker, cluster_tags, read_workers
-from agent.join.published_token import Surroundings, TokenPolicy
+from agent.join.ssm_token import Surroundings, TokenPolicy
 from agent.join.token_rotation import LOCK_NAME, TokenRotation
 from agent.kube import api_paths
 from agent.kube.access_review import is_allowed

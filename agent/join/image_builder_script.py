@@ -11,9 +11,9 @@ from typing import Final
 from agent.join import ecr_credential_provider
 from agent.join.cluster_info import JoinFacts
 from agent.join.errors import TemplateFault
+from agent.join.jinja_templates import render_template
 from agent.join.userdata import RenderOptions, template_values, within_size_limit
 from agent.join.userdata_formats import JOINS_EARLY
-from agent.join.userdata_rendering import render_template
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES
 
 MAX_IMAGES: Final = 20

@@ -15,8 +15,8 @@ import msgspec
 from agent.aws.ssm import Ssm
 from agent.join.cluster_info import JoinFacts
 from agent.join.errors import LockHeld, LockLost, NotOurToken, PublishFailed, TokenRejected
-from agent.join.published_token import PublishedToken, Surroundings, TokenPolicy, TokenState
-from agent.join.token_api import TokenApi
+from agent.join.ssm_token import PublishedToken, Surroundings, TokenPolicy, TokenState
+from agent.join.token_secrets import TokenApi
 from agent.join.tokens import BootstrapToken, TokenSecret
 from agent.kube.api import KubeApi
 from agent.kube.errors import NotFound

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtensionOID, NameOID
 from agent.model.kubernetes import CertificateRequest
 from agent.model.names import CALLER_IDENTITY
 from agent.wire.common_fields import WireCondition, WireMeta
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 
 _PEM_BLOCK = re.compile(
     rb"-----BEGIN CERTIFICATE REQUEST-----\r?\n([A-Za-z0-9+/=\r\n]+)\r?\n-----END CERTIFICATE REQUEST-----"

@@ -14,7 +14,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import Clock
 from agent.kube.errors import Conflict, KubeError, NotFound
-from agent.kube.lease_holders import LeaseSpec
+from agent.kube.running_controllers import LeaseSpec
 from agent.model.times import micro_time
 
 

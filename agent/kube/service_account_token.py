@@ -19,10 +19,10 @@ import msgspec
 
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
+from agent.kube.credential_files import FileError, Owner, read_private, write_private
 from agent.kube.errors import Denied, KubeError, NotFound
 from agent.kube.installation.rbac import SERVICE_ACCOUNT
 from agent.kube.kubeconfigs.server_and_ca import EndpointError, read_endpoint, render_kubeconfig
-from agent.kube.private_file import FileError, Owner, read_private, write_private
 from agent.model import names
 
 LIFETIME_SECONDS: Final = 86_400

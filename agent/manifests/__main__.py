@@ -6,11 +6,11 @@ from pathlib import Path
 import yaml
 
 from agent.manifests.generators.crds import CRDS, crd
-from agent.manifests.generators.generated_files import ROOT, write_or_check
 from agent.manifests.generators.kubernetes_field_table import api_fields
 from agent.manifests.generators.label_reference import labels_page
 from agent.manifests.generators.prometheus_manifests import kube_prometheus_stack
 from agent.manifests.generators.reference_pages import page, with_families
+from agent.manifests.generators.write_or_check import ROOT, write_or_check
 from agent.manifests.yaml_writer import PlainDumper
 from agent.settings import reference as settings_reference
 

@@ -13,11 +13,11 @@ from agent.manifests.validation.string_formats import Between, Flag, NonEmpty, Q
 from agent.manifests.validation.validator import examine
 from agent.manifests.yaml_documents import Documents
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.names import InstanceTypeName, Zone
 from agent.model.quantity import QuantityError, parse_resources
 from agent.model.resources import ZERO, Resources
+from agent.model.scheduling_constraints import Requirement
 
 KIND: Final = "InstanceTypeCatalog"
 _NANO: Final = 1_000_000_000

@@ -15,7 +15,7 @@ from agent.manifests.validation.base_models import Written
 from agent.manifests.validation.error_messages import path_text
 from agent.manifests.validation.string_formats import Between, NonEmpty, Whole
 from agent.manifests.validation.validator import examine
-from agent.model.constraints import TopologySpread
+from agent.model.scheduling_constraints import TopologySpread
 
 SETTING: Final = "defaultSpreadConstraints"
 COPY: Final = "scheduler.yaml"

@@ -11,7 +11,7 @@ import msgspec
 from agent.core.scheduling.taints import is_startup_taint
 from agent.manifests.kinds.requirements_and_taints import canonical_label_key, restriction
 from agent.manifests.yaml_writer import dumped
-from agent.migration.asg_descriptions import Description, Descriptions, distinct
+from agent.migration.aws_response_models import Description, Descriptions, distinct
 from agent.migration.instance_requirements import Requirement, architectures, by_attributes, require
 from agent.migration.load_balancers import unbound
 from agent.migration.minimum_node_memory import MemoryFloor

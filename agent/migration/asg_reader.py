@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from agent.aws.errors import AwsError, Denied, Gone, Invalid, mapped
 from agent.aws.session import AwsSession
-from agent.migration.asg_descriptions import ATTACHMENTS, Description, Descriptions, specifications
+from agent.migration.aws_response_models import ATTACHMENTS, Description, Descriptions, specifications
 
 
 def describe_groups(session: AwsSession, names: Sequence[str]) -> Descriptions:

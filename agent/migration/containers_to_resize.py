@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 from agent.core.draining.workloads.workload_replicas import topmost_owner
-from agent.core.forecast.fixed_workers.saving_steps import FirstContainer
+from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError

@@ -11,7 +11,7 @@ from agent.manifests.kinds.ec2nodeclass_selectors import instance_tag
 from agent.manifests.userdata_checks.ami_families import AMI_FAMILIES, LATEST
 from agent.manifests.userdata_checks.cloud_init import UserDataFault
 from agent.manifests.userdata_checks.shell_scripts import TOKEN
-from agent.migration.asg_descriptions import Description, Missing
+from agent.migration.aws_response_models import Description, Missing
 from agent.migration.userdata.conversion import ImportedUserData, import_user_data
 from agent.migration.userdata.kubelet_options import KubeletOptions
 from agent.model import names

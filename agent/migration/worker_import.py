@@ -23,7 +23,6 @@ from agent.core.provisioning.nodepool_fit import may_run_in
 from agent.kube.installation.object_kinds import Manifest
 from agent.manifests import parse_node_pool
 from agent.manifests.userdata_checks.ami_families import BY_NAME, LATEST
-from agent.migration.asg_descriptions import Description, distinct
 from agent.migration.asg_import import (
     Imported,
     class_manifest,
@@ -33,6 +32,7 @@ from agent.migration.asg_import import (
     pool_taints,
     pool_template,
 )
+from agent.migration.aws_response_models import Description, distinct
 from agent.migration.existing_nodepools import beside_stored, unused_name
 from agent.migration.instance_requirements import Requirement, require
 from agent.migration.load_balancers import elastic_addresses

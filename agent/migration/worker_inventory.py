@@ -16,7 +16,7 @@ from agent.join.existing_workers import Worker, own_machines, worker
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.installation.object_kinds import Manifest, items, raw_items
-from agent.migration.asg_descriptions import Description, Missing
+from agent.migration.aws_response_models import Description, Missing
 from agent.migration.load_balancers import Memberships, bound_target_groups, memberships, memberships_of
 from agent.model import names
 from agent.model.kubernetes import Pod

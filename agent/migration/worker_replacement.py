@@ -18,8 +18,8 @@ from agent.aws.errors import AwsError, mapped
 from agent.aws.session import AwsSession
 from agent.core.decide import decide
 from agent.core.draining.eviction_order import patience
+from agent.core.draining.failing_replacement_pods import halted_moves
 from agent.core.draining.fixed_workers import is_emptied
-from agent.core.draining.halted_moves import halted_moves
 from agent.core.draining.single_replica_hand_over import cancellations
 from agent.core.state.cluster import ClusterState
 from agent.kube import api_paths

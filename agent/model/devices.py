@@ -4,9 +4,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Taint, Toleration
 from agent.model.names import NodeName
+from agent.model.scheduling_constraints import Requirement
 
 CLASS_RESOURCE: Final = "deviceclass.resource.kubernetes.io/"
 """Prefix of the extended resource by which pods ask for the devices of a DeviceClass; the class's name follows."""

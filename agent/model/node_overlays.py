@@ -2,10 +2,10 @@
 
 import msgspec
 
-from agent.model.constraints import Requirement
 from agent.model.devices import Device
 from agent.model.kubernetes import Condition, Meta
 from agent.model.resources import ZERO, Resources
+from agent.model.scheduling_constraints import Requirement
 
 
 class NodeOverlay(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from agent.core.state.backoffs import BackoffKind, doubled
-from agent.model.renamed_attributes import keep_old_names
+from agent.model.old_python_names import keep_old_names
 
 FIRST = BackoffKind.LAUNCH.first
 LONGEST = BackoffKind.LAUNCH.longest

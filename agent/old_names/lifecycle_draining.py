@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from agent.core.draining import delay_warnings, eviction_order
 from agent.core.draining.eviction_order import Drain
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import Departure, Urgency, policy_of
+from agent.core.state.leaving_nodes import Departure, Urgency, policy_of
 from agent.model.actions import Action
 from agent.model.kubernetes import Node, NodeClaim, Pod, VolumeAttachment
 from agent.model.plan import Cluster, Notice, Snapshot

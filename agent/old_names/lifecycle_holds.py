@@ -1,10 +1,10 @@
-"""Forwards the names of ``agent.core.lifecycle.holds`` to ``agent.core.stored_state``."""
+"""Forwards the names of ``agent.core.lifecycle.holds`` to ``agent.core.state_in_configmap``."""
 
-from agent.model.renamed_attributes import keep_old_names
+from agent.model.old_python_names import keep_old_names
 
 _UNCHANGED = ("OBJECT", "with_backoffs", "with_deletions", "is_unwritten", "unwritten", "write")
 keep_old_names(
     globals(),
-    with_unwritten_holds="agent.core.stored_state:with_unwritten_state",
-    **{name: f"agent.core.stored_state:{name}" for name in _UNCHANGED},
+    with_unwritten_holds="agent.core.state_in_configmap:with_unwritten_state",
+    **{name: f"agent.core.state_in_configmap:{name}" for name in _UNCHANGED},
 )

@@ -13,6 +13,7 @@ from agent.preflight import (
     alerting,
     cluster,
     cni_security_groups,
+    differences_from_workers,
     ebs_driver,
     graceful_draining,
     iam_roles,
@@ -26,15 +27,14 @@ from agent.preflight import (
     node_security,
     nodepool_readiness,
     pod_network,
-    scheduling,
+    scheduling_pitfalls,
     spending_cap,
     vcpu_quotas,
-    worker_parity,
     zone_labels,
 )
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding, Level
-from agent.preflight.iam_statements import fix_for
+from agent.preflight.suggested_iam_statements import fix_for
 
 __all__ = ["CHECKS", "OTHER_CREDENTIALS", "Finding", "Level", "Site", "run_checks"]
 
@@ -81,9 +81,9 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     (ebs_driver.CHECK, ebs_driver.check_ebs_driver),
     ("storage", node_prerequisites.check_storage_clients),
     ("node-data", node_prerequisites.check_data_on_nodes),
-    ("reserved", worker_parity.check_reservations),
-    ("registry", worker_parity.check_registries),
-    ("security-groups", worker_parity.check_security_groups),
+    ("reserved", differences_from_workers.check_reservations),
+    ("registry", differences_from_workers.check_registries),
+    ("security-groups", differences_from_workers.check_security_groups),
     ("security-groups", cni_security_groups.check_tunnel),
     ("approver", node_prerequisites.check_other_approver),
     ("kubelet-fields", node_prerequisites.check_kubelet_fields),
@@ -91,14 +91,14 @@ CHECKS: tuple[tuple[str, Callable[[Site], Iterable[Finding]]], ...] = (
     ("neighbours", cluster.check_other_autoscalers),
     (graceful_draining.REPLICAS, graceful_draining.check_single_replicas),
     (graceful_draining.GROUPS, graceful_draining.check_target_groups),
-    ("requests", scheduling.check_requests),
+    ("requests", scheduling_pitfalls.check_requests),
     (metrics_api.CHECK, metrics_api.check_metrics_api),
     ("limits", memory_limits.check_memory_limits),
     (zone_labels.CHECK, zone_labels.check_zone_labels),
-    ("marks", scheduling.check_marks),
-    ("taints", scheduling.check_taints),
-    ("taints", scheduling.check_daemonset_tolerations),
-    ("scheduler", scheduling.check_default_spread),
+    ("marks", scheduling_pitfalls.check_marks),
+    ("taints", scheduling_pitfalls.check_taints),
+    ("taints", scheduling_pitfalls.check_daemonset_tolerations),
+    ("scheduler", scheduling_pitfalls.check_default_spread),
 )
 """Every check with its name, ordered so that later checks build on earlier ones."""
 

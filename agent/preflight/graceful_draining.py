@@ -19,8 +19,8 @@ from agent.model.user_messages import shell
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding, Remark
 from agent.preflight.iam_simulation import is_allowed, own_role
-from agent.preflight.iam_statements import allowing
 from agent.preflight.list_formatting import listing
+from agent.preflight.suggested_iam_statements import allowing
 from agent.report.plans.workloads_table import harms
 
 REPLICAS: Final = "replicas"

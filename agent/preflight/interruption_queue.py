@@ -10,7 +10,7 @@ from agent.aws.interruptions import Message, Queue, reclaimed_spot, scheduled_ev
 from agent.model import names
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.iam_statements import allowing
+from agent.preflight.suggested_iam_statements import allowing
 
 CHECK: Final = "interruptions"
 ACTIONS: Final = ("sqs:DeleteMessage", "sqs:GetQueueUrl", "sqs:ReceiveMessage")

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from agent.aws.ssm import Ssm
 from agent.join.cluster_info import authority_of
-from agent.join.published_token import PublishedToken, TokenPolicy
+from agent.join.ssm_token import PublishedToken, TokenPolicy
 from agent.kube import api_paths
 from agent.kube.errors import Denied, NotFound
 from agent.kube.kubeconfigs.connection import tls_context_trusting
@@ -19,8 +19,8 @@ from agent.manifests.userdata_checks.cloud_init import whole_text
 from agent.manifests.userdata_checks.shell_scripts import calls_kubeadm_join
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.iam_statements import statements_for
 from agent.preflight.list_formatting import classes
+from agent.preflight.suggested_iam_statements import statements_for
 
 _CONFIGURATION: Final = ("kubeadm-config", "kubelet-config")
 

@@ -18,7 +18,7 @@ from agent.model.user_messages import shell
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
 from agent.preflight.first_launch_dry_run import dry_run_finding, dry_run_launches
-from agent.preflight.iam_statements import baking_statements
+from agent.preflight.suggested_iam_statements import baking_statements
 from agent.report.problems.detection import FIRST_POOL
 from agent.report.problems.expiring_dependencies import not_found
 

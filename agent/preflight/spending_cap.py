@@ -11,7 +11,7 @@ from agent.kube import api_paths
 from agent.model.plan import Cluster, Snapshot
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
-from agent.preflight.iam_statements import fix_for
+from agent.preflight.suggested_iam_statements import fix_for
 from agent.report.formatting.money_and_units import usd
 
 

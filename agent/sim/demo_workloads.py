@@ -6,7 +6,7 @@ from typing import Final
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.model import names
-from agent.sim.controllers.view import Manifest
+from agent.sim.controllers.input_and_output import Manifest
 
 NAMESPACE: Final = "team"
 _APPS: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}"

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from agent.sim import example_manifests
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from agent.sim.credential_isolation import UNSET_AWS_VARIABLES
 from agent.sim.daemon_process import JOINERY
 from agent.sim.demo.story import Script, Story

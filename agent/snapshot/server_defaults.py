@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from agent import wire
-from agent.core.disruption_blockers.pod_disruption_budgets import with_budget_status as count
+from agent.core.disruption_blockers.pdb_status import with_budget_status as count
 from agent.core.scheduling.pod_classification import pods_by_budget
 from agent.core.scheduling.requirements import normalized_labels
 from agent.manifests.validation.error_messages import Note

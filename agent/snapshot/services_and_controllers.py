@@ -14,7 +14,7 @@ from agent.model.resources import ZERO, Resources
 from agent.snapshot.server_defaults import encoded, inside_namespace
 from agent.wire.common_fields import LabelSelector, Texts, WireFault, WireMeta
 from agent.wire.database_detection import store_port
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 from agent.wire.pod_resource_requests import Container, pod_requests
 
 SELECTING: Final = (

@@ -27,9 +27,9 @@ from agent.model.ec2 import Machine
 from agent.model.user_messages import shell
 from agent.report.problems import missing_leader
 from agent.try_node import step_verdicts
+from agent.try_node.peer_and_image_choice import Targets
+from agent.try_node.probe_pods import peer_manifest, pod_manifest, pull_manifest
 from agent.try_node.step_verdicts import STEPS, Failure, Seen
-from agent.try_node.test_inputs import Targets
-from agent.try_node.test_pods import peer_manifest, pod_manifest, pull_manifest
 
 LOOK_SECONDS: Final = 0.5
 EC2_LOOK_SECONDS: Final = 2.0

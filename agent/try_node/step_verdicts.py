@@ -14,8 +14,8 @@ from agent.model.reasons import count
 from agent.model.times import parse_time
 from agent.model.user_messages import shell
 from agent.report import join_progress
-from agent.try_node.test_inputs import Targets
-from agent.wire.container_messages import waiting_words
+from agent.try_node.peer_and_image_choice import Targets
+from agent.wire.termination_message_filter import waiting_words
 
 STEPS: Final = ("request", "boot", "packages", "join", "ready", "pod", "daemonsets", "service", "dns", "peer", "pull")
 _AFTER_PACKAGES: Final = frozenset({"certificate", "token", "user-script", "join", "joined"})

@@ -17,7 +17,7 @@ from agent.model.kubernetes import (
 from agent.model.volumes import AttachLimits, StorageClass, Volume, VolumeClaim
 from agent.wire import nodes_and_other_kinds, storage
 from agent.wire.common_fields import WireFault, conditions, quantities, taints, with_condition
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 from agent.wire.nodes_and_other_kinds import claim_manifest
 from agent.wire.pods import WirePod, pod_model
 

@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from agent.model import names
-from agent.model.constraints import (
+from agent.model.scheduling_constraints import (
     Operator,
     PodAffinityTerm,
     PreferredTerm,

@@ -6,10 +6,10 @@ from typing import Final, get_args
 
 import msgspec
 
-from agent.model.constraints import Operator, Requirement
 from agent.model.kubernetes import Condition, Meta, Status, Taint
 from agent.model.quantity import QuantityError, format_resources, parse_resources
 from agent.model.resources import ZERO, Resources
+from agent.model.scheduling_constraints import Operator, Requirement
 from agent.model.times import rfc3339
 
 

@@ -28,7 +28,7 @@ from agent.model.names import NodeName
 from agent.model.quantity import QuantityError, parse_cpu_milli
 from agent.wire.affinity import NodeSelector
 from agent.wire.common_fields import WireFault, WireMeta
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 from agent.wire.pods import WireToleration
 
 API_VERSION: Final = "resource.k8s.io/v1"

@@ -11,7 +11,7 @@ import msgspec
 
 from agent.model.kubernetes import Job
 from agent.wire.common_fields import Owner, WireMeta
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 
 DEFAULT_BACKOFF_LIMIT: Final = 6
 NO_BACKOFF_LIMIT: Final = 2**31 - 1

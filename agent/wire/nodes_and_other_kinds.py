@@ -8,7 +8,6 @@ import msgspec
 
 from agent.model import names
 from agent.model.actions import ClaimDraft
-from agent.model.constraints import PodCount
 from agent.model.durations import readable_duration
 from agent.model.kubernetes import (
     Condition,
@@ -22,6 +21,7 @@ from agent.model.kubernetes import (
     VolumeAttachment,
 )
 from agent.model.names import ClassName, NodeName, PoolName, ProviderId
+from agent.model.scheduling_constraints import PodCount
 from agent.model.times import parse_time
 from agent.wire.common_fields import (
     LabelSelector,

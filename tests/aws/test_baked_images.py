@@ -10,7 +10,7 @@ from agent.aws.errors import AlreadyExists, Invalid, Throttled
 from agent.aws.images import Images
 from agent.aws.tags import tag_list
 from agent.model import names
-from agent.sim.aws.process import AdminClient
+from agent.sim.aws.subprocess_client import AdminClient
 from tests.real.cluster.processes import wait_until
 from tests.sim.aws.server import CLUSTER, UBUNTU, World, class_spec
 

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import yaml
 
-from agent.aws.offline_catalog import shipped_types
+from agent.aws.catalog_for_manifests import shipped_types
 from agent.snapshot.from_files.kind_readers import assumed_class
 from tests.aws.class_fields_helpers import template
 

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 
 from agent.aws import errors
+from agent.aws.catalog_for_manifests import shipped_types
 from agent.aws.create_fleet import FleetAnswer
 from agent.aws.launch_templates import TemplateContent, interfaces_with_efa, template_content
-from agent.aws.offline_catalog import shipped_types
 from agent.manifests.kinds.ec2nodeclass_to_model import network_interfaces
 from agent.model import names
 from agent.model.names import ClassName

@@ -7,7 +7,7 @@ import boto3
 import pytest
 
 from agent.aws import session
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 
 SERVICES = ("ec2", "ssm", "pricing", "iam", "sts")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.aws_trial.console_output import Consoles
+from agent.aws_trial.ec2_console_reader import Consoles
 from agent.aws_trial.errors import TrialError
 from agent.aws_trial.progress_report import Report, redact
 from agent.aws_trial.step_results import Result, encode_result

@@ -14,7 +14,7 @@ from agent.aws_trial.state_file import Trial, load_trial, save_trial
 from agent.aws_trial.terraform import Terraform
 from agent.model import names
 from agent.sim.aws.interruption_notices import ACCOUNT
-from agent.sim.aws.process import AdminClient
+from agent.sim.aws.subprocess_client import AdminClient
 from tests.sim.aws.server import CLUSTER, REGION, ZONE_A
 
 TRIAL = Trial(

@@ -9,7 +9,7 @@ from agent.core.decide import decide
 from agent.daemon.crash_snapshots import MOST, Faults
 from agent.model.plan import Bug, Plan, Snapshot
 from tests.build import NOW, snapshot
-from tests.core.fault_barrier_helpers import contradictory
+from tests.core.exception_barrier_helpers import contradictory
 
 
 def told(faults: Faults, world: Snapshot) -> Plan:

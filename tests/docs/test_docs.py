@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from agent import __version__
 from agent.cli import root
 from agent.sim.aws.prices import on_demand
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from tests.aws.iam.policy import rendered
 from tests.docs.pages import ROOT, Page, pages, resolve
 from tests.join.classes import FACTS

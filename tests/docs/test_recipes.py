@@ -14,7 +14,7 @@ KEEP = (
         '\nPINNED = "example.com/pinned"\nNODE_ANNOTATIONS = {PINNED} | ',
     ),
     (
-        "core/disruption_blockers/node_holds.py",
+        "core/disruption_blockers/blocking_rules.py",
         "\nRULES: Final = (\n",
         """
 def held_by_pin(cluster, candidate):

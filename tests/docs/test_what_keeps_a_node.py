@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Budget, Service
+from agent.model.scheduling_constraints import Requirement
 from tests.build import meta
 from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, guard, own, small, world
 from tests.docs.pages import ROOT, Page

@@ -11,9 +11,9 @@ from agent.core.disruption.effects_on_pods import MoveEffect, Outcome
 from agent.core.draining.workloads.pod_storage import Data
 from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Job, Service, Workload
 from agent.model.plan import DecisionSettings
+from agent.model.scheduling_constraints import Requirement
 from agent.report.plans.workloads_table import document
 from tests.build import NOW, meta
 from tests.core.disruption.rules_disruption_helpers import guard, own, small, world

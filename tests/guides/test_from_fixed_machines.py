@@ -20,8 +20,8 @@ from agent.model import names
 from agent.model.times import HOURS_PER_MONTH
 from agent.sim.apiserver.http_messages import Request
 from agent.sim.aws.prices import price
-from agent.sim.aws.process import REGION
-from agent.sim.controllers.view import is_true
+from agent.sim.aws.subprocess_client import REGION
+from agent.sim.controllers.input_and_output import is_true
 from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import Sandbox, is_ours
 from tests.docs.pages import ROOT, Page

@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
 from agent.join.cluster_info import JoinFacts
-from agent.join.published_token import Surroundings, TokenPolicy
+from agent.join.ssm_token import Surroundings, TokenPolicy
 from agent.join.token_rotation import LOCK_NAME, TokenRotation
 from agent.kube.api import KubeApi
 from agent.kube.clock import Clock

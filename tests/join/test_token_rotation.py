@@ -12,7 +12,7 @@ from agent.aws.session import AwsSession
 from agent.aws.ssm import Ssm
 from agent.join.cluster_info import JoinFacts
 from agent.join.errors import LockHeld, LockLost, NotOurToken, PublishFailed, TokenRejected
-from agent.join.published_token import PublishedToken
+from agent.join.ssm_token import PublishedToken
 from agent.join.token_rotation import STEPS
 from agent.join.tokens import BootstrapToken, secret_manifest
 from agent.kube import errors as kube_errors

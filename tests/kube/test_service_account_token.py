@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.kube.api import KubeApi
+from agent.kube.credential_files import FileError, Owner, write_private
 from agent.kube.errors import Denied
-from agent.kube.private_file import FileError, Owner, write_private
 from agent.kube.service_account_token import CredentialFiles, IdentityError, ensure, parse_token_claims, renew
 from tests.kube.install_server import InstallServer, jwt
 

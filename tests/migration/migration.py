@@ -20,7 +20,7 @@ import yaml
 from agent.join.cluster_info import BEGIN, END
 from agent.kube import api_paths
 from agent.kube.errors import AlreadyExists, Conflict, KubeError, NotFound
-from agent.sim.aws.process import CREDENTIALS, REGION
+from agent.sim.aws.subprocess_client import CREDENTIALS, REGION
 from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import FIXED_TOKEN, IMAGE, FixedMachine, Sandbox
 

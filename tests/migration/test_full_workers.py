@@ -16,10 +16,10 @@ from agent.cli.commands.install import crd_manifests
 from agent.cli.fixed_workers.full_node_taint_status import with_awaited_taints, with_taint_facts
 from agent.cli.fixed_workers.instances_and_usage import has_metrics
 from agent.cli.planning.without_daemon import read_cluster
+from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit, with_declared_needs
 from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured, crowded_pods
 from agent.core.forecast.fixed_workers.pod_destinations import outlook
 from agent.core.forecast.fixed_workers.removable_workers import Facts
-from agent.core.forecast.fixed_workers.saving_steps import Edit, with_declared_needs
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now

@@ -10,8 +10,8 @@ import yaml
 
 from agent.kube import api_paths
 from agent.model import names
-from agent.sim.aws.process import REGION
-from agent.sim.controllers.view import is_true
+from agent.sim.aws.subprocess_client import REGION
+from agent.sim.controllers.input_and_output import is_true
 from agent.sim.daemon_process import JOINERY
 from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed, apply
 from tests.real.cluster.processes import wait_until

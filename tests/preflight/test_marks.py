@@ -9,7 +9,7 @@ from agent.aws.session import AwsSession
 from agent.kube.api import KubeApi
 from agent.model import names
 from agent.preflight.check_context import Site
-from agent.preflight.scheduling import check_marks
+from agent.preflight.scheduling_pitfalls import check_marks
 from agent.settings import Settings
 from tests.kube.install_server import InstallServer
 

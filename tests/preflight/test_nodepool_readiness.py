@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, NodePool
 from agent.model.names import ClassName
+from agent.model.scheduling_constraints import Requirement
 from agent.preflight import nodepool_readiness
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding

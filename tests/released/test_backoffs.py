@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.devices.snapshot_rewriting import with_devices
+from agent.core.devices.snapshot_with_device_resources import with_devices
 from agent.core.state import backoffs
 from agent.kube.approvals_configmap import approvals
 from agent.manifests.device_selectors import matches

@@ -11,7 +11,7 @@ from agent.core.explanations.pods_and_nodepools import explain_pool
 from agent.model.actions import DisruptNode
 from agent.model.names import PoolName
 from agent.report.costs import cost_text
-from agent.report.costs.repacking_price import fresh_packing
+from agent.report.costs.optimal_fleet_price import fresh_packing
 from agent.report.plans.explain import pool_text
 from agent.try_node import step_verdicts
 from tests.build import NOW, claim, machine, pod, snapshot

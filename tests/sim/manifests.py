@@ -5,7 +5,7 @@ from itertools import count
 from typing import Any
 
 from agent.model.times import rfc3339
-from agent.sim.controllers.view import View, owner_reference
+from agent.sim.controllers.input_and_output import View, owner_reference
 
 NOW = datetime(2026, 11, 25, 12, tzinfo=UTC)
 Manifest = dict[str, Any]

@@ -16,7 +16,7 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.installation.object_kinds import items
 from agent.kube.watch_cache import Cache
-from agent.sim.aws.process import AdminClient, ListedInstance
+from agent.sim.aws.subprocess_client import AdminClient, ListedInstance
 from agent.sim.machines.environment import Pace, machine_kinds
 from agent.sim.machines.environment import World as Surroundings
 from agent.sim.machines.runner import Machine, MachineRoom

@@ -11,11 +11,11 @@ import pytest
 
 from agent.kube import api_paths
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.demo.bill import Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
-from agent.sim.demo.picture import svg
 from agent.sim.demo.story import Script, Story
+from agent.sim.demo.svg_recording import svg
 from agent.sim.demo.terminal import Terminal
 from agent.sim.example_manifests import example
 from tests.sim.aws.server import Server

@@ -10,7 +10,7 @@ from agent.kube import api_paths
 from agent.kube.installation.object_kinds import items
 from agent.sim import example_manifests
 from agent.sim.aws.prices import price
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from agent.sim.sandbox import apply, claims
 from tests.real.cluster.processes import wait_until
 from tests.sim.first_pool_helpers import WEB

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from agent.cli import root
 from agent.kube import api_paths
 from agent.sim.apiserver import ADMIN, ApiServer, Request
-from agent.sim.aws.process import AdminClient
+from agent.sim.aws.subprocess_client import AdminClient
 from tests.sim.aws.server import REGION, UBUNTU, ZONE_A, World
 
 FAILED = "joinery: phase=begin\njoinery: phase=failed at=identity status=1 reason=no instance metadata\n"

@@ -18,7 +18,7 @@ from agent.cli.commands.sandbox import temporary_folder
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.installation.object_kinds import items
-from agent.sim.aws.process import AdminClient
+from agent.sim.aws.subprocess_client import AdminClient
 from tests.docs.pages import ROOT
 from tests.real.cluster.processes import wait_until
 

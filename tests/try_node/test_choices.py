@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.try_node import step_verdicts
-from agent.try_node.test_inputs import _images
+from agent.try_node.peer_and_image_choice import _images
 from tests.build import claim, conditions, machine, meta, pool
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.state.departures import REASONS
+from agent.core.state.leaving_nodes import REASONS
 from tests.virtual.departures import reasons
 from tests.virtual.departures.cases import covering
 from tests.virtual.departures.playing import play

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.model.constraints import HostPort, PodAffinityTerm, PreferredTerm, Requirement, TopologySpread
+from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, PreferredTerm, Requirement, TopologySpread
 from tests.kube.apihttp import Json
 from tests.wire.pods_helpers import REQUIRED, UNKNOWN, pod
 

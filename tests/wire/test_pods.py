@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent import wire
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Toleration
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.kube.apihttp import Json
 from tests.wire.pods_helpers import REQUIRED, UNKNOWN, pod
 

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from agent import wire
-from agent.model.constraints import Requirement
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Traits
 
 if TYPE_CHECKING:

@@ -13,10 +13,10 @@ from agent import wire
 from agent.kube import csr
 from agent.model import names
 from agent.model.actions import ClaimDraft
-from agent.model.constraints import PodCount, Requirement
 from agent.model.kubernetes import Condition, Taint
 from agent.model.names import ClaimName, ClassName, PoolName
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import PodCount, Requirement
 from agent.wire.common_fields import WireFault
 from tests.kube.apihttp import Json
 

@@ -47,7 +47,7 @@ def check(
     if files:
         _check_files(expand_folders(files, also=_is_settings_file), settings, output)
     else:
-        from agent.cli.check_installation import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
+        from agent.cli.preflight_output import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
 
         check_installation(settings, kubeconfig, output, only_test=send_test, verbose=verbose)
 

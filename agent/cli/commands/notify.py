@@ -12,7 +12,7 @@ from agent.join.userdata import render_options
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.lease_holders import read_lease
+from agent.kube.running_controllers import read_lease
 from agent.report.problems import missing_leader
 from agent.report.problems.detection import daemon_fails, lease_unreadable, no_leader
 from agent.report.records.cost_history import history_path

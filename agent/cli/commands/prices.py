@@ -19,9 +19,9 @@ from agent.cli.planning.nodepool_input import ChosenPool, chosen_pool
 from agent.cli.planning.plan_options import say
 from agent.model.ec2 import NodeClass
 from agent.model.kubernetes import Meta
-from agent.report.costs import commitment_nodepools
-from agent.report.costs.commitment_nodepools import Commitment
+from agent.report.costs import nodepools_for_commitments
 from agent.report.costs.commitment_usage import Rates, with_usage
+from agent.report.costs.nodepools_for_commitments import Commitment
 
 EXAMPLES = """\b
 Examples:
@@ -89,7 +89,7 @@ def prices(
 
 def _print_commitments(found: list[Commitment], region: str) -> None:
     none = f"This account has no active Reserved Instances in {region}, and no Savings Plans for EC2.\n"
-    echo(commitment_nodepools.table(found) if found else none, nl=False)
+    echo(nodepools_for_commitments.table(found) if found else none, nl=False)
     say(["commitments that other accounts of your organization bought are not visible here"])
     if found:
         say([f"in use is what this account's running instances in {region} take, other than Joinery's"])
@@ -110,18 +110,18 @@ def _print_manifests(
     node_class = chosen.node_class or NodeClass(Meta(""), "")
     types = Offered.of(live_types(session), node_class, "").types if found else ()
     coverages = [
-        commitment_nodepools.coverage(one, chosen.pool, types, rates(one) if isinstance(one, SavingsPlan) else {})
+        nodepools_for_commitments.coverage(one, chosen.pool, types, rates(one) if isinstance(one, SavingsPlan) else {})
         for one in found
     ]
     say(f"{one.commitment.id} is left out: {one.unusable}" for one in coverages if one.unusable)
-    documents = list(commitment_nodepools.manifests(chosen.document.obj, coverages, share))
+    documents = list(nodepools_for_commitments.manifests(chosen.document.obj, coverages, share))
     if not documents:
         raise click.ClickException(f"this account has no commitment that NodePool {chosen.pool.name} could use")
-    if chosen.pool.weight >= commitment_nodepools.WEIGHT:
+    if chosen.pool.weight >= nodepools_for_commitments.WEIGHT:
         say(
             [
                 (
-                    f"lower the weight of NodePool {chosen.pool.name} below {commitment_nodepools.WEIGHT}, "
+                    f"lower the weight of NodePool {chosen.pool.name} below {nodepools_for_commitments.WEIGHT}, "
                     "so that these come first"
                 )
             ]

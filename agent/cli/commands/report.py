@@ -18,7 +18,7 @@ from agent.cli.planning.snapshot_input import ClusterUnreadable, with_edits
 from agent.cli.progress import progress
 from agent.core.forecast.history_replay.headroom_proposals import Proposal, propose_headroom, warm_replay
 from agent.core.forecast.history_replay.replay import Replay, replay
-from agent.kube.private_file import FileError
+from agent.kube.credential_files import FileError
 from agent.model import names
 from agent.model.kubernetes import Node
 from agent.model.names import InstanceTypeName

@@ -22,7 +22,7 @@ from agent.cli.options import settings_option
 from agent.cli.printing import tell
 from agent.join.cluster_info import JoinFacts, facts_for
 from agent.join.errors import JoinError, LockHeld
-from agent.join.published_token import PublishedToken, Surroundings, TokenPolicy, TokenState
+from agent.join.ssm_token import PublishedToken, Surroundings, TokenPolicy, TokenState
 from agent.join.token_rotation import LOCK_NAME, Outcome, TokenRotation
 from agent.join.tokens import TokenSecret
 from agent.kube.api import KubeApi

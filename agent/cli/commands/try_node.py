@@ -48,10 +48,10 @@ from agent.report.serving.status_client import Unanswered, ask
 from agent.settings import Settings, SettingsError, load
 from agent.try_node.baking_estimate import baking_advice
 from agent.try_node.instance_choice import TrialError, cheapest_launch, trial_claim
+from agent.try_node.peer_and_image_choice import choose
+from agent.try_node.probe_pods import IMAGE
 from agent.try_node.runner import GivenBack, Outcome, Trial
 from agent.try_node.step_verdicts import STEPS, Failure, Seen
-from agent.try_node.test_inputs import choose
-from agent.try_node.test_pods import IMAGE
 
 TIMEOUTS: Final = {
     "request": 120,

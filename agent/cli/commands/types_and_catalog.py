@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from agent.aws.bundled_instance_types import currency
-from agent.aws.offline_catalog import ShippedTypes, shipped_types, zones
+from agent.aws.catalog_for_manifests import ShippedTypes, shipped_types, zones
 from agent.cli.admin_kubeconfig import kubeconfig_option
 from agent.cli.click_group import Group
 from agent.cli.options import STDIN, settings_option

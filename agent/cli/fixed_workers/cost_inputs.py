@@ -16,10 +16,10 @@ from agent.cli.fixed_workers.full_node_taint_status import with_taint_facts
 from agent.cli.fixed_workers.imported_pools_preview import Preview
 from agent.cli.fixed_workers.instances_and_usage import idle_workloads, measured_use
 from agent.cli.planning.input_and_result import say
+from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
 from agent.core.forecast.fixed_workers.full_node_taint_check import why_untainted
 from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
 from agent.core.forecast.fixed_workers.removable_workers import Facts
-from agent.core.forecast.fixed_workers.saving_steps import FirstContainer
 from agent.core.scheduling.pod_classification import is_reschedulable
 from agent.kube import api_paths
 from agent.kube.api import KubeApi

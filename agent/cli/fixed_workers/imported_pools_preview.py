@@ -8,9 +8,9 @@ import click
 import msgspec
 
 from agent.aws.bundled_instance_types import shipped_catalog, with_running_prices
+from agent.aws.catalog_for_manifests import ShippedTypes, shipped_types
 from agent.aws.errors import AwsError, Denied, NoCredentials
 from agent.aws.live_catalog import LiveTypes, live_types
-from agent.aws.offline_catalog import ShippedTypes, shipped_types
 from agent.aws.session import AwsSession
 from agent.cli.admin_kubeconfig import admin_kubeconfig
 from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
@@ -29,11 +29,11 @@ from agent.migration.region_detection import named_region
 from agent.migration.worker_import import import_workers
 from agent.migration.worker_inventory import FixedMachine, described_by_nodes, read_machines
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import KubeletSettings, NodeClass, Subnet
 from agent.model.kubernetes import Condition
 from agent.model.names import Zone
 from agent.model.plan import Cluster, Snapshot
+from agent.model.scheduling_constraints import Requirement
 from agent.settings import SettingsError
 
 _PROFILE = "any"

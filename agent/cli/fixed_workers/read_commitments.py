@@ -22,9 +22,9 @@ from agent.migration.worker_replacement import instance_of
 from agent.model.kubernetes import Node
 from agent.model.names import PodKey
 from agent.model.plan import Plan, Snapshot
-from agent.report.costs import invoice_text
-from agent.report.costs.commitment_nodepools import Commitment
-from agent.report.costs.invoice import Account, effect_of
+from agent.report.costs import effect_of_commitments_text
+from agent.report.costs.effect_of_commitments import Account, effect_of
+from agent.report.costs.nodepools_for_commitments import Commitment
 from agent.report.plans.cpu_credits import Change, added_credits
 from agent.report.status.document_builder import summary
 from agent.report.status_document import Fleet
@@ -130,11 +130,13 @@ def invoice_warnings(
     prices = [node.price_per_hour for node in fleet.nodes if node.name in nodes]
     saving = round(sum(price or 0 for price in prices) * 1e9) - sum(one.price_nano_usd for one in ahead.launches)
     effect = replace(effect_of(account, change, saving), credits=added_credits(snapshot, fleet, cpu, change))
-    warnings = list(invoice_text.unused_commitments(effect))
+    warnings = list(effect_of_commitments_text.unused_commitments(effect))
     if None in prices:
         effect = replace(effect, saving=0)
     elif warnings:
-        warnings.append(f"giving the machines back {invoice_text.course(effect)}; that leaves out their disks")
-    if invoice_text.has_notable_credits(effect):
-        warnings.append(invoice_text.credits_clause(effect))
+        warnings.append(
+            f"giving the machines back {effect_of_commitments_text.course(effect)}; that leaves out their disks"
+        )
+    if effect_of_commitments_text.has_notable_credits(effect):
+        warnings.append(effect_of_commitments_text.credits_clause(effect))
     return warnings

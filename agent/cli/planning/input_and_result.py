@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.aws.offline_catalog import ShippedTypes
+from agent.aws.catalog_for_manifests import ShippedTypes
 from agent.cli.daemon_client import ask_own_daemon
 from agent.cli.options import SETTINGS, SETTINGS_VARIABLE
 from agent.cli.printing import show

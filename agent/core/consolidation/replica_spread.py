@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.full_node_taints import tainted_during
-from agent.core.draining.single_replicas import is_serving
+from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.untainted_full_workers import keys_that_part, prefers_untainted, spared_workers
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.memory_usage.full_nodes import full_nodes
@@ -17,11 +17,11 @@ from agent.core.scheduling.node_fit import fits, unrequested_on
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 
 SPREAD_OUTWEIGHS: Final = 0.2
 """kube-scheduler's built-in spreading makes up for at least this difference in the free shares of two nodes."""

@@ -18,7 +18,7 @@ from functools import cache
 from math import inf
 from typing import Final
 
-from agent.core.consolidation.repacking_price import NewNodePrices
+from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.savings import LEAST_SAVING, Command, Replacement, Savings, saved
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.model import names

@@ -12,11 +12,11 @@ from agent.core.devices.claims_as_resources import Amounts, Demand, impossible
 from agent.core.scheduling.pod_classification import budgets_of, is_active, is_pending
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, Requirement, named_value
 from agent.model.devices import Allocation, ClaimSpec, DeviceObjects, Terms
 from agent.model.kubernetes import RESOURCE_CLAIMS, MissingDevices, Pod
 from agent.model.names import NodeName, PodKey, PoolName
 from agent.model.resources import ZERO, Resources
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, named_value
 
 
 class _Use(msgspec.Struct):

@@ -9,12 +9,11 @@ from msgspec.structs import replace
 
 from agent.core.disruption.blocked_savings import kept_nodes, waste_by_pool, wasted_on
 from agent.core.disruption.blocking_workloads import ACCEPT_DOWNTIME, EDITED, PRINT_EDITS, staying_workloads
-from agent.core.disruption.methods.closed_nodepools import LONG_WEEKEND, Closed
+from agent.core.disruption.methods.closed_hours import LONG_WEEKEND, Closed
 from agent.core.disruption.methods.emptiness import Empty
 from agent.core.disruption.methods.underutilization import Underutilized
 from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import (
+from agent.core.disruption_blockers.blocking_rules import (
     Hold,
     HoldKind,
     held_by_annotation,
@@ -22,8 +21,9 @@ from agent.core.disruption_blockers.node_holds import (
     lasting_hold,
     waits_for_other_pods,
 )
+from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.delay_warnings import KEPT_TOO_LONG, kept_notice, may_never_end
-from agent.core.draining.halted_moves import halted_moves
+from agent.core.draining.failing_replacement_pods import halted_moves
 from agent.core.draining.workloads.downtime_causes import belongs_to_operator, edits_to_open
 from agent.core.draining.workloads.suggested_edits import Edit, worded
 from agent.core.draining.workloads.workload_replicas import replicas_of
@@ -31,7 +31,7 @@ from agent.core.scheduling.pod_classification import budgets_of, pods_of_budget
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import next_buying_time
-from agent.core.state.departures import REASONS, policy_of
+from agent.core.state.leaving_nodes import REASONS, policy_of
 from agent.model import names
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.plan import Notice, Waste

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from agent.core.disruption.methods.underutilization import Underutilized
 from agent.core.disruption.oversized_job_nodes import allows_type, types_by_price
+from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, holds, keeps_apart
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
-from agent.core.disruption_blockers.node_holds import Hold, HoldKind, holds, keeps_apart
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
 from agent.core.disruption_blockers.unmovable_pods import pinned_host
 from agent.core.draining.delay_warnings import KEPT_TOO_LONG, may_never_end
+from agent.core.draining.single_replica_blockers import is_only_replica
 from agent.core.draining.single_replica_hand_over import can_run_twice
-from agent.core.draining.single_replicas import is_only_replica
 from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.node_fit import as_requirements, room_of
 from agent.core.state.cluster import ClusterState

@@ -11,9 +11,9 @@ from agent.core.disruption.methods.drift import Drifted
 from agent.core.disruption.methods.emptiness import Empty, going_empty
 from agent.core.disruption.methods.expiration import Expired, expires_soon
 from agent.core.disruption.plan_builder import Planning, moving_pods
+from agent.core.disruption_blockers.blocking_rules import TIMING, holds
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.disruption_blockers.node_holds import TIMING, holds
-from agent.core.draining.load_balancers import is_target, why_last_target
+from agent.core.draining.load_balancer_draining import is_target, why_last_target
 from agent.core.draining.out_of_memory_pods import pods_to_make_room_for
 from agent.core.draining.workloads.workload_replicas import savings_wait_until
 from agent.core.scheduling.pod_classification import promised_pods

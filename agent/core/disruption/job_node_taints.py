@@ -5,15 +5,15 @@ While the daemon is down, nothing lifts the taint. `kubectl taint nodes --all jo
 
 from agent.core.disruption.methods.emptiness import always_kept
 from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption_blockers.blocking_rules import HoldKind, held_by_annotation, held_by_volume
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import HoldKind, held_by_annotation, held_by_volume
 from agent.core.draining.delay_warnings import may_never_end
-from agent.core.draining.single_replicas import is_only_replica
+from agent.core.draining.single_replica_blockers import is_only_replica
 from agent.core.draining.workloads.pod_storage import has_lasting_claim
 from agent.core.provisioning.dedicated_job_nodes import is_for_jobs
 from agent.core.scheduling.node_fit import suits
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import policy_of
+from agent.core.state.leaving_nodes import policy_of
 from agent.model.kubernetes import Pod
 from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 

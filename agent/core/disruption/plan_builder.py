@@ -8,8 +8,8 @@ import msgspec
 
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption.simulation import Simulation, simulate
+from agent.core.disruption_blockers.blocking_rules import Hold, drain_deadline
 from agent.core.disruption_blockers.candidates import LONG, Candidate, idle_since
-from agent.core.disruption_blockers.node_holds import Hold, drain_deadline
 from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
 from agent.core.disruption_blockers.running_gangs import kept_for_gangs, sharing_gangs
 from agent.core.draining.eviction_order import deletion_requested_at
@@ -17,9 +17,9 @@ from agent.core.draining.workloads.workload_replicas import ending_without_succe
 from agent.core.provisioning.provisioner import may_launch, scheduling_input
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import is_expendable, is_reschedulable, preempting, promised_pods
-from agent.core.scheduling.pods_that_must_finish import never_started
+from agent.core.scheduling.unrepeatable_work import never_started
 from agent.core.state.cluster import ClusterState, StateNode, target
-from agent.core.state.departures import Departure, Urgency, policy_of
+from agent.core.state.leaving_nodes import Departure, Urgency, policy_of
 from agent.core.verification.pod_moves import check_moves
 from agent.model.actions import DisruptNode
 from agent.model.kubernetes import Pod

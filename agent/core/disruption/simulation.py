@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from agent.core.consolidation.pods_without_requests import with_assumed_memory
 from agent.core.consolidation.replica_spread import kept_apart
 from agent.core.consolidation.savings import Replacement
+from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import Hold, HoldKind
 from agent.core.disruption_blockers.unmovable_pods import first_lost_pod, why_tied_to_node
-from agent.core.draining.load_balancers import why_last_target
+from agent.core.draining.load_balancer_draining import why_last_target
 from agent.core.draining.pod_destinations import CAPS
 from agent.core.draining.workloads.service_endpoints import is_served_by_node
 from agent.core.draining.workloads.workload_replicas import is_replica
@@ -22,7 +22,7 @@ from agent.core.provisioning.static_pools import as_written, missing_replicas
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.scheduling.pod_classification import needs_place
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import Urgency, policy_of
+from agent.core.state.leaving_nodes import Urgency, policy_of
 from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, PodKey

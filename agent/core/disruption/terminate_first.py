@@ -14,15 +14,15 @@ from agent.core.disruption.methods.method import Method
 from agent.core.disruption.methods.repair import Unhealthy, due_for_repair, pools_too_unhealthy
 from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption.simulation import simulate
+from agent.core.disruption_blockers.blocking_rules import held_by_gang, held_by_other_pods, held_by_work
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import held_by_gang, held_by_other_pods, held_by_work
 from agent.core.disruption_blockers.unmovable_pods import stranded_pod
 from agent.core.draining.drain_steps import holds_up_no_other
 from agent.core.provisioning.provisioner import may_launch, scheduling_input
 from agent.core.scheduling.pod_classification import overspent_budget
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState, target
-from agent.core.state.departures import scarce_slot
+from agent.core.state.leaving_nodes import scarce_slot
 from agent.model import names
 from agent.model.actions import DisruptNode
 from agent.model.ec2 import InstanceType

@@ -10,9 +10,9 @@ from agent.core.scheduling.pod_classification import is_active, is_expendable
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
+from agent.model.scheduling_constraints import Requirement
 from agent.model.user_messages import shell
 
 

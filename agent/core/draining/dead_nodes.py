@@ -2,7 +2,7 @@
 
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.pod_classification import is_reschedulable, local_volumes_of, protected_until
-from agent.core.scheduling.pods_that_must_finish import must_finish
+from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState, target
 from agent.model import names

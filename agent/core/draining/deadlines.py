@@ -14,7 +14,7 @@ from agent.core.draining.eviction_order import EVICTED_WITHIN, Drain, shutdown_t
 from agent.core.draining.workloads.service_endpoints import services_of
 from agent.core.draining.workloads.workload_replicas import is_single_database
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import DELETED
+from agent.core.state.leaving_nodes import DELETED
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName
 

@@ -3,7 +3,7 @@
 from datetime import datetime
 from typing import Final
 
-from agent.core.draining import delay_warnings, eviction_order, load_balancers, replica_turns
+from agent.core.draining import delay_warnings, eviction_order, load_balancer_draining, replica_turns
 from agent.core.draining.drain_steps import Drains, pause_step
 from agent.core.draining.eviction_order import Drain, Wait
 from agent.core.draining.pod_destinations import Places
@@ -13,7 +13,7 @@ from agent.core.scheduling.node_fit import fits
 from agent.core.scheduling.pod_classification import is_reschedulable, needs_place
 from agent.core.scheduling.taints import UNSCHEDULABLE
 from agent.core.state.cluster import ClusterState, target
-from agent.core.state.departures import REPLACED, annotated_time
+from agent.core.state.leaving_nodes import REPLACED, annotated_time
 from agent.model import names
 from agent.model.actions import (
     BeginTermination,
@@ -58,8 +58,8 @@ def next_step(cluster: ClusterState, drains: Drains, node: Node) -> Step:
 def _exclusion_step(cluster: ClusterState, drain: Drain) -> Step | None:
     """Return the step that takes the node out of its load balancers, or None if it is out or has to stay in."""
     node = drain.node
-    is_in = load_balancers.is_target(cluster, None, node) and not load_balancers.is_excluded(node)
-    if not is_in or load_balancers.keeps_traffic(cluster, drain) is not None:
+    is_in = load_balancer_draining.is_target(cluster, None, node) and not load_balancer_draining.is_excluded(node)
+    if not is_in or load_balancer_draining.keeps_traffic(cluster, drain) is not None:
         return None
     return Step((BeginTermination(Reason(REPLACED, f"node {node.name} is being drained"), None, target(node.meta)),))
 

@@ -16,15 +16,15 @@ from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.scheduling.do_not_disrupt import kept_by
 from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.pod_classification import is_expendable, is_pending, local_volumes_of, may_be_evicted
-from agent.core.scheduling.pods_that_must_finish import must_finish
+from agent.core.scheduling.unrepeatable_work import must_finish
 from agent.core.state.backoffs import BackoffKind, Backoffs, keyed
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.core.state.failing_pods import BETWEEN_CRASHES, OOM_KILLED, usable_bytes, victims_by_workload
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
 from agent.model.plan import Backoff, KubeletEviction
 from agent.model.reasons import Reason
+from agent.model.scheduling_constraints import Requirement
 
 CLOCKS_DIFFER: Final = timedelta(seconds=5)
 """A kubelet dates an eviction, and the API server dates the successor."""

@@ -103,7 +103,8 @@ def _waits_of_workload(cluster: ClusterState, queue: Sequence[DuePod]) -> dict[P
     headcount = _count_replicas(cluster, replicas, queue)
 
     overdue_at = None
-    # A missing successor is reported by ``halted_moves``, once for all nodes. What time will mend needs no person.
+    # A missing successor is reported by ``failing_replacement_pods``, once for all nodes. What time will mend needs no
+    # person.
     if not replicas.lacks_successor and headcount.changes_at is None:
         overdue_at = headcount.stalls_at
     look = f"(`kubectl get pods -o wide -n {shell(first.meta.namespace)}`)"
@@ -271,7 +272,7 @@ def wait_for_successors(cluster: ClusterState, since: datetime | None = None) ->
             what = f"pod {replicas.unready_successor.key} is not ready"
         else:
             what = "one is not created again (`kubectl get events -A`)"
-        # ``halted_moves`` reports a long wait, but only while the workload has a pod that it can name.
+        # ``failing_replacement_pods`` reports a long wait, but only while the workload has a pod that it can name.
         overdue_at = None if replicas.pods else moved_until
         return Wait(f"the pods that have moved must serve first, and {what}", overdue_at=overdue_at)
     return None

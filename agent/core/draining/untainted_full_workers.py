@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.core.draining.single_replicas import is_serving
+from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.memory_usage.full_nodes import free_bytes
 from agent.core.scheduling.node_fit import suits

@@ -18,7 +18,7 @@ from agent.core.lifecycle.startup_durations import Startup, startup
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_active, is_reschedulable
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import marked_reason
+from agent.core.state.leaving_nodes import marked_reason
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, RecordPodEvent
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod

@@ -11,7 +11,7 @@ import msgspec
 
 from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
 from agent.core.draining.memory_leaks import CAPS, LEAK, leaks, naming_leak
-from agent.core.lifecycle.unbound_pods import scheduler_objections
+from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
 from agent.core.memory_usage.effective_requests import use_and_request, with_used_memory
 from agent.core.provisioning.limits import Usage
 from agent.core.provisioning.node_templates import by_weight, why_unusable

@@ -17,12 +17,12 @@ from agent.core.scheduling.taints import lasting_taints
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch, RecordPodEvent, WritePoolStatus
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClaimName, NodeName, PodKey, ProviderId
 from agent.model.plan import Plan, Snapshot
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 
 STEPS: Final = ("Launched", "Registered", "Initialized")
 """The conditions that a NodeClaim has once its node takes pods."""

@@ -2,7 +2,7 @@
 
 One failure does not tell its cause. The zone is suspected first, unless another machine has joined there meanwhile.
 The type is suspected then, or once it has failed in two zones or three times. What is avoided is still used for pods
-that can run nowhere else. ``avoided`` and ``notices`` include what ``early_interruptions`` suspects.
+that can run nowhere else. ``avoided`` and ``notices`` include what ``short_lived_capacity`` suspects.
 """
 
 from collections import defaultdict
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final, NamedTuple
 
-from agent.core.lifecycle import early_interruptions
+from agent.core.lifecycle import short_lived_capacity
 from agent.core.lifecycle.failed_launches import failed_launches
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
@@ -61,13 +61,13 @@ def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
 
 def avoided(cluster: ClusterState) -> tuple[CapacityError, ...]:
     """Return the zones, instance types and capacity that each pool avoids now, in the form of capacity errors."""
-    return tuple(error for error, _ in (*_suspects(cluster), *early_interruptions.suspects(cluster)))
+    return tuple(error for error, _ in (*_suspects(cluster), *short_lived_capacity.suspects(cluster)))
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
     """Yield a notice for each pool that avoids something, which says what, until when and why."""
     clauses = defaultdict[str, list[str]](list)
-    for error, reason in (*_suspects(cluster), *early_interruptions.suspects(cluster)):
+    for error, reason in (*_suspects(cluster), *short_lived_capacity.suspects(cluster)):
         what = " in ".join(filter(None, (error.instance_type, error.zone))) or error.capacity_type
         clauses[error.pool].append(f"{what} until {error.until:%H:%M} UTC ({reason})")
     for pool in (pool for pool in cluster.snapshot.pools if pool.name in clauses):

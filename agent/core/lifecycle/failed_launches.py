@@ -5,7 +5,7 @@ differ only in which failures they count:
 
 * ``launch_backoff`` delays the next purchase after any of them.
 * ``failed_joins`` avoids a zone or type, and ``image_bakes`` an image, after a machine has failed to start.
-* ``early_interruptions`` avoids capacity that EC2 takes away.
+* ``short_lived_capacity`` avoids capacity that EC2 takes away.
 * ``state_between_cycles`` counts the machines that never joined, for a pool's protected mode.
 """
 
@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import REASONS, Urgency, marked_reason
+from agent.core.state.leaving_nodes import REASONS, Urgency, marked_reason
 from agent.model import names
 from agent.model.kubernetes import NodeClaim
 

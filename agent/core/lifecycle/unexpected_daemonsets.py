@@ -15,12 +15,12 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import DaemonSet, Node, NodeClaim, Pod
 from agent.model.labels import DECIDED
 from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 
 
 def with_unforeseen_daemonsets(cluster: ClusterState, current: Backoffs) -> Backoffs:

@@ -12,10 +12,10 @@ from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.requirements import normalized
 from agent.core.state import backoffs, node_health
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, PreferredTerm, Requirement
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Snapshot
 from agent.model.resources import DEVICES
+from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement
 
 
 def faulty_nodes(snapshot: Snapshot) -> list[Node]:

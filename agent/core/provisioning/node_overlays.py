@@ -16,13 +16,13 @@ from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.core.state.cluster import ClusterState, target
 from agent.model import names
 from agent.model.actions import WriteOverlayStatus
-from agent.model.constraints import Requirement
 from agent.model.ec2 import CapacityType, InstanceType, Offering
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.names import ClassName, InstanceTypeName, PoolName, Zone
 from agent.model.node_overlays import NodeOverlay
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 
 Types = Mapping[ClassName, tuple[InstanceType, ...]]
 _OFFERED: Final = frozenset({names.ZONE, names.ZONE_ID, names.CAPACITY_TYPE, names.RESERVATION, names.TENANCY})

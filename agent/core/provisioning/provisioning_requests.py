@@ -1,9 +1,9 @@
 """Turns ProvisioningRequests into pods to schedule, and keeps the room that is booked for them.
 
 Each pod of a request is a placeholder until the real pod comes. Together they are a gang with the request's name, so
-they get all of their nodes or none (``gangs``). A node that is bought for them is booked: it stays cordoned until they
-come (``provisioning_request_status``). A cordon is used because every DaemonSet tolerates it, and a node without its
-device plugin would never be ready.
+they get all of their nodes or none (``all_or_nothing_gangs``). A node that is bought for them is booked: it stays
+cordoned until they come (``provisioning_request_status``). A cordon is used because every DaemonSet tolerates it, and a
+node without its device plugin would never be ready.
 """
 
 from collections import defaultdict

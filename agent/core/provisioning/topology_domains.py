@@ -10,7 +10,7 @@ from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, un
 from agent.core.provisioning.bin_packing.problem import Packing
 from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
 from agent.core.scheduling.hostname_constraints import EMPTY, FREE, HostRule
-from agent.core.scheduling.preferences import Level
+from agent.core.scheduling.preference_relaxation import Level
 from agent.core.scheduling.requirements import ABSENT, Requirements, exactly
 from agent.core.scheduling.topology import NodeFilter, Values
 from agent.model import names

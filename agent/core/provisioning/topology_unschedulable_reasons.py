@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from agent.core.provisioning.pod_placement import PodPlacement
+from agent.core.provisioning.node_or_zone_choice import PodPlacement
 from agent.core.provisioning.topology_domains import Domains
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.selectors import Selectors

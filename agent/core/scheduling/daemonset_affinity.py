@@ -15,8 +15,8 @@ from agent.core.scheduling.selectors import Selectors, known_namespaces
 from agent.core.scheduling.taints import is_new
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, Requirement
 from agent.model.kubernetes import DaemonSet, Pod
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 
 
 def with_daemon_affinity(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Pod, ...]:

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from agent.core.scheduling.selector_index import index_of
-from agent.model.constraints import Selector, TopologySpread
 from agent.model.kubernetes import LabelSelection, Pod
+from agent.model.scheduling_constraints import Selector, TopologySpread
 
 DefaultSpread = Mapping[str, Sequence[TopologySpread]]
 """Constraints without selectors, by ``Pod.scheduler_name``."""

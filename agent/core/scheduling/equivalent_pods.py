@@ -7,7 +7,7 @@ from operator import itemgetter
 import msgspec
 
 from agent.core.scheduling.hostname_constraints import HostRule
-from agent.core.scheduling.preferences import Level, PreferenceLevels
+from agent.core.scheduling.preference_relaxation import Level, PreferenceLevels
 from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import untolerated
 from agent.model.kubernetes import Pod, Taint

@@ -14,7 +14,7 @@ from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.offerings import is_allowed
 from agent.core.scheduling.pod_classification import promised_pods
-from agent.core.scheduling.preferences import Level
+from agent.core.scheduling.preference_relaxation import Level
 from agent.core.scheduling.requirements import Requirements, ValueSet, normalized_labels, type_labels
 from agent.core.scheduling.taints import (
     NEVER_READY,

@@ -14,9 +14,9 @@ from agent.core.scheduling.requirements import Requirements, normalized, normali
 from agent.core.scheduling.selectors import PodSelector, Selectors, known_namespaces
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, TopologySpread
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
+from agent.model.scheduling_constraints import PodAffinityTerm, TopologySpread
 
 _Term = PodAffinityTerm | TopologySpread
 

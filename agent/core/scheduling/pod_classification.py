@@ -8,10 +8,10 @@ from typing import Final
 import msgspec
 
 from agent.core.scheduling.do_not_disrupt import mark_of
-from agent.core.scheduling.pods_that_must_finish import must_finish, never_started
 from agent.core.scheduling.requirements import matches
 from agent.core.scheduling.selector_index import SelectorIndex, index_of
 from agent.core.scheduling.taints import tolerates
+from agent.core.scheduling.unrepeatable_work import must_finish, never_started
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.local_volumes import LocalVolume

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from agent.model import names
-from agent.model.constraints import Requirement
+from agent.model.scheduling_constraints import Requirement
 
 NORMALIZED: Final[Mapping[str, str]] = {
     "failure-domain.beta.kubernetes.io/zone": names.ZONE,

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 from agent.core.scheduling.requirements import matches
-from agent.model.constraints import Selector
 from agent.model.kubernetes import LabelSelection, Pod, PodDisruptionBudget
+from agent.model.scheduling_constraints import Selector
 
 T = TypeVar("T")
 Selecting = TypeVar("Selecting", bound=LabelSelection | PodDisruptionBudget)

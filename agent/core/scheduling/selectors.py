@@ -11,8 +11,8 @@ import msgspec
 from agent.core.scheduling.requirements import matches
 from agent.core.scheduling.selector_index import SelectorIndex
 from agent.model import names
-from agent.model.constraints import HostPort, PodAffinityTerm, Requirement, Selector
 from agent.model.kubernetes import Pod
+from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, Requirement, Selector
 
 _NAMESPACE: Final = "kubernetes.io/metadata.name"
 """The label with its own name that every namespace carries."""

@@ -14,7 +14,7 @@ import msgspec
 from agent.core.scheduling.equivalent_pods import PodRules
 from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.node_affinity import node_affinity, widest
-from agent.core.scheduling.preferences import Spread
+from agent.core.scheduling.preference_relaxation import Spread
 from agent.core.scheduling.requirements import Requirements, normalized
 from agent.core.scheduling.taints import tolerates
 from agent.model import names

@@ -13,12 +13,12 @@ import msgspec
 
 from agent.core.scheduling.requirements import Requirements, matches
 from agent.core.state.cluster import ClusterState
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Snapshot
 from agent.model.reasons import Reason
 from agent.model.resources import ALLOCATIONS, INSTANCE_STORE, Resources
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
 
 ATTACHABLE: Final = "attachable-volumes-"

@@ -23,12 +23,12 @@ from agent.kube import api_paths
 from agent.kube import errors as kube
 from agent.model import names
 from agent.model.actions import AdoptMachine, ClaimDraft, ContinueLaunch, Launch, RecordLaunch, Target
-from agent.model.constraints import named_value
 from agent.model.ec2 import DEDICATED, CapacityError, CapacityType, LaunchRequest, Machine, Override
 from agent.model.kubernetes import Condition, NodeClaim
 from agent.model.names import ClassName, PoolName
 from agent.model.plan import LastAnswer, Lesson
 from agent.model.reasons import Reason, ReasonCode
+from agent.model.scheduling_constraints import named_value
 
 log = structlog.get_logger(__name__)
 

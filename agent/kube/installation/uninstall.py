@@ -11,7 +11,7 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import Conflict, NotFound
 from agent.kube.installation.install import InstallError
 from agent.kube.installation.object_kinds import CRD, KINDS, MANAGED_BY, OWNER, Manifest, ObjectKind, is_ours, items
-from agent.kube.lease_holders import running_holders
+from agent.kube.running_controllers import running_holders
 from agent.model import names
 from agent.model.user_messages import shell
 

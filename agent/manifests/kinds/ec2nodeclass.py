@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field
 
+from agent.manifests.kinds.ec2nodeclass_cross_field_checks import CLASS_RULES
 from agent.manifests.kinds.ec2nodeclass_hardware import (
     BlockDeviceMapping,
     ConnectionTracking,
@@ -12,7 +13,6 @@ from agent.manifests.kinds.ec2nodeclass_hardware import (
     MetadataOptions,
     NetworkInterface,
 )
-from agent.manifests.kinds.ec2nodeclass_rules import CLASS_RULES
 from agent.manifests.kinds.ec2nodeclass_selectors import (
     INSTANCE_TAGS_RULE,
     AmiSelectorTerm,

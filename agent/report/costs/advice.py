@@ -7,22 +7,22 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.disruption.methods.closed_nodepools import Closed
+from agent.core.disruption.methods.closed_hours import Closed
 from agent.core.disruption.methods.method import Method
 from agent.core.disruption.methods.underutilization import Underutilized
+from agent.core.disruption_blockers.blocking_rules import TIMING, HoldKind, holds
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.disruption_blockers.node_holds import TIMING, HoldKind, holds
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
-from agent.core.forecast.fixed_workers import saving_steps
+from agent.core.forecast.fixed_workers import cost_reduction_steps
+from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit, FirstContainer
 from agent.core.forecast.fixed_workers.memory_and_spread_check import unseen_use
 from agent.core.forecast.fixed_workers.removable_workers import Cause, Facts, Replaceable, replaceable
-from agent.core.forecast.fixed_workers.saving_steps import Edit, FirstContainer
 from agent.core.scheduling.requirements import Requirements, type_labels
 from agent.core.state.cluster import ClusterState
 from agent.model.actions import Launch
 from agent.model.ec2 import InstanceType
 from agent.model.plan import Snapshot
-from agent.report.costs.repacking_price import without_launched_nodes
+from agent.report.costs.optimal_fleet_price import without_launched_nodes
 from agent.report.status_document import HOURS_PER_MONTH
 
 FIRST: Final = "first"
@@ -33,13 +33,13 @@ SHARE: Final = "share"
 WORKLOADS: Final = "workloads"
 """The step of ``workload_edits``. What it saves depends on later deploys, so it is no part of the ``Advice``."""
 EDITS: Final[Mapping[str, Callable[[Edit], Edit]]] = {
-    "families": saving_steps.with_sibling_families,
-    SHARE: saving_steps.with_shared_nodes,
-    ADDRESSES: saving_steps.with_moved_traffic,
-    "control-plane": saving_steps.with_control_plane,
-    "graviton": saving_steps.with_graviton,
-    "spot": saving_steps.with_spot,
-    CLOSE: saving_steps.with_closing_time,
+    "families": cost_reduction_steps.with_sibling_families,
+    SHARE: cost_reduction_steps.with_shared_nodes,
+    ADDRESSES: cost_reduction_steps.with_moved_traffic,
+    "control-plane": cost_reduction_steps.with_control_plane,
+    "graviton": cost_reduction_steps.with_graviton,
+    "spot": cost_reduction_steps.with_spot,
+    CLOSE: cost_reduction_steps.with_closing_time,
 }
 """The further steps by name, the mildest first. ``DECLARE`` is not among them: it is added to any that needs it."""
 STEPS: Final = (FIRST, DECLARE, *EDITS, WORKLOADS)
@@ -138,7 +138,7 @@ def advice(
         risky_nodes = step.found.kept_for(Cause.RISK)
         if not risky_nodes:
             return step, None
-        edit = saving_steps.with_declared_needs(step.edit, {*risky_nodes, *step.found.nodes}, containers)
+        edit = cost_reduction_steps.with_declared_needs(step.edit, {*risky_nodes, *step.found.nodes}, containers)
         if edit.commands == step.edit.commands:
             return step, None  # there was nothing to declare
         declared = replace(step_of(name, edit, known and _able_to_go(step)), declares=True)
@@ -153,7 +153,7 @@ def advice(
     further = [] if declared is None or declared is first else [replace(declared, name=DECLARE)]
     metrics_gain, measuring = 0, None
     if facts.lacks_metrics_api and (facts.measured_floors or unseen_use(snapshot, facts.measured)):
-        measuring, _ = first_step(saving_steps.with_metrics_server(plain, facts.measured_floors))
+        measuring, _ = first_step(cost_reduction_steps.with_metrics_server(plain, facts.measured_floors))
         metrics_gain = gain if (gain := measuring.gain_over(first)) >= _LEAST_GAIN else 0
 
     def steps_after(start: Edit, before: Step, names: Iterable[str]) -> Iterator[Step]:
@@ -174,7 +174,7 @@ def advice(
     further += alone.values()
     if first.found.kept_for(Cause.TRAFFIC):
         others = [name for name in EDITS if name not in alone]
-        afterwards = steps_after(saving_steps.with_moved_traffic(plain), alone.get(ADDRESSES, first), others)
+        afterwards = steps_after(cost_reduction_steps.with_moved_traffic(plain), alone.get(ADDRESSES, first), others)
         further += (replace(step, needs_addresses=True) for step in afterwards)
     further.sort(key=lambda step: -step.saving)
     return Advice(first, tuple(further), kept_from_saving, metrics_gain, measuring if metrics_gain else None)

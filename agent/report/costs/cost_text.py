@@ -8,7 +8,7 @@ import msgspec
 from agent.model.reasons import count
 from agent.report import status_document as f
 from agent.report.costs.fixed_worker_comparison import rate
-from agent.report.costs.repacking_price import Packing
+from agent.report.costs.optimal_fleet_price import Packing
 from agent.report.formatting.columns import aligned
 from agent.report.formatting.json_output import API_VERSION, dollars, pretty
 from agent.report.formatting.money_and_units import percent, span, usd

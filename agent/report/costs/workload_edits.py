@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.disruption.blocking_workloads import PRINT_EDITS
-from agent.core.draining.single_replicas import services_with_users
+from agent.core.draining.single_replica_blockers import services_with_users
 from agent.core.draining.workloads.downtime_causes import Cause
 from agent.core.draining.workloads.workload_replicas import topmost_owner
 from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers

@@ -11,11 +11,11 @@ from agent.core.provisioning.node_templates import LEAST_MEMORY_MIB, too_small
 from agent.core.scheduling.offerings import is_allowed
 from agent.core.scheduling.requirements import Requirements, normalized, type_labels
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, NodeClass, Offering
 from agent.model.kubernetes import NodePool
 from agent.model.quantity import format_resources, format_rounded
 from agent.model.resources import CPU, MEMORY, PODS
+from agent.model.scheduling_constraints import Requirement
 from agent.report.formatting.columns import aligned
 from agent.report.formatting.json_output import API_VERSION, Json, dollars
 

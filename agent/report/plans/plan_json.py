@@ -6,11 +6,11 @@ in dollars per hour, and resource amounts are strings. The names of new claims a
 
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Taint
 from agent.model.plan import Placement, Plan
 from agent.model.quantity import format_resources
 from agent.model.reasons import Refusal
+from agent.model.scheduling_constraints import Requirement
 from agent.model.times import rfc3339
 from agent.report.formatting.json_output import API_VERSION, Json, dollars, pretty
 from agent.report.plans.image_baking import builder_json, builder_launches

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.aws.offline_catalog import ShippedTypes
+from agent.aws.catalog_for_manifests import ShippedTypes
 from agent.core.forecast.limits_above_node_memory import limit_above_machine, machine_memory
 from agent.core.forecast.missing_requests import request_no_memory, without_memory_request
 from agent.core.lifecycle.nodepool_status import paused

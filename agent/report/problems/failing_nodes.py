@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Final
 
 from agent.core.disruption.methods.repair import repair_brakes
-from agent.core.disruption_blockers.node_holds import lasting_hold
+from agent.core.disruption_blockers.blocking_rules import lasting_hold
 from agent.core.disruption_blockers.nodepool_budgets import allowed_disruptions
 from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.pod_classification import is_expendable
@@ -14,10 +14,10 @@ from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
 from agent.core.state.failing_pods import EVICTIONS_WITHIN, is_for_memory
 from agent.model import names
-from agent.model.constraints import named_value
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.plan import Plan
 from agent.model.reasons import count, duration
+from agent.model.scheduling_constraints import named_value
 from agent.model.user_messages import quoted, shell
 from agent.report.formatting.money_and_units import clock
 from agent.report.problems.out_of_memory import out_of_memory

@@ -3,7 +3,7 @@
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
-from agent.kube.lease_holders import LeaseSpec, read_lease
+from agent.kube.running_controllers import LeaseSpec, read_lease
 from agent.report.formatting.money_and_units import clock
 
 if TYPE_CHECKING:

@@ -17,16 +17,16 @@ from typing import Final
 import msgspec
 
 from agent.core.draining import single_replica_hand_over
-from agent.core.draining.single_replicas import services_with_users
+from agent.core.draining.single_replica_blockers import services_with_users
 from agent.core.draining.workloads.pod_storage import has_lasting_claim, is_disposable, is_opted_in, sign_of_data
 from agent.core.draining.workloads.workload_replicas import workload_of
 from agent.core.forecast.history_replay.replay import Stay
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from agent.model.kubernetes import DaemonSet, Meta, Node, Pod
 from agent.model.plan import Snapshot
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, Selector, TopologySpread
 from agent.report.records.dry_run_totals import fixed_nodes, instance_type_of
 from agent.report.records.jsonl_file import Record, read_lines
 from agent.settings import Settings

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from agent.core.forecast.history_replay.replay import Replay
-from agent.kube.private_file import FileError, Owner, read_private, write_private
+from agent.kube.credential_files import FileError, Owner, read_private, write_private
 from agent.model.pod_wait_times import Waits
 from agent.model.reasons import count, duration, system_reason
 from agent.model.times import rfc3339

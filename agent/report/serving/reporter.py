@@ -17,11 +17,11 @@ import msgspec
 
 from agent.aws.bundled_instance_types import price_table
 from agent.aws.live_catalog import LiveTypes
-from agent.join.token_api import TokenApi
+from agent.join.token_secrets import TokenApi
 from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import KubeError
-from agent.kube.lease_holders import LeaseSpec, read_lease
+from agent.kube.running_controllers import LeaseSpec, read_lease
 from agent.model.plan import Plan, Snapshot
 from agent.report.plans import snapshot_file
 from agent.report.problems import missing_leader

@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from agent.aws.bundled_instance_types import PriceTable, shipped_catalog
+from agent.core.disruption_blockers.blocking_rules import HoldKind
 from agent.core.disruption_blockers.candidates import finishing_reason
-from agent.core.disruption_blockers.node_holds import HoldKind
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, BudgetUse, next_change
 from agent.core.draining.single_replica_hand_over import is_released
 from agent.core.lifecycle.startup_durations import FIRST_POD, startup

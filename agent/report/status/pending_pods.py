@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from agent.core.lifecycle.unbound_pods import scheduler_objections
+from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
 from agent.core.scheduling.pod_classification import is_expendable, is_pending, preempting
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import scarce_slot
+from agent.core.state.leaving_nodes import scarce_slot
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement, Plan

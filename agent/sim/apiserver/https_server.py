@@ -18,9 +18,9 @@ from urllib.parse import parse_qsl, urlsplit
 import yaml
 
 from agent.kube.clock import utc_now
-from agent.sim.apiserver.api import Api
 from agent.sim.apiserver.certificates import user_of_certificate
 from agent.sim.apiserver.http_messages import ADMIN, Clock, Request, Response, User
+from agent.sim.apiserver.request_routing import Api
 from agent.sim.apiserver.watches import WatchStream
 
 _LONGEST_WAIT: Final = timedelta(seconds=5)

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from agent.model.times import rfc3339
 from agent.sim.apiserver.http_messages import Clock, Request, Target, User
-from agent.sim.apiserver.objects import Objects
+from agent.sim.apiserver.object_writes import Objects
 from agent.sim.apiserver.resources import BY_KIND, POD, Object
 from agent.sim.apiserver.selectors import selects
 from agent.sim.apiserver.status_errors import Refusal, bad_request, conflict, internal

@@ -9,8 +9,8 @@ from agent.kube.api import KubeApi
 from agent.kube.clock import utc_now
 from agent.kube.errors import AlreadyExists, Conflict, KubeError, NotFound
 from agent.kube.watch_cache import Cache, ReadFailure
-from agent.sim.controllers import budgets, housekeeping, scheduler, workloads
-from agent.sim.controllers.view import View, Write, kinds
+from agent.sim.controllers import garbage_collection, pdb_status, scheduler, workloads
+from agent.sim.controllers.input_and_output import View, Write, kinds
 from agent.sim.machines.environment import PODS
 
 Controller = Callable[[View], Iterable[Write]]
@@ -20,11 +20,11 @@ CONTROLLERS: Final[tuple[Controller, ...]] = (
     workloads.daemon_sets,
     workloads.stateful_sets,
     scheduler.schedule,
-    budgets.budgets,
-    housekeeping.ownerless,
-    housekeeping.lost_pods,
-    housekeeping.silent_nodes,
-    housekeeping.label_control_plane_nodes,
+    pdb_status.budgets,
+    garbage_collection.ownerless,
+    garbage_collection.lost_pods,
+    garbage_collection.silent_nodes,
+    garbage_collection.label_control_plane_nodes,
 )
 LEAST_SECONDS: Final = 0.05
 """The shortest pause between two rounds, so that a burst of changes is handled in one."""

@@ -15,11 +15,11 @@ from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.requirements import Requirements
 from agent.core.scheduling.taints import UNSCHEDULABLE, tolerates
 from agent.kube import api_paths
-from agent.model.constraints import TopologySpread
 from agent.model.kubernetes import Node, Pod, Taint
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import TopologySpread
 from agent.model.times import rfc3339
-from agent.sim.controllers.view import Manifest, View, Write, is_deleted
+from agent.sim.controllers.input_and_output import Manifest, View, Write, is_deleted
 from agent.sim.machines.environment import NODES, PODS
 
 DEFAULT_SCHEDULER: Final = "default-scheduler"

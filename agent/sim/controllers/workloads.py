@@ -16,7 +16,7 @@ from agent.core.scheduling.taints import DAEMON_TOLERATIONS, tolerates
 from agent.kube import api_paths
 from agent.model.kubernetes import Node
 from agent.model.times import rfc3339
-from agent.sim.controllers.view import (
+from agent.sim.controllers.input_and_output import (
     DAEMON_SETS,
     DEPLOYMENTS,
     REPLICA_SETS,

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from agent.sim.aws.prices import price
-from agent.sim.aws.process import REGION, ListedInstance
+from agent.sim.aws.subprocess_client import REGION, ListedInstance
 
 NANO: Final = 10**9
 LEAST_SECONDS: Final = 60

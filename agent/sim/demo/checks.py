@@ -7,7 +7,7 @@ import msgspec
 
 from agent.join.userdata_formats import script_in
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.sandbox import is_ours
 
 TOKEN: Final = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")

@@ -10,8 +10,8 @@ import msgspec
 from agent.kube.api import KubeApi
 from agent.model import names
 from agent.sim.aws.prices import price
-from agent.sim.aws.process import REGION, ListedInstance
-from agent.sim.controllers.view import Manifest, is_true
+from agent.sim.aws.subprocess_client import REGION, ListedInstance
+from agent.sim.controllers.input_and_output import Manifest, is_true
 from agent.sim.demo.bill import HOURS_PER_MONTH, Bill, dollars
 from agent.sim.demo.checks import DemoObservations, checks, fixed_nodes
 from agent.sim.demo.terminal import Terminal

@@ -15,7 +15,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists, KubeError
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.environment import World
 from agent.sim.machines.hardware import node_manifest, node_status
 from agent.sim.machines.identity import (

@@ -10,7 +10,7 @@ import msgspec
 from agent.kube.api_paths import nodes, pods
 from agent.kube.clock import utc_now
 from agent.kube.watch_cache import Cache, Watched
-from agent.sim.aws.process import AdminClient
+from agent.sim.aws.subprocess_client import AdminClient
 
 PODS, NODES = "pods", "nodes"
 

@@ -9,7 +9,7 @@ from agent.model import names
 from agent.model.ec2 import InstanceTypeFacts
 from agent.model.resources import Resources
 from agent.model.times import rfc3339
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.userdata_reader import BootScript
 from agent.wire import quantities, taints
 

@@ -8,7 +8,7 @@ from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError, NotFound
 from agent.model.times import micro_time, rfc3339
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.boot import Joined, Pauses
 from agent.sim.machines.environment import NODES, PODS, World
 from agent.sim.machines.hardware import node_status

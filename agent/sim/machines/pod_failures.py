@@ -4,7 +4,7 @@ import re
 from typing import Any, Final
 
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.environment import PODS, World
 from agent.sim.machines.userdata_reader import BootScript
 

@@ -10,7 +10,7 @@ from agent.join.userdata_formats import script_in
 from agent.model.kubernetes import Taint
 from agent.model.quantity import parse_resources
 from agent.model.resources import ZERO, Resources
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 
 _PHASE: Final = re.compile(r"^\s*phase ([a-z-]+)$", re.MULTILINE)
 _TAINTS: Final = re.compile(r"--register-with-taints=([^\s\"']+)")

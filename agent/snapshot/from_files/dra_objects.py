@@ -19,7 +19,7 @@ from agent.model.devices import (
 from agent.model.kubernetes import GangSpec, Meta, Pod, PodResourceClaim
 from agent.snapshot.pod_templates import mapping
 from agent.wire.common_fields import WireMeta
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 
 OLD_API: Final = "resource.k8s.io/v1beta1"
 """The last API version whose claims and slices differ from those of v1."""

@@ -9,7 +9,7 @@ from agent.manifests import Document
 from agent.snapshot.pod_templates import MAX_REPLICAS, mapping
 from agent.snapshot.server_defaults import encoded
 from agent.wire.common_fields import Texts, WireFault, texts
-from agent.wire.decoders import reader
+from agent.wire.decoder_factory import reader
 
 _KUBEFLOW: Final = "training.kubeflow.org"
 _LWS: Final = "leaderworkerset.sigs.k8s.io"

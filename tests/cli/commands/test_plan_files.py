@@ -14,7 +14,7 @@ from agent.report.plans import snapshot_file
 from agent.report.plans.plan_notes import notes
 from agent.snapshot.from_files.conversion import objects
 from tests.cli.commands.plan_files_helpers import deployment
-from tests.core.fault_barrier_helpers import contradictory
+from tests.core.exception_barrier_helpers import contradictory
 from tests.manifests.cases import CLASS
 from tests.report.example_plans import pod, pool, run
 

@@ -8,8 +8,8 @@ from agent.core.forecast.fixed_workers.pod_destinations import outlook
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import TopologySpread
 from agent.model.kubernetes import Toleration
+from agent.model.scheduling_constraints import TopologySpread
 from tests.build import conditions
 from tests.core.disruption.rules_disruption_helpers import OLD, READY, going
 from tests.core.memory_usage.full_workers_helpers import WEB, Workers, web

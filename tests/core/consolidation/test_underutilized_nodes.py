@@ -13,10 +13,10 @@ from agent.core.forecast.cluster_after_plan import simulate_plan
 from agent.core.forecast.future_cycles import CYCLE
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.constraints import PodAffinityTerm, PreferredTerm, Requirement, TopologySpread
 from agent.model.kubernetes import Budget
 from agent.model.names import ClassName, PodKey
 from agent.model.plan import DecisionSettings, Snapshot
+from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement, TopologySpread
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, instance_type, meta
 from tests.core.consolidation.consolidation_helpers import scattered
 from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, gone, kept, own, running, small, world

@@ -317,7 +317,7 @@ def test_a_plan_without_claims_does_not_load_cel() -> None:
     run = f"from agent.cli.commands.plan import plan; plan({arguments}, standalone_mode=False)"
     code = f"import sys; {run}; print(sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert "'agent.core.devices.snapshot_rewriting'" in loaded
+    assert "'agent.core.devices.snapshot_with_device_resources'" in loaded
     assert "'cel'" not in loaded
 
 

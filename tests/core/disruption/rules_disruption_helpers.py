@@ -8,11 +8,11 @@ import msgspec
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.constraints import PodCount
 from agent.model.ec2 import Machine, Offering
 from agent.model.kubernetes import Budget, Node, NodeClaim, Pod, PodDisruptionBudget
 from agent.model.names import ClassName
 from agent.model.plan import Plan, Snapshot
+from agent.model.scheduling_constraints import PodCount
 from tests.build import (
     NOW,
     TYPES,

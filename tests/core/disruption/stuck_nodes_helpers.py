@@ -3,8 +3,8 @@
 from typing import Any
 
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
 from tests.build import meta
 from tests.core.disruption.rules_disruption_helpers import own, running

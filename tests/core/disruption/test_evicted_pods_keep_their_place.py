@@ -12,8 +12,8 @@ from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
 from agent.core.draining.database_standbys import databases_at_risk
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import DISRUPTED, Budget
+from agent.model.scheduling_constraints import Requirement
 from agent.model.times import rfc3339
 from tests.build import NOW
 from tests.core.disruption.operators_helpers import after_move, instance

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.scheduling.pods_that_must_finish import came_too_late
+from agent.core.scheduling.unrepeatable_work import came_too_late
 from agent.model import names
 from agent.model.actions import SetFinishing
 from agent.model.kubernetes import DaemonSet, Taint, Toleration, Workload

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import RecordPodEvent
-from agent.model.constraints import Requirement
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, pool
 from tests.core.disruption.rules_disruption_helpers import OLD, own, small, world
 

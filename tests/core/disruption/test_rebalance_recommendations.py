@@ -6,7 +6,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.disruption.rebalance_recommendations import REBALANCE
-from agent.core.stored_state import write
+from agent.core.state_in_configmap import write
 from agent.kube.approvals_configmap import AT_RISK, approvals
 from agent.model.ec2 import CapacityError
 from agent.model.plan import Memory, Snapshot

@@ -11,11 +11,11 @@ from agent.core.decide import decide
 from agent.core.scheduling.pod_classification import eviction_cost
 from agent.model import names
 from agent.model.actions import DisruptNode, RelabelNode, UndisruptNode
-from agent.model.constraints import HostPort, Requirement
 from agent.model.ec2 import CapacityReservation, Offering, Subnet
 from agent.model.kubernetes import Budget, Condition, Pod, Taint
 from agent.model.names import ClaimName, ClassName, PoolName
 from agent.model.plan import DecisionSettings, LastAnswer, Memory
+from agent.model.scheduling_constraints import HostPort, Requirement
 from tests.build import (
     NOW,
     TYPES,

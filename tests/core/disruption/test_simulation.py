@@ -9,7 +9,7 @@ from agent.core.decide import decide
 from agent.model import names
 from agent.model.plan import Plan
 from tests.build import NOW, ZONE_A
-from tests.core.consolidation.move_simulation_helpers import database, dear, disks, spot
+from tests.core.consolidation.fit_on_existing_nodes_helpers import database, dear, disks, spot
 from tests.core.disruption.rules_disruption_helpers import going, guard, own, small, world
 
 

@@ -9,10 +9,10 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.constraints import Requirement
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Budget, Condition
 from agent.model.plan import DecisionSettings, Memory, Plan
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, node_class
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, Own, going, kept, own, running, world
 from tests.core.disruption.stuck_nodes_helpers import HOUR, full, with_local_volume

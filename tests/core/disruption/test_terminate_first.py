@@ -8,10 +8,10 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Budget
 from agent.model.plan import DecisionSettings, Memory, Plan
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, conditions, machine, pod, pool
 from tests.core.disruption.methods.repair_helpers import full, marked, sick, unready
 from tests.core.disruption.replacement_helpers import coming

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.core import stored_state
+from agent.core import state_in_configmap
 from agent.core.decide import decide
 from agent.core.explanations.nodes import explain_node
 from agent.core.forecast.cluster_after_plan import simulate_plan
@@ -15,10 +15,10 @@ from agent.core.scheduling.pod_classification import eviction_cost
 from agent.kube.approvals_configmap import approvals
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Budget, Condition, Pod, Taint
 from agent.model.names import ClassName
 from agent.model.plan import Approvals, DecisionSettings, Snapshot
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, TYPES, conditions, meta, pod
 from tests.core.disruption.rules_disruption_helpers import (
     ANY,
@@ -32,7 +32,7 @@ from tests.core.disruption.rules_disruption_helpers import (
     small,
     world,
 )
-from tests.core.disruption.unfinished_job_nodes_helpers import DRIFTED, draining
+from tests.core.disruption.waiting_for_jobs_helpers import DRIFTED, draining
 
 replace = msgspec.structs.replace
 ONE = (replace(ANY, budgets=(Budget(nodes="1"),)),)
@@ -89,7 +89,7 @@ def test_the_deletion_cost_counts_only_without_a_disruption_cost(said: str | Non
 
 
 def test_a_pod_that_has_just_moved_rests_for_an_hour_also_under_a_new_daemon() -> None:
-    (written,) = stored_state.write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
+    (written,) = state_in_configmap.write(decide(world(draining("Drifted", small("old", owner_uid="web")))))
     stored = approvals(msgspec.json.encode({"data": {"moved": written.moved}}))
     asked = world(own(2, small("new", owner_uid="web"), kind="t3.xlarge"), approvals=stored)
     plan = decide(replace(asked, now=NOW + timedelta(minutes=1)))

@@ -7,17 +7,17 @@ import pytest
 from msgspec.structs import replace
 
 from agent.core.decide import decide
-from agent.core.disruption_blockers import node_holds
+from agent.core.disruption_blockers import blocking_rules
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.scheduling.well_known_pods import LONGHORN_NODE
 from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DeleteClaim
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Closed, Condition, Job, Service, Toleration, Workload
 from agent.model.plan import Approvals, Backoff, Served, Snapshot, StoredState
 from agent.model.reasons import Reason
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, amounts, conditions, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
@@ -95,55 +95,55 @@ NODE_POD = small(
     "manager", belongs_to_node=True, meta=meta("manager", namespace="default", labels={LONGHORN_NODE: NODE})
 )
 TABLE = {
-    node_holds.held_by_lost_tag: Row(without_tag(), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_annotation: Row(
+    blocking_rules.held_by_lost_tag: Row(without_tag(), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_annotation: Row(
         cluster(node={"annotations": {names.DO_NOT_DISRUPT: "true"}}), EVERY_DEADLINE_BUT_SPOT
     ),
-    node_holds.held_by_do_not_repair: Row(cluster(node={"annotations": {names.DO_NOT_REPAIR: "true"}})),
-    node_holds.held_by_volume: Row(cluster(**disk()), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_volume_in_use: Row(cluster(app(claims=("data",)), **disk()), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_pinned_pod: Row(cluster(app(node_selector={names.HOSTNAME: NODE})), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_bare_pod: Row(cluster(app(owner_kind="", owner_uid="")), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_failed_replacement: Row(
+    blocking_rules.held_by_do_not_repair: Row(cluster(node={"annotations": {names.DO_NOT_REPAIR: "true"}})),
+    blocking_rules.held_by_volume: Row(cluster(**disk()), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_volume_in_use: Row(cluster(app(claims=("data",)), **disk()), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_pinned_pod: Row(cluster(app(node_selector={names.HOSTNAME: NODE})), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_bare_pod: Row(cluster(app(owner_kind="", owner_uid="")), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_failed_replacement: Row(
         cluster(approvals=backing_off(BackoffKind.REPLACEMENT, "workers-1")), "closing closing-with-period period"
     ),
-    node_holds.held_by_repairs_in_vain: Row(cluster(approvals=backing_off(BackoffKind.REPAIR, "workers/", 5, OLD))),
-    node_holds.held_by_protected_pod: Row(cluster(app(annotations={names.DO_NOT_DISRUPT: "true"})), "closing"),
-    node_holds.held_by_pod_budget: Row(cluster(app(), pdbs=(guard(selector=APP),)), "closing"),
-    node_holds.held_by_gang: Row(cluster(app(gang="g"), beside=[app("b", gang="g")])),
-    node_holds.held_by_only_replica: Row(
+    blocking_rules.held_by_repairs_in_vain: Row(cluster(approvals=backing_off(BackoffKind.REPAIR, "workers/", 5, OLD))),
+    blocking_rules.held_by_protected_pod: Row(cluster(app(annotations={names.DO_NOT_DISRUPT: "true"})), "closing"),
+    blocking_rules.held_by_pod_budget: Row(cluster(app(), pdbs=(guard(selector=APP),)), "closing"),
+    blocking_rules.held_by_gang: Row(cluster(app(gang="g"), beside=[app("b", gang="g")])),
+    blocking_rules.held_by_only_replica: Row(
         cluster(app(), services=(Service(meta("a", namespace="default"), "Service", APP),))
     ),
-    node_holds.held_by_time: Row(cluster(pools=(replace(ANY, consolidate_after_seconds=None),))),
-    node_holds.held_by_cordon: Row(cluster(node={"unschedulable": True})),
-    node_holds.held_by_recent_move: Row(cluster(approvals=backing_off(BackoffKind.MOVE, "web"))),
-    node_holds.held_by_work: Row(
+    blocking_rules.held_by_time: Row(cluster(pools=(replace(ANY, consolidate_after_seconds=None),))),
+    blocking_rules.held_by_cordon: Row(cluster(node={"unschedulable": True})),
+    blocking_rules.held_by_recent_move: Row(cluster(approvals=backing_off(BackoffKind.MOVE, "web"))),
+    blocking_rules.held_by_work: Row(
         cluster(app(owner_kind="Workflow", restart_policy="Never", started_at=OLD)), "closing"
     ),
-    node_holds.held_by_long_job: Row(
+    blocking_rules.held_by_long_job: Row(
         cluster(
             app(owner_kind="Job", restart_policy="OnFailure", started_at=OLD), jobs={"a": Job(meta("a"), retries=6)}
         )
     ),
-    node_holds.held_by_ending_pods: Row(cluster(app(deleted_at=NOW + MINUTE))),
-    node_holds.held_by_node_pod: Row(cluster(NODE_POD, pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_missing_node_pod: Row(cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
-    node_holds.held_by_tied_replicas: Row(cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"))),
-    node_holds.held_by_returning_pods: Row(
+    blocking_rules.held_by_ending_pods: Row(cluster(app(deleted_at=NOW + MINUTE))),
+    blocking_rules.held_by_node_pod: Row(cluster(NODE_POD, pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_missing_node_pod: Row(cluster(pdbs=(guard(selector=OF_NODE),)), EVERY_DEADLINE_BUT_SPOT),
+    blocking_rules.held_by_tied_replicas: Row(cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"))),
+    blocking_rules.held_by_returning_pods: Row(
         cluster(*(app(name, tolerations=EVERY_TAINT) for name in "ab"), pdbs=(guard(1, selector=APP),)), "closing"
     ),
-    node_holds.held_by_room_of_volume: Row(cluster(stopped_workloads=(STOPPED,), **disk(OTHER))),
-    node_holds.held_by_place_out_of_reach: Row(out_of_reach()),
-    node_holds.held_by_volume_driver: Row(without_driver(), "closing period"),
-    node_holds.held_by_starting_successor: Row(after_a_move()),
-    node_holds.held_by_replicas: Row(cluster(app(), beside=[replace(app("b"), ready=False)]), "period"),
+    blocking_rules.held_by_room_of_volume: Row(cluster(stopped_workloads=(STOPPED,), **disk(OTHER))),
+    blocking_rules.held_by_place_out_of_reach: Row(out_of_reach()),
+    blocking_rules.held_by_volume_driver: Row(without_driver(), "closing period"),
+    blocking_rules.held_by_starting_successor: Row(after_a_move()),
+    blocking_rules.held_by_replicas: Row(cluster(app(), beside=[replace(app("b"), ready=False)]), "period"),
 }
 MAY_OUTLAST_MAINTENANCE = {
-    node_holds.HoldKind.DATA,
-    node_holds.HoldKind.NODE_POD_BUDGET,
-    node_holds.HoldKind.NO_CONTROLLER,
-    node_holds.HoldKind.ANNOTATION,
-    node_holds.HoldKind.LOST_TAG,
+    blocking_rules.HoldKind.DATA,
+    blocking_rules.HoldKind.NODE_POD_BUDGET,
+    blocking_rules.HoldKind.NO_CONTROLLER,
+    blocking_rules.HoldKind.ANNOTATION,
+    blocking_rules.HoldKind.LOST_TAG,
 }
 """What a move would lose for good, what the user has forbidden, and a machine that is no longer Joinery's to end."""
 
@@ -172,7 +172,9 @@ DEADLINES = {
     "period": drifted,
 }
 """Each brings the first node to the last moment at which its drain can begin in time."""
-EVERY_HOLD = pytest.mark.parametrize("find", [rule.find for rule in node_holds.RULES], ids=lambda find: find.__name__)
+EVERY_HOLD = pytest.mark.parametrize(
+    "find", [rule.find for rule in blocking_rules.RULES], ids=lambda find: find.__name__
+)
 
 
 def hold_in(snapshot, find):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent import wire
 from agent.snapshot.services_and_controllers import selection_reader
 from tests.core.disruption.rules_disruption_helpers import going, kept
-from tests.core.draining.single_replicas_helpers import GOES, PROBE, WORKLOADS, plan_for, web
+from tests.core.draining.single_replica_blockers_helpers import GOES, PROBE, WORKLOADS, plan_for, web
 
 SERVER = {"name": "web", "image": "shop"}
 PLACE_OF_PROXY = {"name": "istio-proxy", "image": "auto"}

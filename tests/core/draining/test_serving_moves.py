@@ -7,18 +7,18 @@ from msgspec.structs import replace
 
 from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
+from agent.core.disruption_blockers.blocking_rules import first_hold
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.disruption_blockers.node_holds import first_hold
-from agent.core.draining.load_balancers import why_last_target
-from agent.core.draining.single_replicas import cause_to_stay
+from agent.core.draining.load_balancer_draining import why_last_target
+from agent.core.draining.single_replica_blockers import cause_to_stay
 from agent.core.explanations.nodes import explain_node
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model import names
-from agent.model.constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, PodDisruptionBudget, Service, Taint, Workload
 from agent.model.plan import Approvals, Backoff, DecisionSettings, Served, StoredState
 from agent.model.reasons import Reason
+from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, PodCount, Requirement, TopologySpread
 from agent.model.target_groups import TargetGroup
 from agent.report.plans.explain import node_text
 from agent.report.status.document_builder import summary

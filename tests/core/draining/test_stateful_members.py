@@ -5,8 +5,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import EvictPod
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import DISRUPTED, Workload
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, meta
 from tests.core.disruption.operators_helpers import after_move, instance

@@ -10,7 +10,6 @@ from agent.core.decide import decide
 from agent.core.draining.termination import OUT_OF_SERVICE
 from agent.model import actions as a
 from agent.model import names
-from agent.model.constraints import PodCount
 from agent.model.kubernetes import (
     Condition,
     NodeClaim,
@@ -22,6 +21,7 @@ from agent.model.kubernetes import (
 )
 from agent.model.names import NodeName
 from agent.model.plan import LastAnswer, Memory, Snapshot
+from agent.model.scheduling_constraints import PodCount
 from agent.model.volumes import Volume
 from tests.build import NOW, TYPES, amounts, claim, conditions, machine, meta, node, pod, snapshot
 from tests.core.draining.termination_helpers import ID, after, leaving, marked, steps, world

@@ -9,7 +9,7 @@ import pytest
 from agent.core.decide import decide
 from agent.core.lifecycle.nodeclaim_ready_condition import with_ready
 from agent.core.lifecycle.nodepool_status import recent_joins, status_writes
-from agent.core.nodeclaim_statuses import MOST_WRITES, claim_writes
+from agent.core.nodeclaim_finalizers_and_conditions import MOST_WRITES, claim_writes
 from agent.core.state.cluster import ClusterState
 from agent.model import actions as a
 from agent.model.kubernetes import Condition, NodeClaim, NodePool, Taint

@@ -11,8 +11,8 @@ from agent.core.lifecycle.pod_network_readiness import dead_peer_notices
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, EvictPod, InitializeNode, OpenNode, RegisterNode
-from agent.model.constraints import PodAffinityTerm, Requirement
 from agent.model.kubernetes import DaemonSet, Taint, Toleration
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 from tests.build import NOW, conditions, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import gone, own, small, world
 

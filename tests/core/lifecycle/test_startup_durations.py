@@ -10,7 +10,7 @@ import pytest
 from agent import wire
 from agent.core.explanations.nodes import explain_node
 from agent.core.lifecycle.startup_durations import POD_STARTED, Startup, startup
-from agent.core.nodeclaim_statuses import claim_writes
+from agent.core.nodeclaim_finalizers_and_conditions import claim_writes
 from agent.model import names
 from agent.model.actions import WriteClaimStatus
 from agent.model.ec2 import Machine

@@ -5,8 +5,8 @@ import pytest
 from agent.core.decide import decide
 from agent.model import actions as a
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Taint
+from agent.model.scheduling_constraints import Requirement
 from tests.build import conditions
 from tests.core.disruption.methods.repair_helpers import reporting
 from tests.core.disruption.rules_disruption_helpers import OLD, guard, own, running, world

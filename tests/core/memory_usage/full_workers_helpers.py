@@ -8,8 +8,8 @@ from agent.core.decide import decide
 from agent.core.memory_usage.workload_peaks import MIB
 from agent.model import names
 from agent.model.actions import SetMemoryFull
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, Service
+from agent.model.scheduling_constraints import Requirement
 from tests.build import meta
 from tests.core.disruption.rules_disruption_helpers import KIND, own, world
 from tests.core.memory_usage.used_memory_helpers import replica

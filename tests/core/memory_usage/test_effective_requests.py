@@ -11,13 +11,13 @@ from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.memory_usage.workload_peaks import MIB, MOST_STORED
 from agent.core.state.cluster import ClusterState
-from agent.core.stored_state import write
+from agent.core.state_in_configmap import write
 from agent.kube.approvals_configmap import PEAK_MEMORY, approvals
 from agent.model import names
 from agent.model.actions import RelabelNode
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import DaemonSet, Service, Taint
 from agent.model.plan import Approvals, DecisionSettings, Memory, Peak
+from agent.model.scheduling_constraints import Requirement
 from agent.report.plans import snapshot_file
 from agent.report.problems.out_of_memory import out_of_memory
 from agent.wire import pod as read_pod

@@ -5,9 +5,9 @@ from typing import Any
 import msgspec
 
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.names import ClassName
+from agent.model.scheduling_constraints import Requirement
 from tests.build import TYPES, ZONE_A
 
 DEFAULT = ClassName("default")

@@ -16,11 +16,11 @@ from agent.core.state.cluster import ClusterState
 from agent.core.verification import PlanInvalid, verify
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.constraints import PreferredTerm, Requirement, named_value
 from agent.model.ec2 import CapacityError, CapacityReservation, InstanceType, Machine, Subnet
 from agent.model.kubernetes import NodeClaim, Pod
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.scheduling_constraints import PreferredTerm, Requirement, named_value
 from tests.build import NOW, ZONE_A, ZONE_C, claim, conditions, machine, meta, node_class, pod, pool, snapshot
 from tests.core.provisioning.capacity_reservations_helpers import DEFAULT, LARGE, MEDIUM, XLARGE, reserved
 

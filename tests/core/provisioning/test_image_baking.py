@@ -5,8 +5,8 @@ from msgspec.structs import replace
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.baking import Baking, ClassBaking
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType
+from agent.model.scheduling_constraints import Requirement
 from agent.report.plans.image_baking import builder_launches
 from tests.build import instance_type, meta, node_class, snapshot
 

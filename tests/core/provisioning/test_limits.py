@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import offering_key
 from agent.model.kubernetes import NodePool, Pod, Taint, Toleration
 from agent.model.names import ClassName
 from agent.model.plan import DecisionSettings, Plan, Snapshot
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, claim, instance_type, machine, meta, pod, pool, snapshot
 
 SIZES = tuple(

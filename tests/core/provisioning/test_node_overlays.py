@@ -10,13 +10,13 @@ from agent.core.provisioning.node_overlays import apply_overlays
 from agent.manifests import parse_node_overlay
 from agent.model import names
 from agent.model.actions import WriteOverlayStatus
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.kubernetes import Condition, NodePool
 from agent.model.names import ClassName, InstanceTypeName, PoolName
 from agent.model.node_overlays import NodeOverlay
 from agent.model.plan import Plan
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, claim, machine, meta, pod, pool, snapshot
 from tests.manifests.cases import OVERLAY, changed
 

@@ -10,11 +10,11 @@ from agent.aws.bundled_instance_types import shipped_catalog
 from agent.core.decide import decide
 from agent.core.provisioning.instance_types import Market, instance_types
 from agent.model import names
-from agent.model.constraints import Requirement, named_value
 from agent.model.ec2 import CapacityError, InstanceType, PlacementGroup
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import Plan, Snapshot
+from agent.model.scheduling_constraints import Requirement, named_value
 from tests.build import NOW, ZONE_A, ZONE_C, claim, machine, meta, node_class, pod, pool, snapshot
 
 DEFAULT = ClassName("default")

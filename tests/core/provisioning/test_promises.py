@@ -6,10 +6,10 @@ import msgspec
 
 from agent.core.state.cluster import StateNode
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import NodeClaim, Pod, Taint, Toleration
 from agent.model.names import ClassName
+from agent.model.scheduling_constraints import Requirement
 from tests.build import ZONE_A, ZONE_C, meta, pool
 from tests.core.scheduling.neighbours import (
     TYPES,

@@ -8,11 +8,11 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import DaemonSet, Meta, Taint, Toleration
 from agent.model.names import ClassName
 from agent.model.plan import Plan
+from agent.model.scheduling_constraints import Requirement
 from tests.build import TYPES, ZONE_A, ZONE_C, instance_type, node_class, pod, pool, snapshot
 from tests.report import example_plans
 

@@ -9,7 +9,6 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch, UndisruptNode
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.kubernetes import (
     RESOURCE_CLAIMS,
@@ -26,6 +25,7 @@ from agent.model.kubernetes import (
 from agent.model.names import ClassName, NodeName, PoolName
 from agent.model.plan import Approvals, DecisionSettings, Plan
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.build import (
     GIB,
     NOW,

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Offering
 from agent.model.names import ClassName
+from agent.model.scheduling_constraints import Requirement
 from tests.build import ZONE_A, instance_type, pod, pool, snapshot
 
 

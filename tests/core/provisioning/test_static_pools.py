@@ -9,13 +9,13 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import DisruptNode
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Machine
 from agent.model.kubernetes import Budget, Condition, DaemonSet, Meta, Node, NodeClaim, NodePool, Pod, Taint
 from agent.model.names import PoolName
 from agent.model.plan import Approvals, Backoff, DecisionSettings, Plan, Snapshot, StoredState
 from agent.model.reasons import Reason
 from agent.model.resources import ZERO, Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, ZONE_C, claim, conditions, machine, meta, node, pod, pool, snapshot
 
 FREE = (Budget("100%"),)

@@ -7,11 +7,11 @@ import msgspec
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.model import names
-from agent.model.constraints import Operator, Requirement
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import DaemonSet, Meta, NodePool, Pod
 from agent.model.names import ClassName
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Operator, Requirement
 from tests.build import GIB, NOW, ZONE_A, ZONE_C, instance_type, node_class, pod, pool
 from tests.core.scheduling import neighbours
 from tests.core.scheduling.neighbours import app, spread, term

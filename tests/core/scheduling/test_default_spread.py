@@ -8,8 +8,8 @@ import pytest
 from agent.core.decide import decide
 from agent.core.scheduling.default_spread import with_default_spread
 from agent.model import names
-from agent.model.constraints import Requirement, TopologySpread
 from agent.model.kubernetes import LabelSelection, Pod
+from agent.model.scheduling_constraints import Requirement, TopologySpread
 from tests.build import ZONE_A, ZONE_C, meta, pod, snapshot
 
 BY_ZONE = {"": [TopologySpread(names.ZONE, 1)]}

@@ -6,8 +6,8 @@ from agent.core.draining.pod_destinations import Places
 from agent.core.scheduling.node_fit import fits, suits
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Taint
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import machine, meta, node, pod, snapshot
 

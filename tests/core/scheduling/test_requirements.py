@@ -13,8 +13,8 @@ from agent.core.scheduling.requirements import (
     value_set,
 )
 from agent.model import names
-from agent.model.constraints import Operator, Requirement
 from agent.model.labels import DECIDED
+from agent.model.scheduling_constraints import Operator, Requirement
 from tests.build import pod
 from tests.strategies import WORDS, requirements, value_sets
 

@@ -4,8 +4,8 @@ import random
 
 from agent.core.scheduling.pod_classification import selects
 from agent.core.scheduling.selector_index import index_of
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Pod, PodDisruptionBudget
+from agent.model.scheduling_constraints import Requirement
 
 KEYS, VALUES, NAMESPACES = "abc", "xyz", ("shop", "mail")
 

@@ -7,11 +7,11 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement, TopologySpread
 from agent.model.kubernetes import Node, Pod, VolumeAttachment
 from agent.model.names import ClassName, NodeName
 from agent.model.plan import Plan, Snapshot
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement, TopologySpread
 from agent.model.volumes import AttachLimits, StorageClass, Traits, Volume, VolumeClaim
 from tests.build import NOW, TYPES, ZONE_A, ZONE_C, claim, conditions, machine, meta, node, pod, snapshot
 

@@ -12,9 +12,9 @@ from agent.core.scheduling.well_known_pods import with_known_pods
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import CordonNode, DisruptNode
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, Pod, PodMatch, Toleration, Workload
 from agent.model.plan import DecisionSettings, Plan
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, ZONE_A, conditions, machine, meta
 from tests.core.disruption.rules_disruption_helpers import ANY, READY, guard, own, small, world

@@ -14,9 +14,9 @@ from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingRe
 from agent.core.state.cluster import StateNode
 from agent.model import names
 from agent.model.actions import RecordLaunch
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType, Subnet
 from agent.model.kubernetes import Pod
+from agent.model.scheduling_constraints import Requirement
 from tests.build import TYPES, ZONE_A, ZONE_C, claim, machine, node_class, pod, pool, snapshot
 from tests.core.scheduling.laws_topology_helpers import LAWS, worlds
 from tests.core.scheduling.neighbours import ZONES, app, domains, question, spread

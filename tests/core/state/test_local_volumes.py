@@ -4,7 +4,7 @@ import pytest
 
 from agent.core.state.local_volumes import local_volumes
 from agent.model import names
-from agent.model.constraints import Requirement
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import machine, meta, node
 

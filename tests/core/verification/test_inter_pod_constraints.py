@@ -9,10 +9,10 @@ from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
 from agent.core.verification import binding_order
 from agent.model import names
-from agent.model.constraints import HostPort
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
+from agent.model.scheduling_constraints import HostPort
 from tests.build import ZONE_A, ZONE_C
 from tests.core.scheduling.neighbours import ZONE_B, app, fixed, question, running, spread, term
 

@@ -10,7 +10,7 @@ from agent.core.verification import PlanInvalid
 from agent.core.verification.pod_moves import check_moves, check_saving
 from agent.model import names
 from agent.model.plan import Placement
-from tests.core.consolidation.move_simulation_helpers import database, dear, disks, spot
+from tests.core.consolidation.fit_on_existing_nodes_helpers import database, dear, disks, spot
 from tests.core.disruption.rules_disruption_helpers import own, small, world
 
 KEPT, GONE = own(1, small("a")), own(2, small("b"))

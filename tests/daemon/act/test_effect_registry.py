@@ -16,8 +16,8 @@ import pytest
 from agent.aws import errors as aws
 from agent.daemon.act import EFFECTS, Actor, EffectContext, Fenced
 from agent.daemon.act import executor as executing
-from agent.daemon.consolidation_process import search
 from agent.daemon.consolidation_runner import Consolidating
+from agent.daemon.consolidation_subprocess_main import search
 from agent.daemon.crash_snapshots import Faults
 from agent.daemon.instance_poller import Machines
 from agent.daemon.loop import Loop, Wakeup

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.sandbox import Sandbox, apply, claims, is_ours
 from tests.daemon.crashes.crash_helpers import EXAMPLES, QUICK
 from tests.real.cluster.processes import wait_until

@@ -17,7 +17,7 @@ from agent.aws.session import AwsSession
 from agent.daemon.startup_and_shutdown import Daemon, Options
 from agent.kube.api import KubeApi
 from agent.settings import load
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from agent.sim.sandbox import CLUSTER, Sandbox
 from tests.daemon.interruptions.fleet import Fleet
 from tests.real.cluster.processes import wait_until

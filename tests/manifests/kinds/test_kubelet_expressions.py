@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.aws.offline_catalog import shipped_types
+from agent.aws.catalog_for_manifests import shipped_types
 from agent.manifests import kubelet_configuration, parse_node_class
 from agent.model.ec2 import InstanceType
 from agent.snapshot.from_files.kind_readers import assumed_class

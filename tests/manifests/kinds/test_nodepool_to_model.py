@@ -6,11 +6,11 @@ import pytest
 from agent.manifests import EC2NodeClassSpec, kubelet_configuration, kubelet_settings, parse_node_class, parse_node_pool
 from agent.manifests.kinds.ec2nodeclass_disks import root_volume_bytes, volumes
 from agent.manifests.kinds.ec2nodeclass_hardware import one_to
-from agent.model.constraints import Requirement
 from agent.model.durations import DurationError, parse_duration, parse_duration_or_never
 from agent.model.ec2 import KubeletSettings
 from agent.model.kubernetes import Budget, Condition, Taint
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.manifests.cases import CLASS, POOL, changed
 
 T = "spec.template.spec"

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.aws.session import AwsSession
-from agent.cli.check_installation import show_findings
+from agent.cli.preflight_output import show_findings
 from agent.join.cluster_info import address_in_hosts_file
 from agent.kube import api_paths
 from agent.kube.approvals_configmap import BACKOFFS, allow
@@ -20,7 +20,7 @@ from agent.preflight.check_context import Site
 from agent.preflight.iam_simulation import check_node_roles, check_token_rights
 from agent.preflight.joining import _hosts_file_findings, check_endpoint
 from agent.preflight.memory_limits import check_memory_limits
-from agent.preflight.scheduling import check_daemonset_tolerations, check_requests
+from agent.preflight.scheduling_pitfalls import check_daemonset_tolerations, check_requests
 from agent.preflight.zone_labels import check_zone_labels
 from tests.build import left_folder
 from tests.preflight.node_prerequisites.making import Cluster, Running, made

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from agent.aws.bundled_instance_types import shipped_catalog
-from agent.sim.aws.process import EmbeddedEc2
+from agent.sim.aws.subprocess_client import EmbeddedEc2
 from agent.sim.machines.hardware import capacity_of
 from tests.real.cluster.instance import Instance, InstanceFacts
 from tests.real.cluster.processes import ClusterError

@@ -14,7 +14,7 @@ from typing import Any, Self
 import boto3
 import yaml
 
-from agent.sim.aws.process import REGION, EmbeddedEc2
+from agent.sim.aws.subprocess_client import REGION, EmbeddedEc2
 from agent.sim.daemon_process import JOINERY, DaemonProcess
 from tests.real.cluster.controlplane import ControlPlane
 from tests.real.cluster.instance import Instance, InstanceFacts

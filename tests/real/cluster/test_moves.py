@@ -5,7 +5,7 @@ from pathlib import Path
 from agent.kube.api import KubeApi
 from agent.kube.errors import KubeError
 from agent.model import names
-from agent.sim.controllers.view import is_true
+from agent.sim.controllers.input_and_output import is_true
 from tests.real.karpenter.cluster import cluster
 from tests.real.nodes.manifests import nginx, node_class, node_pool, service, workload
 

@@ -12,7 +12,7 @@ from agent.join.cluster_info import read_facts
 from agent.kube import api_paths
 from agent.kube.api import KubeApi
 from agent.model import names
-from agent.sim.controllers.view import is_true
+from agent.sim.controllers.input_and_output import is_true
 from agent.sim.sandbox import FIXED_TOKEN, IMAGE, ZONES, FixedMachine, user_data
 from tests.real.cluster.slow_watch import SlowWatch
 from tests.real.karpenter.cluster import cluster

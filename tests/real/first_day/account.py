@@ -11,7 +11,7 @@ from pathlib import Path
 import yaml
 
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from tests.real.first_day import downloads, s3
 from tests.real.nodes import aws, images, kubeadm
 from tests.real.nodes.cluster import Cluster

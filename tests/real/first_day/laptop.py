@@ -5,7 +5,7 @@ import os
 import shutil
 from pathlib import Path
 
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from tests.real.first_day import prepare, s3
 from tests.real.nodes import aws, images
 from tests.real.nodes.commands import run, say

@@ -17,8 +17,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.sim.aws.iam_policy_evaluation import Request, allows
-from agent.sim.aws.process import REGION
 from agent.sim.aws.sts import instance_keys
+from agent.sim.aws.subprocess_client import REGION
 from tests.real.cluster.processes import wait_until
 from tests.real.nodes import aws
 from tests.real.nodes.commands import running

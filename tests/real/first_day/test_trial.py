@@ -14,7 +14,7 @@ import pytest
 from agent.aws_trial.step_results import STEPS
 from agent.model import names
 from agent.sim.aws.interruption_notices import ACCOUNT
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from tests.aws_trial.profiles import write_profiles
 from tests.real.first_day.account import open_account
 from tests.real.first_day.laptop import Laptop

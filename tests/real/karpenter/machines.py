@@ -10,7 +10,7 @@ import msgspec
 from agent.kube import api_paths
 from agent.kube.errors import KubeError
 from agent.model import names
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines import boot, hardware, kubelet, runner
 from agent.sim.machines.environment import NODES, PODS, World
 from agent.sim.machines.kubelet import running_status

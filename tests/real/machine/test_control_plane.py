@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from agent.model import names
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from tests.real.cluster.instance import InstanceFacts
 from tests.real.cluster.processes import wait_until
 from tests.real.first_day import downloads, prepare, s3

@@ -23,7 +23,7 @@ import pytest
 import yaml
 
 from agent.model import names
-from agent.sim.aws.process import AdminClient
+from agent.sim.aws.subprocess_client import AdminClient
 from tests.ansible_helpers import PLAYED, ansible_script
 from tests.loopback import Loopback
 from tests.real.cluster.controlplane import ControlPlane

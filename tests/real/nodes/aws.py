@@ -10,7 +10,7 @@ from typing import Any
 
 import boto3
 
-from agent.sim.aws.process import REGION, AdminClient
+from agent.sim.aws.subprocess_client import REGION, AdminClient
 from tests.real.cluster.processes import wait_until
 from tests.real.nodes import haproxy
 from tests.real.nodes.commands import running

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import yaml
 
 from agent.sim.aws import iam
-from agent.sim.aws.process import REGION
-from agent.sim.controllers.view import is_true
+from agent.sim.aws.subprocess_client import REGION
+from agent.sim.controllers.input_and_output import is_true
 from tests.migration.commands_helpers import run_aws_calls
 from tests.real.cluster.processes import ClusterError
 from tests.real.nodes import aws, flannel, haproxy, images, isolation, kubeadm, mirror

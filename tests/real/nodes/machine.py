@@ -13,7 +13,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Literal
 
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.hardware import capacity_of
 from tests.real.cluster import hardware
 from tests.real.cluster.imds import MetadataServer

@@ -11,7 +11,7 @@ import pytest
 
 from agent.model import names
 from agent.model.quantity import parse_amount
-from agent.sim.controllers.view import is_true
+from agent.sim.controllers.input_and_output import is_true
 from tests.real.nodes import aws, metrics_api
 from tests.real.nodes.cluster import Cluster, Json, start
 from tests.real.nodes.commands import say

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from agent.model import names
-from agent.sim.aws.process import REGION
+from agent.sim.aws.subprocess_client import REGION
 from tests.real.nodes import aws
 from tests.real.nodes.cluster import OWN_CREDENTIALS, Cluster, start
 from tests.real.nodes.commands import run

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from agent.model import names
-from agent.sim.controllers.view import is_true
+from agent.sim.controllers.input_and_output import is_true
 from tests.real.nodes import aws, flannel
 from tests.real.nodes.cluster import Cluster, start
 from tests.real.nodes.manifests import Json, container, database, nginx, node_class, node_pool, service, workload

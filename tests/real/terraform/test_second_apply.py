@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from agent.sim.aws.process import REGION, EmbeddedEc2
+from agent.sim.aws.subprocess_client import REGION, EmbeddedEc2
 from tests.real.terraform.tool import Terraform
 
 EXAMPLE = "examples/production"

@@ -4,13 +4,13 @@ from msgspec.structs import replace
 
 from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
+from agent.core.forecast.fixed_workers.cost_reduction_steps import FirstContainer
 from agent.core.forecast.fixed_workers.removable_workers import Facts
-from agent.core.forecast.fixed_workers.saving_steps import FirstContainer
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import Node, Taint, Toleration, Workload
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_text
 from agent.report.costs.advice import advice
 from agent.report.status.document_builder import summary

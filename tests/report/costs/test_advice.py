@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from agent.aws.ebs_and_ipv4_prices import extras
 from agent.core.forecast.effects_on_workloads import answers
+from agent.core.forecast.fixed_workers.cost_reduction_steps import Edit, FirstContainer, with_declared_needs
 from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
-from agent.core.forecast.fixed_workers.saving_steps import Edit, FirstContainer, with_declared_needs
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Budget, Closed, Service, Taint
 from agent.model.plan import Approvals
+from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_text
 from agent.report.records.cost_before_joinery import Baseline
 from tests.build import ZONE_A, ZONE_C, amounts, meta, pool

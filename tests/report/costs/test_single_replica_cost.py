@@ -10,8 +10,8 @@ from agent.core.decide import decide
 from agent.core.draining.workloads.suggested_edits import Edit
 from agent.core.forecast.effects_on_workloads import answers
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Service
+from agent.model.scheduling_constraints import Requirement
 from agent.report.costs.single_replica_cost import MOST_NODES, Kept, kept_by_only_replicas, lines
 from agent.report.plans import snapshot_file
 from tests.build import NOW, meta

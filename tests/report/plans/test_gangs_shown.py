@@ -8,7 +8,7 @@ from agent.core.decide import decide
 from agent.model.plan import Approvals, Snapshot
 from agent.report.status.status_text import Screen, status
 from tests.core.disruption.methods.partial_gangs_helpers import half
-from tests.core.provisioning.gangs_helpers import gang, limited
+from tests.core.provisioning.all_or_nothing_gangs_helpers import gang, limited
 from tests.report.fleets import drawn
 from tests.report.serving.page_helpers import draw
 

@@ -10,8 +10,8 @@ from agent.core.explanations.nodes import explain_node
 from agent.core.forecast.effects_on_workloads import answers
 from agent.core.forecast.history_replay.replay import replay
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Toleration
+from agent.model.scheduling_constraints import Requirement
 from agent.report.records.pod_history import Demand, read_demand
 from tests.build import NOW
 from tests.core.disruption.one_workload import FILES, STAGING, STORE, oversized

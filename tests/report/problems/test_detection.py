@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from agent.aws.bundled_instance_types import PriceTable, price_table
-from agent.kube.lease_holders import LeaseSpec
-from agent.model.constraints import PodCount
+from agent.kube.running_controllers import LeaseSpec
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
 from agent.model.names import ClaimUid, PodKey, PoolName
 from agent.model.plan import Backoff, DecisionSettings, LastAnswer, Memory, Notice, Plan, Snapshot, StoredState
 from agent.model.reasons import Reason
+from agent.model.scheduling_constraints import PodCount
 from agent.report.problems.detection import no_leader, token_expires, worst_first
 from agent.report.problems.missing_leader import no_leader_clause
 from agent.report.serving.status_page import page

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import TopologySpread
 from agent.model.kubernetes import Taint, Toleration
+from agent.model.scheduling_constraints import TopologySpread
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen, status
 from agent.report.status_document import needs_attention

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from agent.core.decide import decide
-from agent.core.disruption_blockers.node_holds import HoldKind
+from agent.core.disruption_blockers.blocking_rules import HoldKind
 from agent.model import names
 from agent.model.actions import Target, UndisruptNode
 from agent.model.names import ClaimName, PodKey

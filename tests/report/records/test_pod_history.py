@@ -4,9 +4,9 @@ from pathlib import Path
 import msgspec
 
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm, Requirement
 from agent.model.kubernetes import Pod, Service
 from agent.model.plan import Snapshot
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 from agent.report.records.pod_history import Demand, read_demand
 from tests.build import NOW, meta, pod, snapshot
 

@@ -12,7 +12,7 @@ from agent.model.kubernetes import Condition
 from agent.model.names import InstanceTypeName, PoolName
 from agent.model.plan import Approvals, DecisionSettings, Memory
 from agent.report.costs import cost_text
-from agent.report.costs.repacking_price import Packing
+from agent.report.costs.optimal_fleet_price import Packing
 from agent.report.status import status_text
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen

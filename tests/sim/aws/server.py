@@ -23,7 +23,7 @@ from agent.manifests import EC2NodeClassSpec
 from agent.model import names
 from agent.model.ec2 import CapacityType, Image, LaunchRequest, Override, Subnet
 from agent.model.names import ClaimUid, ClassName, InstanceTypeName, Zone
-from agent.sim.aws.process import EmbeddedEc2
+from agent.sim.aws.subprocess_client import EmbeddedEc2
 from agent.sim.credential_isolation import isolated
 
 REGION = "ap-northeast-2"

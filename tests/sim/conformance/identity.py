@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from agent.join.token_api import TokenApi
+from agent.join.token_secrets import TokenApi
 from agent.join.tokens import BootstrapToken
 from agent.kube import api_paths
 from agent.kube.errors import Denied, Invalid

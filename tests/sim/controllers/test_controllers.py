@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from agent.model.times import rfc3339
-from agent.sim.controllers import housekeeping
-from agent.sim.controllers.budgets import budgets
-from agent.sim.controllers.view import Write
+from agent.sim.controllers import garbage_collection
+from agent.sim.controllers.input_and_output import Write
+from agent.sim.controllers.pdb_status import budgets
 from agent.sim.controllers.workloads import daemon_sets, deployments, replica_sets, stateful_sets
 from tests.sim.manifests import NOW, Manifest, metadata, node, owned_by, pod, view, workload
 
@@ -169,7 +169,7 @@ def test_what_a_replica_set_is_short_of_counts_as_unhealthy() -> None:
 
 def test_pods_end_with_their_node() -> None:
     pods = [pod("lost", nodeName="gone"), pod("kept", nodeName="n"), pod("unbound")]
-    [write] = list(housekeeping.lost_pods(view(nodes=[node("n")], pods=pods)))
+    [write] = list(garbage_collection.lost_pods(view(nodes=[node("n")], pods=pods)))
     assert (write.path.rpartition("/")[2], write.uid, write.grace_seconds) == ("lost", "uid-lost", 0)
 
 
@@ -182,7 +182,7 @@ def test_what_belongs_to_an_owner_that_is_gone_goes_too() -> None:
     ]
     strange = pod("job-1", owner=owned_by(workload("job"), "Job"))
     writes = list(
-        housekeeping.ownerless(view(deployments=[kept], replicasets=sets, pods=[*pods, strange, pod("bare")]))
+        garbage_collection.ownerless(view(deployments=[kept], replicasets=sets, pods=[*pods, strange, pod("bare")]))
     )
     assert removed(writes) == [sets[0]["metadata"]["name"], "lost"]
     assert all(w.uid for w in writes), "never one of the same name that was made since"
@@ -195,19 +195,21 @@ def lease(name: str, age_seconds: int) -> Manifest:
 
 def test_a_silent_node_becomes_unknown_and_unreachable_and_a_lively_one_is_left_alone() -> None:
     world = {"nodes": [node("dead"), node("alive")], "leases": [lease("dead", 41), lease("alive", 39)]}
-    [write] = list(housekeeping.silent_nodes(view(**world)))
+    [write] = list(garbage_collection.silent_nodes(view(**world)))
     assert write.path.endswith("/nodes/dead/status")
     assert [c["status"] for c in write.body["status"]["conditions"]] == ["Unknown"]
-    [taints] = list(housekeeping.silent_nodes(view(nodes=[node("dead", ready="Unknown")], leases=[lease("dead", 41)])))
+    [taints] = list(
+        garbage_collection.silent_nodes(view(nodes=[node("dead", ready="Unknown")], leases=[lease("dead", 41)]))
+    )
     assert [t["effect"] for t in taints.body["spec"]["taints"]] == ["NoSchedule", "NoExecute"]
     back = node("dead", taints=taints.body["spec"]["taints"])
-    [lifted] = list(housekeeping.silent_nodes(view(nodes=[back], leases=[lease("dead", 1)])))
+    [lifted] = list(garbage_collection.silent_nodes(view(nodes=[back], leases=[lease("dead", 1)])))
     assert lifted.body == {"spec": {"taints": []}}
 
 
 def test_a_control_plane_node_gets_the_label_of_its_role() -> None:
     taint = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}
     plain, done = node("plain", taints=[taint]), node("done", taints=[taint], labels={taint["key"]: ""})
-    [write] = list(housekeeping.label_control_plane_nodes(view(nodes=[plain, done, node("worker")])))
+    [write] = list(garbage_collection.label_control_plane_nodes(view(nodes=[plain, done, node("worker")])))
     assert write.path.endswith("/nodes/plain")
     assert write.body == {"metadata": {"labels": {taint["key"]: ""}}}

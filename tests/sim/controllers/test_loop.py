@@ -12,8 +12,8 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import AlreadyExists
 from agent.kube.installation.object_kinds import items
 from agent.sim.apiserver import ApiServer, User
+from agent.sim.controllers.input_and_output import DEPLOYMENTS, REPLICA_SETS, collection
 from agent.sim.controllers.loop import Controllers
-from agent.sim.controllers.view import DEPLOYMENTS, REPLICA_SETS, collection
 from tests.real.cluster.processes import wait_until
 from tests.sim.manifests import Manifest, workload
 

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.sim.controllers.input_and_output import View
 from agent.sim.controllers.scheduler import schedule
-from agent.sim.controllers.view import View
 from tests.sim.manifests import node, pod, view
 
 AI = {"key": "workload", "value": "ai", "effect": "NoSchedule"}

@@ -4,7 +4,7 @@ import pytest
 
 from agent.join.errors import FactsUnavailable
 from agent.model.kubernetes import Taint
-from agent.sim.aws.process import ListedInstance
+from agent.sim.aws.subprocess_client import ListedInstance
 from agent.sim.machines.hardware import capacity_of, node_manifest
 from agent.sim.machines.userdata_reader import read_script
 from agent.sim.sandbox import FIXED_TOKEN, fixed_machines, user_data

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from agent.manifests import check_documents, load_documents
-from agent.model.constraints import PodAffinityTerm, Requirement
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement
 from agent.snapshot.from_files.conversion import Objects, objects
 from agent.snapshot.watched_kinds import NAMESPACES
 

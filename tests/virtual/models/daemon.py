@@ -21,8 +21,8 @@ from agent.core.lifecycle.nodeclaims import LOOKS_UNTIL_GONE
 from agent.daemon.act import Actor, EffectContext
 from agent.daemon.baked_image_cache import Bakery
 from agent.daemon.capacity_buffers import CapacityBuffers
-from agent.daemon.consolidation_process import search
 from agent.daemon.consolidation_runner import Consolidating
+from agent.daemon.consolidation_subprocess_main import search
 from agent.daemon.crash_snapshots import Faults
 from agent.daemon.csr_reviews import Admission
 from agent.daemon.housekeeping import Chores, Upkeep
@@ -37,7 +37,7 @@ from agent.daemon.pod_batching import BatchWindow
 from agent.daemon.pod_metrics import USE_SECONDS, MemoryUse
 from agent.daemon.target_group_cache import TARGETS_SECONDS, Targets
 from agent.daemon.watches import CLASSES, kinds
-from agent.join.published_token import Surroundings, TokenPolicy
+from agent.join.ssm_token import Surroundings, TokenPolicy
 from agent.join.token_rotation import LOCK_NAME, TokenRotation
 from agent.join.userdata import RenderOptions
 from agent.kube.api import KubeApi

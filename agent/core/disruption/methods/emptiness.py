@@ -7,8 +7,8 @@ from typing import Final
 from agent.core.disruption.methods.method import Method
 from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption.simulation import held_as_last_target
+from agent.core.disruption_blockers.blocking_rules import HoldKind, holds
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import HoldKind, holds
 from agent.core.draining.pod_destinations import CAPS
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState

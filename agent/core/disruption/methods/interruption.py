@@ -3,10 +3,10 @@
 from datetime import datetime
 
 from agent.core.disruption.methods.method import Forced, Method
+from agent.core.disruption_blockers.blocking_rules import TIMING, holds, time_to_drain
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import TIMING, holds, time_to_drain
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import INTERRUPTED, maintenance_at
+from agent.core.state.leaving_nodes import INTERRUPTED, maintenance_at
 from agent.model import names
 
 

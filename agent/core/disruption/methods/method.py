@@ -10,12 +10,12 @@ from typing import Final
 
 from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption.simulation import Simulation, Stuck
-from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import (
+from agent.core.disruption_blockers.blocking_rules import (
     Hold,
     HoldKind,
     first_hold,
 )
+from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.running_gangs import (
     as_group,
     held_by_budgets,
@@ -25,7 +25,7 @@ from agent.core.disruption_blockers.running_gangs import (
     with_gangs,
 )
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import Urgency, policy_of
+from agent.core.state.leaving_nodes import Urgency, policy_of
 from agent.model.names import ClaimName
 from agent.model.reasons import ReasonCode
 

@@ -1,13 +1,13 @@
 """Gives back the nodes of a gang that got only some of the nodes that it needs.
 
-That happens to a pending gang (``provisioning.gangs``) and to the replacements for a running one
+That happens to a pending gang (``provisioning.all_or_nothing_gangs``) and to the replacements for a running one
 (``replacement_queue``). Both record a pause for the gang. The nodes have never run a pod, so neither budgets nor
 consolidateAfter keep them.
 """
 
 from collections.abc import Sequence
 
-from agent.core import stored_state
+from agent.core import state_in_configmap
 from agent.core.disruption.methods.method import Method
 from agent.core.disruption.plan_builder import Planning, moving_pods, needing_no_node
 from agent.core.disruption_blockers.candidates import Candidate
@@ -45,7 +45,7 @@ class GangIncomplete(Method):
         del candidates
         cluster = planning.cluster
         paused = _paused_pods(planning)
-        if not paused or stored_state.OBJECT in cluster.snapshot.busy:
+        if not paused or state_in_configmap.OBJECT in cluster.snapshot.busy:
             return
         moving = moving_pods(cluster)
         kept = {place.node or place.claim for place in planning.result.placements} | {*cluster.snapshot.busy}

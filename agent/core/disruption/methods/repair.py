@@ -13,8 +13,8 @@ import msgspec
 
 from agent.core.disruption.methods.method import Method
 from agent.core.disruption.plan_builder import Planning
+from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, held_by_failed_replacement, lasting_hold
 from agent.core.disruption_blockers.candidates import Candidate
-from agent.core.disruption_blockers.node_holds import Hold, HoldKind, held_by_failed_replacement, lasting_hold
 from agent.core.state import node_health
 from agent.core.state.cluster import ClusterState
 from agent.model import names

@@ -6,14 +6,14 @@ from enum import IntEnum, auto
 
 from agent.core.disruption.methods.method import Method
 from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption_blockers.candidates import Candidate, as_candidate
-from agent.core.disruption_blockers.node_holds import (
+from agent.core.disruption_blockers.blocking_rules import (
     HoldKind,
     first_hold,
     held_by_annotation,
     held_by_bare_pod,
     held_by_other_pods,
 )
+from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.scheduling.offerings import price_of
 from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState, target

@@ -21,12 +21,12 @@ from agent.core.scheduling.pod_classification import is_active, is_expendable, n
 from agent.core.scheduling.requirements import matches
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.departures import annotated_time
+from agent.core.state.leaving_nodes import annotated_time
 from agent.model import names
-from agent.model.constraints import PodAffinityTerm
 from agent.model.kubernetes import Pod, Workload
 from agent.model.plan import Served
 from agent.model.reasons import count
+from agent.model.scheduling_constraints import PodAffinityTerm
 
 Period = tuple[datetime, datetime]
 LONGEST_BACKOFF: Final = timedelta(minutes=6)

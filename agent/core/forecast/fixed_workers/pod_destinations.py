@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 
 from agent.core.decide import decide
+from agent.core.disruption_blockers.blocking_rules import held_by_place_out_of_reach, lasting_hold
 from agent.core.disruption_blockers.candidates import as_candidate
-from agent.core.disruption_blockers.node_holds import held_by_place_out_of_reach, lasting_hold
 from agent.core.draining.eviction_order import is_waited_for
 from agent.core.draining.full_node_taints import tainted_during
 from agent.core.draining.untainted_full_workers import prefers_untainted

@@ -8,15 +8,15 @@ from datetime import datetime
 
 import msgspec
 
-from agent.core.consolidation.move_simulation import CLOSED
-from agent.core.consolidation.repacking_price import NewNodePrices
+from agent.core.consolidation.fit_on_existing_nodes import CLOSED
+from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.consolidation.savings import Replacement, Savings
 from agent.core.consolidation.underutilized_nodes import POLICIES, Consolidation, has_few_servers
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.forecast.history_replay.replayed_node import KnownCandidate, NodeInfo
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.scheduling.pod_classification import moving_cost
-from agent.core.scheduling.preferences import has_rules
+from agent.core.scheduling.preference_relaxation import has_rules
 from agent.model.kubernetes import NodePool, Pod
 from agent.model.names import NodeName, PodKey, PoolName
 from agent.model.plan import DecisionSettings, Placement

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
-from agent.core.consolidation.repacking_price import NewNodePrices
+from agent.core.consolidation.price_on_new_nodes import NewNodePrices
 from agent.core.disruption.simulation import UNBRAKED
 from agent.core.provisioning.provisioner import provision, scheduling_input
 from agent.core.provisioning.scheduler import start_scheduling

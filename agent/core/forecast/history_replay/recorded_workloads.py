@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from agent.core.disruption_blockers.recently_moved_pods import ONGOING
 from agent.core.forecast.history_replay.replayed_node import MOVED
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Meta, Pod, Service, Workload
 from agent.model.plan import Approvals, Snapshot, StoredState
+from agent.model.scheduling_constraints import Requirement
 
 
 def recorded_workload(pod: Pod) -> str:

@@ -7,11 +7,11 @@ import pytest
 from agent.core.decide import decide
 from agent.model import names
 from agent.model.actions import EvictPod, TerminateMachine
-from agent.model.constraints import Requirement
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import NOW, machine, meta
 from tests.core.disruption.rules_disruption_helpers import small, world
-from tests.core.disruption.unfinished_job_nodes_helpers import draining
+from tests.core.disruption.waiting_for_jobs_helpers import draining
 
 RESERVED = {names.CAPACITY_TYPE: "reserved", names.RESERVATION: "cr-1"}
 DISK = Volume(meta("disk"), claim="default/rows", terms=((Requirement(names.HOSTNAME, "In", (machine(1).id,)),),))

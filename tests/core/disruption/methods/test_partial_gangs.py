@@ -23,7 +23,7 @@ from agent.wire.pod_groups import gang_spec
 from tests.build import NOW, conditions, meta, pod, pool
 from tests.core.disruption.methods.partial_gangs_helpers import PODS, bought, half
 from tests.core.disruption.rules_disruption_helpers import Own, going, kept, own, small, world
-from tests.core.provisioning.gangs_helpers import carried_out, gang, limited, placed
+from tests.core.provisioning.all_or_nothing_gangs_helpers import carried_out, gang, limited, placed
 
 GIVEN_BACK = {"workers-0": "GangIncomplete", "workers-1": "GangIncomplete"}
 

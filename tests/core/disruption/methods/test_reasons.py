@@ -17,7 +17,7 @@ from agent.model import names
 from agent.model.names import ClassName, PoolName
 from tests.build import NOW, node_class
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, going, own, running, world
-from tests.core.fault_barrier_helpers import TWICE
+from tests.core.exception_barrier_helpers import TWICE
 
 OLD = HASHED | {names.NODEPOOL_HASH: "0"}
 FULL = running("a", cpu="1900m", memory="6Gi")

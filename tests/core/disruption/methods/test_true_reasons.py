@@ -7,13 +7,13 @@ import pytest
 
 from agent.core.decide import decide
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import Budget
 from agent.model.names import ClassName
 from agent.model.plan import DecisionSettings, Snapshot
+from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import cost_text
-from agent.report.costs.repacking_price import fresh_packing
+from agent.report.costs.optimal_fleet_price import fresh_packing
 from tests.build import NOW, TYPES, ZONE_A, instance_type
 from tests.core.disruption.rules_disruption_helpers import ANY, Own, going, kept, own, running, small, spotty, world
 from tests.report.fleets import drawn

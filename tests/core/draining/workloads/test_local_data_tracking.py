@@ -10,8 +10,8 @@ from agent.core.decide import decide
 from agent.core.draining.workloads.local_data_tracking import record_update
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.plan import Approvals
+from agent.model.scheduling_constraints import Requirement
 from agent.model.user_messages import Message
 from agent.model.volumes import StorageClass, Volume, VolumeClaim
 from tests.build import NOW, machine, meta, pod, pool, snapshot

@@ -8,10 +8,10 @@ from agent.core.state.cluster import ClusterState
 from agent.migration.worker_removal_warnings import cautions
 from agent.migration.worker_replacement import removal_commands
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Node, PodDisruptionBudget, Service
 from agent.model.names import InstanceId, ProviderId
 from agent.model.plan import Approvals, FixedInstance
+from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import Volume, VolumeClaim
 from tests.build import amounts, meta, pod, snapshot
 

@@ -3,16 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
+from agent.core.forecast.fixed_workers.cost_reduction_steps import with_shared_nodes
 from agent.core.forecast.fixed_workers.cpu_check import too_few_cpus
 from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
 from agent.core.forecast.fixed_workers.pod_destinations import outlook
-from agent.core.forecast.fixed_workers.saving_steps import with_shared_nodes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.constraints import Requirement
 from agent.model.ec2 import Offering
 from agent.model.kubernetes import Node, Taint, Toleration
 from agent.model.plan import FixedInstance
+from agent.model.scheduling_constraints import Requirement
 from tests.build import ZONE_A, amounts, instance_type, meta, pod, pool, snapshot
 from tests.report.costs.advice_helpers import LIKE_WORKERS, Team
 

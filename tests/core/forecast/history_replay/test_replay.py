@@ -8,9 +8,9 @@ import pytest
 
 from agent.core.forecast.history_replay.replay import Replay, Stay, replay
 from agent.model import names
-from agent.model.constraints import PreferredTerm, Requirement
 from agent.model.kubernetes import Budget, Meta, Pod
 from agent.model.plan import Approvals, DecisionSettings, Snapshot
+from agent.model.scheduling_constraints import PreferredTerm, Requirement
 from tests.build import NOW, amounts, pod, pool, snapshot
 
 HOUR = timedelta(hours=1)

@@ -12,12 +12,12 @@ from agent.core.scheduling.node_affinity import alternatives
 from agent.core.scheduling.taints import untolerated
 from agent.model import names
 from agent.model.actions import Launch
-from agent.model.constraints import Requirement
 from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName, InstanceTypeName, ProviderId
 from agent.model.plan import DecisionSettings
 from agent.model.resources import Resources
+from agent.model.scheduling_constraints import Requirement
 from tests.build import NOW, TYPES, instance_type, meta, node_class, pod, pool
 from tests.core.provisioning.bin_packing.packing_helpers import as_claim, with_claims
 from tests.strategies import packing_inputs

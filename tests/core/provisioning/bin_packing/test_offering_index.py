@@ -4,9 +4,9 @@ import msgspec
 
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput
-from agent.model.constraints import Requirement
 from agent.model.kubernetes import Pod
 from agent.model.names import ClassName
+from agent.model.scheduling_constraints import Requirement
 from tests.build import GIB, NOW, TYPES, node_class, pod, pool
 
 SIZE = "example.com/size"

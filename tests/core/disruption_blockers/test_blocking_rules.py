@@ -1,0 +1,188 @@
+"""What keeps a node that its pool would let go: marks of people, pods that nothing brings back, budgets."""
+
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.core.decide import decide
+from agent.model import names
+from agent.model.actions import DisruptNode
+from agent.model.kubernetes import Budget, Pod, PodDisruptionBudget
+from agent.model.plan import Plan
+from agent.model.scheduling_constraints import PodCount
+from tests.build import NOW, meta
+from tests.core.disruption.rules_disruption_helpers import (
+    ANY,
+    HASHED,
+    Own,
+    going,
+    gone,
+    guard,
+    kept,
+    own,
+    running,
+    small,
+    world,
+)
+from tests.core.draining.termination_helpers import ID, steps
+from tests.core.draining.termination_helpers import world as draining
+
+FULL = own(9, running("full", cpu="1900m", memory="6Gi"))
+DRIFTED = HASHED | {names.NODEPOOL_HASH: "0"}
+
+
+def pair(pod: Pod) -> tuple[Own, Own]:
+    """Two nodes that become one, but for what holds the first."""
+    return own(1, pod), own(2, small("b"))
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "holds"),
+    [
+        (names.DO_NOT_DISRUPT, "True", True),
+        (names.DO_NOT_EVICT, "true", True),
+        (names.SAFE_TO_EVICT, "false", True),
+        (names.SAFE_TO_EVICT, "False", True),
+        (names.SAFE_TO_EVICT, "true", False),
+        (names.DO_NOT_EVICT, "false", False),
+    ],
+)
+def test_a_pod_keeps_its_node_in_the_words_of_every_autoscaler(key: str, value: str, *, holds: bool) -> None:
+    pod = small("a", meta=meta("a", namespace="default", annotations={key: value}))
+    plan = decide(world(*pair(pod)))
+    assert ("workers-1" not in going(plan)) is holds
+    assert (f'pod default/a is annotated {key}: "{value}"' in kept(plan)) is holds
+    # A drain that somebody begins waits for it too.
+    leaving = msgspec.structs.replace(pod, node_name=ID, phase="Running", unschedulable=False)
+    assert bool([a for a in steps(draining(leaving)) if type(a).__name__ == "EvictPod"]) is not holds
+
+
+@pytest.mark.parametrize("key", [names.DO_NOT_CONSOLIDATE, names.SCALE_DOWN_DISABLED, names.DO_NOT_DISRUPT])
+@pytest.mark.parametrize("where", ["node", "claim"])
+def test_a_node_is_kept_in_the_words_of_every_autoscaler(key: str, where: str) -> None:
+    there = own(1)
+    said = msgspec.structs.replace(getattr(there, where).meta, annotations={key: "True"})
+    there = there._replace(**{where: msgspec.structs.replace(getattr(there, where), meta=said)})
+    plan = decide(world(there))
+    assert going(plan) == {}
+    assert f'is annotated {key}: "True"' in kept(plan)
+
+
+def test_a_pod_that_nothing_brings_back_holds_all_that_is_voluntary() -> None:
+    alone = small("by-hand", owner_kind="")
+    for about in ({}, {"annotations": DRIFTED}, {"annotations": DRIFTED, "termination_grace_seconds": 60}):
+        plan = decide(world(own(1, alone, **about), FULL))
+        assert going(plan) == {}
+        assert "Pod default/by-hand: pod default/by-hand has no controller, so nothing would bring it back" in kept(
+            plan
+        )
+    done = own(1, alone)
+    done = done._replace(pods=tuple(msgspec.structs.replace(p, phase="Succeeded") for p in done.pods))
+    assert gone(done, FULL) == {"workers-1": "Empty"}
+    fine = meta("by-hand", namespace="default", annotations={names.SAFE_TO_EVICT: "true"})
+    assert "workers-1" in gone(own(1, small("by-hand", owner_kind="", meta=fine)), own(2, small("b")))
+
+
+def test_no_place_is_kept_for_a_pod_that_does_not_come_back() -> None:
+    heavy = running("by-hand", cpu="1900m", memory="6Gi", owner_kind="")
+    plan = decide(world(own(1, heavy, interruption=NOW)))
+    assert (going(plan), plan.launches, plan.placements) == ({"workers-1": "Interrupted"}, (), ())
+    assert "its pod default/by-hand is lost: it has no controller" in told(plan)
+    leaving = own(1, heavy, meta=meta("workers-1", deleted_at=NOW, labels=own(1).claim.meta.labels))
+    assert decide(world(leaving)).launches == ()
+
+
+def told(plan: Plan) -> str:
+    return "; ".join(a.reason.message for a in plan.actions if isinstance(a, DisruptNode))
+
+
+def unready(name: str, phase: str) -> Own:
+    """A node whose pod has had an hour to become ready."""
+    there, replace = own(1, small(name)), msgspec.structs.replace
+    old = (replace(p, meta=replace(p.meta, created_at=NOW - timedelta(hours=1))) for p in there.pods)
+    return there._replace(pods=tuple(replace(p, ready=False, phase=phase) for p in old))
+
+
+@pytest.mark.parametrize(
+    ("phase", "budgets", "goes"),
+    [
+        ("Pending", (guard(),), True),
+        ("Pending", (guard(blocks=True, max_unavailable=PodCount(0)),), True),
+        ("Pending", (guard(), guard(name="more")), True),
+        ("Running", (guard(),), False),
+        ("Running", (guard(is_met=True),), True),
+        ("Running", (guard(is_met=True), guard(name="more", is_met=True)), False),
+    ],
+)
+def test_a_broken_pod_holds_its_node_only_where_the_eviction_api_would_refuse_it(
+    phase: str, budgets: tuple[PodDisruptionBudget, ...], *, goes: bool
+) -> None:
+    there = running("b", cpu="1500m", meta=meta("b", namespace="other"))
+    plan = decide(world(unready("a", phase), own(2, there), pdbs=budgets))
+    assert ("workers-1" in going(plan)) is goes
+
+
+def test_a_healthy_pod_is_guarded_by_a_budget_that_is_just_met() -> None:
+    assert gone(*pair(small("a")), pdbs=(guard(is_met=True),)) == {}
+
+
+def daemon(**fields: Any) -> Pod:
+    return running("log", cpu="100m", owner_kind="DaemonSet", **fields)
+
+
+def test_a_daemonsets_pod_that_its_budget_never_lets_go_ends_with_its_node() -> None:
+    """Kubernetes cannot count such pods against maxUnavailable, so their budgets allow nothing, for ever."""
+    assert gone(own(1, daemon()), pdbs=(guard(),)) == {"workers-1": "Empty"}
+    on_it = msgspec.structs.replace(daemon(), node_name=ID, phase="Running")
+    assert [type(a).__name__ for a in steps(draining(on_it))][:1] == ["EvictPod"]
+    closed = msgspec.structs.replace(draining(on_it), pdbs=(guard(),))
+    assert "EvictPod" not in [type(a).__name__ for a in steps(closed)]
+    assert "TerminateMachine" in [type(a).__name__ for a in steps(closed)]
+
+
+@pytest.mark.parametrize("key", [names.DO_NOT_DISRUPT, names.SAFE_TO_EVICT])
+def test_a_mark_that_keeps_nothing_is_told_of_before_anything_is_evicted(key: str) -> None:
+    value = "false" if key == names.SAFE_TO_EVICT else "true"
+    labelled = [small(n, owner_uid="rs", meta=meta(n, namespace="default", labels={key: value})) for n in ("a", "b")]
+    fresh = (msgspec.structs.replace(ANY, consolidate_after_seconds=12 * 3600),)
+    found = [n for n in decide(world(own(1, *labelled), pools=fresh)).notices if n.reason.code == "MarkIgnored"]
+    assert [(n.kind, n.namespace, n.name) for n in found] == [("Pod", "default", "a")]
+    assert f"the label {key} does not keep it" in found[0].reason.message
+    assert 'the annotation karpenter.sh/do-not-disrupt: "true" does (the same is so of 1 other pod' in str(
+        found[0].reason
+    )
+    both = meta("a", namespace="default", labels={key: value}, annotations={key: value})
+    assert not decide(world(own(1, small("a", meta=both)))).notices
+
+
+def test_a_mark_of_nodes_on_a_pod_and_one_of_pods_on_a_node_are_told_of() -> None:
+    wrong = small("a", meta=meta("a", namespace="default", annotations={names.SCALE_DOWN_DISABLED: "true"}))
+    there = own(1, wrong)
+    about = msgspec.structs.replace(there.node.meta, annotations={names.SAFE_TO_EVICT: "false"})
+    there = there._replace(node=msgspec.structs.replace(there.node, meta=about))
+    told_of = {(n.kind, n.reason.message.partition(" does not")[0]) for n in decide(world(there)).notices}
+    assert told_of == {
+        ("Pod", f"the annotation {names.SCALE_DOWN_DISABLED}"),
+        ("Node", f"the annotation {names.SAFE_TO_EVICT}"),
+    }
+
+
+def test_a_node_that_uses_up_a_budget_for_long_is_named() -> None:
+    one = (msgspec.structs.replace(ANY, budgets=(Budget("1"),)),)
+    for minutes, named in ((14, False), (15, True)):
+        since = NOW - timedelta(minutes=minutes)
+        about = meta("workers-1", deleted_at=since, labels=own(1).claim.meta.labels)
+        for stuck in (own(1, meta=about), own(1, ready="False", ready_since=since)):
+            drifted = own(2, running("web"), annotations={names.NODEPOOL_HASH: "0", names.NODEPOOL_HASH_VERSION: "v"})
+            said = kept(decide(world(stuck, drifted, pools=one)))
+            assert "and 1 is already going or not ready" in said
+            assert (f"`joinery explain node/{stuck.node.name}` says why" in said) is named
+
+
+def test_a_drain_that_hangs_does_not_hold_up_an_empty_node() -> None:
+    one = (msgspec.structs.replace(ANY, budgets=(Budget("1"),)),)
+    for minutes, goes in ((14, {}), (15, {"workers-2": "Empty"})):
+        about = meta("workers-1", deleted_at=NOW - timedelta(minutes=minutes), labels=own(1).claim.meta.labels)
+        assert going(decide(world(own(1, meta=about), own(2), pools=one))) == goes

@@ -1,0 +1,53 @@
+"""`joinery check` says what keeps pods off new nodes without Joinery knowing."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from agent.aws.session import AwsSession
+from agent.core.decide import decide
+from agent.kube import api_paths
+from agent.kube.api import KubeApi
+from agent.kube.approvals_configmap import BACKOFFS, CONFIG_MAP
+from agent.model import names
+from agent.preflight.check_context import Site
+from agent.preflight.scheduling_pitfalls import check_default_spread, check_taints
+from agent.settings import Settings
+from tests.build import NOW
+from tests.core.provisioning.runaway_launches_helpers import world
+from tests.kube.install_server import InstallServer
+from tests.report.example_plans import pool
+
+Looked = tuple[InstallServer, Site]
+
+
+@pytest.fixture
+def looked(tmp_path: Path) -> Iterator[Looked]:
+    cluster, session = InstallServer(), AwsSession("eu-west-1")
+    settings = Settings.model_validate({"clusterName": "team", "region": "eu-west-1"})
+    with KubeApi.from_kubeconfig(str(cluster.kubeconfig(tmp_path / "conf"))) as api:
+        yield cluster, Site(settings, api, "", session, lambda: NOW)
+    cluster.close()
+    session.close()
+
+
+@pytest.mark.parametrize(("nodes", "level"), [(1, "ok"), (2, "warn")])
+def test_a_taint_that_several_new_nodes_had_is_named(looked: Looked, nodes: int, level: str) -> None:
+    cluster, site = looked
+    cluster.store(api_paths.node_pools("workers"), pool() | {"metadata": {"name": "workers", "generation": 1}})
+    data = {BACKOFFS: msgspec.json.encode(decide(world(nodes)).holds.backoffs).decode()}
+    cluster.store(api_paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
+    [found] = check_taints(site)
+    assert found.level == level
+    assert ("startupTaints" in found.message) == (level == "warn")
+
+
+@pytest.mark.parametrize(("flag", "level"), [("--v=2", "ok"), ("--config=/etc/kubernetes/own.yaml", "warn")])
+def test_a_configuration_of_the_scheduler_that_nobody_has_read_is_named(looked: Looked, flag: str, level: str) -> None:
+    cluster, site = looked
+    about = {"name": "kube-scheduler-a", "namespace": "kube-system", "labels": {"component": "kube-scheduler"}}
+    pod = {"metadata": about, "spec": {"containers": [{"command": ["kube-scheduler", flag]}]}}
+    cluster.store(api_paths.pods("kube-system", "kube-scheduler-a"), pod)
+    assert [found.level for found in check_default_spread(site)] == [level]

@@ -1,0 +1,143 @@
+"""What commitments, CPU credits and missing prices make of the steps of `joinery cost`."""
+
+from collections import Counter
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from agent.aws.commitments import ReservedInstances, RunningInstance, SavingsPlan
+from agent.core.forecast.fixed_workers.memory_and_spread_check import Measured
+from agent.model import names
+from agent.model.resources import Resources
+from agent.report.costs import advice_text
+from agent.report.costs.commitment_usage import apply_commitments
+from agent.report.costs.effect_of_commitments import Account
+from agent.report.plans.cpu_credits import Basis, Credits
+from tests.build import ZONE_A
+from tests.report.costs.advice_helpers import MEDIUM, Team, own_report, replica, steps
+
+END = datetime(2029, 6, 1, tzinfo=UTC)
+VCPU_HOUR = 50_000_000
+
+
+def said(lines):
+    return " ".join(" ".join(lines).replace("#", "").split())
+
+
+def test_a_savings_plan_pays_first_for_the_instances_with_the_highest_discount():
+    small, large = (RunningInstance(kind, ZONE_A, price_nano_usd=100) for kind in ("m5.large", "r5.large"))
+    rates = {"m5.large": 80, "r5.large": 40}
+
+    applied = apply_commitments([], [SavingsPlan("sp", 80, END)], Counter([small, large]), lambda _: rates)
+
+    assert applied.covered_nano_usd == 150
+
+
+def test_a_step_that_removes_no_fixed_worker_names_the_commitment_of_joinerys_own_nodes():
+    report = own_report(replica("web"))
+    [node], step = report.fleet.nodes, steps(report)["spot"]
+    instance = RunningInstance(node.instance_type, ZONE_A, price_nano_usd=round(node.price_per_hour * 1e9))
+    account = Account([ReservedInstances("ri", node.instance_type, 1, END)], nodes={node.name: instance})
+
+    paid = replace(report, account=account)
+
+    [spot] = step.own.after
+    assert paid.effects["spot"].saving == -spot.price_nano_usd
+    assert paid.effects["close"].saving == 0
+    assert "Each of these steps" not in said(advice_text.screen(paid))
+    assert "you pay for Reserved Instances 1 t3.xlarge (ri) until 2029-06-01" in said(advice_text.script(paid, step))
+
+
+def two_workers(cpu=100):
+    """Return a team whose two pods fit on one of its two workers."""
+    team = Team()
+    for name in "ab":
+        team.worker(name)
+        team.run(f"app-{name}", name)
+    team.pods = [replace(pod, requests=Resources(cpu, pod.requests.memory_bytes)) for pod in team.pods]
+    return team
+
+
+@pytest.mark.parametrize(("used", "vcpus"), [(150, 0), (400, 0.4), (600, 0.4)])
+def test_pods_that_gather_on_a_t_worker_add_only_the_credits_that_they_did_not_cost_before(used, vcpus):
+    team = two_workers()
+
+    report = team.report(measured=Measured(cpu={pod.key: used for pod in team.pods}))
+
+    assert not report.advice.first.found.launches
+    assert report.effects["first"].credits == Credits(round(vcpus * VCPU_HOUR), Basis.MEASURED)
+    assert ("CPU credits" in said(advice_text.screen(report))) == bool(vcpus)
+
+
+def test_pods_that_neither_request_cpu_nor_are_measured_count_for_a_full_node():
+    report = two_workers(cpu=0).report()
+
+    assert "cost up to $58 more a month at full load" in said(advice_text.screen(report))
+
+
+def test_credits_stand_beside_the_further_steps_that_bring_them():
+    team = Team()
+    for name in "ab":
+        team.worker(name, is_tainted=True)
+        team.run(f"app-{name}", name)
+
+    report = team.report(measured=Measured(cpu={pod.key: 400 for pod in team.pods}))
+
+    assert "CPU credits of T instances cost $15 more in step share, at the pods'" in said(advice_text.screen(report))
+
+
+def test_without_prices_nothing_is_concluded_although_a_worker_stays_for_its_data():
+    team = two_workers()
+    for number, node in enumerate(team.nodes):
+        labels = {key: value for key, value in node.meta.labels.items() if key != names.INSTANCE_TYPE}
+        team.nodes[number] = replace(node, meta=replace(node.meta, labels=labels))
+
+    unpriced = said(advice_text.screen(team.report(price=0, data={"a": "it has a second disk"})))
+    priced = said(advice_text.screen(two_workers().report(MEDIUM, data=dict.fromkeys("ab", "it has a second disk"))))
+
+    assert "No fixed worker can safely go" in priced
+    assert "No fixed worker can safely go" not in unpriced
+    assert "The price of 2 workers is not known. That takes AWS credentials" in unpriced
+
+
+def paid_for(team, *commitments, **facts):
+    """Return the report for a team of t3.medium workers with these commitments."""
+    instances = {node.name: RunningInstance("t3.medium", ZONE_A, price_nano_usd=MEDIUM) for node in team.nodes}
+    account = Account(commitments, nodes=instances)
+    return replace(team.report(lost_cover=account.lost_cover, **facts), account=account)
+
+
+def four_workers():
+    team = Team()
+    for name in "abcd":
+        team.worker(name)
+        team.run(f"app-{name}", name)
+    return team
+
+
+def test_another_worker_is_given_back_if_the_one_that_was_taken_as_unpaid_cannot_go():
+    team = four_workers()
+    team.pods[0] = replace(team.pods[0], node_selector={names.HOSTNAME: "a"})
+
+    report = paid_for(team, ReservedInstances("ri", "t3.medium", 3, END))
+
+    assert report.advice.first.found.nodes == ("b",)
+    assert report.effects["first"] == replace(report.effects["first"], saving=MEDIUM, unused=[])
+
+
+def test_it_says_when_to_look_again_only_if_the_end_of_a_commitment_could_change_the_advice():
+    soon = datetime(2027, 2, 10, tzinfo=UTC)
+    other = ReservedInstances("other", "r5.large", 1, datetime(2027, 1, 20, tzinfo=UTC))
+
+    partly, wholly, not_at_all = (
+        said(advice_text.screen(paid_for(four_workers(), other, ReservedInstances("ri", "t3.medium", number, soon))))
+        for number in (3, 4, 0)
+    )
+
+    assert "Save $38 a month" in partly
+    assert "because commitments pay for them" in partly
+    assert "Save " not in wholly
+    assert "Run this again after 2027-02-10" in partly
+    assert "Run this again after 2027-02-10" in wholly
+    assert "Run this again" not in not_at_all
