@@ -213,7 +213,12 @@ class Components:
             return
         shed = {"node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"}
         kept = [t for t in node["spec"].get("taints", []) if t["key"] not in shed]
-        patch = {"spec": {"taints": [*kept, *more]}, "status": {"conditions": [condition("Ready", status)]}}
+        ready = condition("Ready", status)
+        if status != "True":  # the toleration before a repair counts from this time
+            before = node.get("status", {}).get("conditions", ())
+            same = next((one for one in before if (one["type"], one["status"]) == ("Ready", status)), {})
+            ready["lastTransitionTime"] = same.get("lastTransitionTime") or stamp(self.cluster.now())
+        patch = {"spec": {"taints": [*kept, *more]}, "status": {"conditions": [ready]}}
         self.cluster.change(f"/{NODES}/{name}", patch)
 
     def _ended(self, instance: Instance) -> None:
