@@ -193,6 +193,22 @@ def test_if_the_scheduler_overfills_the_new_node_too_the_next_one_is_larger():
         assert [cluster.nodes()[node] for node in cluster.nodes_of("prometheus")] == ["t3.large"]
 
 
+def test_the_node_that_is_bought_for_a_large_chart_outlasts_the_next_scale_out():
+    with measured({}, sizes=("medium", "large")) as (cluster, kubelets):
+        watch_closely(cluster, kubelets)
+        use = {"web": 2200, "api": 700}
+        kubelets.mib_of = lambda pod: use.get(label(pod, "app")) or (1300 if age(cluster, pod) >= 3 * MINUTE else 300)
+        cluster.install(App("web", 3, 1100, 2400))
+        cluster.run(15 * MINUTE)
+        cluster.install(PROMETHEUS)
+        cluster.run(20 * MINUTE)
+        before = list(kubelets.evictions)
+        cluster.install(App("api", 3, 100, 1000))
+        cluster.run(20 * MINUTE)
+        assert cluster.nodes_of("api") == 3 * cluster.nodes_of("prometheus")
+        assert (kubelets.evictions, launches(cluster)) == (before, 4)
+
+
 @contextmanager
 def outgrowing(**settings):
     """Yield a cluster whose Prometheus has just grown beyond its node, faster than the kubelet looks."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from agent.core.draining.workloads.pod_storage import Data, data_of
 from agent.core.memory_usage.full_nodes import free_bytes
-from agent.core.memory_usage.workload_peaks import pods_by_workload
+from agent.core.memory_usage.workload_peaks import MIB, SMALL, pods_by_workload
 from agent.core.scheduling.do_not_disrupt import kept_by
 from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.pod_classification import is_expendable, is_pending, local_volumes_of, may_be_evicted
@@ -75,16 +75,29 @@ def _pods_to_make_room_for(cluster: ClusterState) -> list[Pod]:
 
 
 def _preferring_larger_node(pod: Pod, victims: Sequence[KubeletEviction]) -> Pod:
-    """Return the pod with a preference for a larger node, if one that came after the first victim was too small.
+    """Return the pod with a preference for a larger node than those that were too small for its later victims.
 
-    kube-scheduler may fill a node that was bought for the pod with other pods, every day anew. On a larger node, more
-    pods leave more of their requests unused.
+    kube-scheduler sees the pod's memory as free, and fills it at the next scale-out if other nodes have no room. So
+    another node of that size would be overfilled too. On a larger node, more pods leave more of their requests unused.
     """
-    sizes = [one.node_mib for one in victims if one.node_joined_at and one.node_joined_at > victims[0].at]
-    if not (largest := max((size for size in sizes if size.isdecimal()), key=int, default="")):
+    sizes = [one.node_mib for one in victims[1:] if _was_too_small(one, victims[0].at)]
+    if not (largest := max(sizes, key=int, default="")):
         return pod
     # These terms are tried in order. As a node affinity, they would change the pod's topology spread.
     return replace(pod, volume_terms=((Requirement(names.INSTANCE_MEMORY, "Gt", (largest,)),), ()))
+
+
+def _was_too_small(victim: KubeletEviction, first_at: datetime) -> bool:
+    """Return whether the node came after the first victim, or this one used a large share of it beyond its request.
+
+    For a small pod, the next size would cost far more than it needs. A killed container's use is only an upper bound.
+    """
+    if not victim.node_mib.isdecimal():
+        return False
+    if victim.node_joined_at is not None and victim.node_joined_at > first_at:
+        return True
+    hidden_mib = (victim.used_bytes - victim.requested_bytes) / MIB
+    return victim.message != OOM_KILLED and hidden_mib >= SMALL * int(victim.node_mib)
 
 
 def crowded_nodes(cluster: ClusterState) -> frozenset[str]:

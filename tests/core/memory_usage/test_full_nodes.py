@@ -14,8 +14,9 @@ from agent.model import names
 from agent.model.actions import EvictPod, SetMemoryFull
 from agent.model.kubernetes import Job
 from agent.model.plan import Approvals, DecisionSettings, Memory
+from agent.model.scheduling_constraints import Requirement
 from agent.report.problems.out_of_memory import out_of_memory
-from tests.build import NOW, meta, pod
+from tests.build import NOW, TYPES, meta, pod
 from tests.core.disruption.rules_disruption_helpers import ANY, own, running, world
 from tests.core.memory_usage.used_memory_helpers import EVICTED, bought, counted, replica, stored, using
 
@@ -119,6 +120,37 @@ def test_a_container_that_is_killed_again_has_used_what_its_neighbours_leave_and
     assert listed.used_mib > 2700
     assert f"default/db used {listed.used_mib}Mi and requests none, so set its memory request to " in message(cluster)
     assert f"request to {listed.advised_mib}Mi; Joinery keeps room for pod default/db-v1-0" in message(cluster)
+
+
+def sized(kind):
+    """Return the instance type with the label of its memory."""
+    label = Requirement(names.INSTANCE_MEMORY, "In", (str(kind.capacity.memory_bytes // MIB),))
+    return replace(kind, requirements=(*kind.requirements, label))
+
+
+@pytest.mark.parametrize(
+    ("memory", "mib", "kind"), [("0", 1300, "t3.large"), ("0", 700, "t3.medium"), ("700Mi", 1300, "t3.medium")]
+)
+def test_a_pod_that_is_evicted_again_gets_a_larger_node_only_if_its_request_hid_much_of_the_old_one(memory, mib, kind):
+    pods = (
+        replica("db-v1-2", memory, meta=meta("db-v1-2", namespace="default", created_at=NOW)),
+        replica("side-v1-0", "3000Mi"),
+    )
+    full = own(1, *pods, kind="t3.medium", labels={names.INSTANCE_MEMORY: "4096"})
+    about = {"node": full.node.name, "eviction": EVICTED.format(mib << 10, memory)}
+    gone = tuple(replica(f"db-v1-{n}", memory, ready_since=NOW - (1 - n) * MINUTE, **about) for n in range(2))
+    cluster = world(full, evicted_pods=gone, pools=(KEEPING,), instance_types={"default": tuple(map(sized, TYPES))})
+    assert bought(decide(cluster)) == [kind]
+
+
+def test_killed_replicas_get_no_larger_node_by_their_share_of_the_old_one():
+    def after(at):
+        pods = (replica(f"db-v1-{n}", oom_kill=(at, 0)) for n in range(2))
+        full = own(1, *pods, kind="t3.medium", labels={names.INSTANCE_MEMORY: "4096"})
+        types = {"default": tuple(map(sized, TYPES))}
+        return world(full, used_memory=using(db_v1_0=1700, db_v1_1=1700), now=at, instance_types=types)
+
+    assert bought(decide(through(after(NOW - 2 * MINUTE), after(NOW)))) == ["t3.medium"]
 
 
 def test_two_kills_before_the_next_reading_prove_nothing():
