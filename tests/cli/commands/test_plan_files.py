@@ -41,9 +41,11 @@ def test_pods_that_kubernetes_would_not_make_are_a_fault_and_buy_nothing() -> No
         {"amiFamily": "Bottlerocket", "userData": "[settings.kubernetes]\nmax-pods = 58\n"},
     ],
 )
-def test_a_plan_and_a_check_find_the_same_faults_in_a_class(changes: dict[str, Any]) -> None:
+def test_a_plan_and_a_check_find_the_same_faults_in_a_class(changes: dict[str, Any], tmp_path: Path) -> None:
+    """A plan of files reads no settings, so it counts no proof of identity in the size of userData."""
+    (settings := tmp_path / "agent.yaml").write_text("clusterName: team\nregion: eu-west-1\nadmission: verified\n")
     text = json.dumps(CLASS | {"spec": CLASS["spec"] | changes})
-    checked = CliRunner().invoke(check, ["-f", "-"], input=text)
+    checked = CliRunner().invoke(check, ["-f", "-", "--settings", str(settings)], input=text)
     planned = run("-f", "-", stdin=text)
     assert planned.exit_code == checked.exit_code
     told = [[line for line in done.stderr.splitlines() if not line.startswith("note: ")] for done in (planned, checked)]
