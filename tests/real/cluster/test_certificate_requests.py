@@ -201,6 +201,7 @@ def test_a_kubelet_gets_a_serving_certificate_for_its_own_address_alone_and_kube
     restart(stack)  # a daemon at rest lists instances only once a minute
     instance = make_instance(facts, joinery(stack, "userdata", "render", "serving"), ssm_endpoint=stack.ec2.endpoint)
     assert instance.wait_exit() == 0, instance.console
+    stack.wait("the Node", lambda: plane.kubectl("get", "node", name, "--ignore-not-found"))
     addresses = [{"type": "InternalIP", "address": address}, {"type": "Hostname", "address": name}]
     plane.kubectl(
         "patch",
