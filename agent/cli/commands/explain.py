@@ -196,7 +196,7 @@ def _move_of(question: Question, snapshot: Snapshot, keys: Collection[str]) -> W
     if question.files:
         return None
     if not question.snapshot and not any(one.startswith("handOver=") for one in question.settings):
-        from agent.cli.daemon_settings import with_cluster_settings  # noqa: PLC0415 - see whatif.plan_options
+        from agent.cli.daemon_settings import with_cluster_settings  # noqa: PLC0415 - see plan_options
 
         snapshot = with_cluster_settings(snapshot, os.environ.get(SETTINGS_VARIABLE) or SETTINGS, question.kubeconfig)
     return next(iter(answers(snapshot, lambda pod: pod.key in keys)), None)
@@ -226,7 +226,7 @@ def _not_found_error(kind: str, name: str, known: Sequence[str]) -> click.ClickE
         more = f" and {len(same) - SHOWN} more" if len(same) > SHOWN else ""
         hint = f" (did you mean one of {', '.join(same[:SHOWN])}{more}?)"
     else:
-        from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - see whatif.plan_options
+        from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - see plan_options
 
         meant = same[0] if same else similar(name, known)
         hint = f" (did you mean {meant}?)" if meant else ""

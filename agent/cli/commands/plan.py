@@ -11,12 +11,11 @@ from agent.cli.kubeconfig_options import echo
 from agent.cli.options import objects
 from agent.cli.planning import plan_options
 from agent.cli.planning.plan_options import Question
-from agent.core.forecast.future_cycles import difference, forecast
 from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import system_reason
 from agent.model.user_messages import shell
 from agent.report.formatting.json_output import pretty
-from agent.report.plans import forecast_text, plan_json, plan_text, snapshot_file
+from agent.report.plans import plan_json, plan_text, snapshot_file
 
 SOMETHING_TO_DO = 2
 EXAMPLES = """\b
@@ -97,7 +96,9 @@ def _print_effect_of_edits(question: Question, edits: plan_options.Edits, output
 
     Returns True if the edits are known to make no difference.
     """
-    from agent.cli.planning.snapshot_input import with_edits  # noqa: PLC0415 - see whatif.plan_options
+    from agent.cli.planning.snapshot_input import with_edits  # noqa: PLC0415 - see plan_options
+    from agent.core.forecast.future_cycles import difference, forecast  # noqa: PLC0415 - likewise
+    from agent.report.plans import forecast_text  # noqa: PLC0415 - likewise
     from agent.report.records.dry_run_totals import fixed_nodes  # noqa: PLC0415 - likewise
 
     edited = with_edits(question, edits)
