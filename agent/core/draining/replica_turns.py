@@ -271,7 +271,7 @@ def wait_for_successors(cluster: ClusterState, since: datetime | None = None) ->
         if replicas.unready_successor is not None:
             what = f"pod {replicas.unready_successor.key} is not ready"
         else:
-            what = "one is not created again (`kubectl get events -A`)"
+            what = "one has not been created again yet (`kubectl get events -A`)"
         # ``failing_replacement_pods`` reports a long wait, but only while the workload has a pod that it can name.
         overdue_at = None if replicas.pods else moved_until
         return Wait(f"the pods that have moved must serve first, and {what}", overdue_at=overdue_at)
