@@ -224,7 +224,8 @@ def removal_commands(
     """
     instance, forget = instance_of(node, found), f"kubectl delete node {shell(node.name)}"
     if not instance:
-        return ["# Its instance was not found. Terminate the machine first, or you go on paying for it.", forget]
+        missing = f"# The instance of node {shell(node.name)} was not found."
+        return [f"{missing} Terminate the machine first, or you go on paying for it.", forget]
     # Another account may have a machine with the same address.
     doubt = [f"# {instance} was found by the node's address; see that it is this machine."] * (not instance_of(node))
     described = dict(described or {})

@@ -9,15 +9,18 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from agent import wire
 from agent.cli import root
 from agent.cli.fixed_workers.cost_inputs import read_known
+from agent.cli.fixed_workers.instances_and_usage import with_fixed_instances
 from agent.kube import api_paths
 from agent.kube.approvals_configmap import BACKOFFS, allow
-from agent.kube.installation.object_kinds import items
+from agent.kube.installation.object_kinds import items, raw_items
 from agent.migration.autoscaled_workloads import read_autoscaled
 from agent.migration.region_detection import named_region, searched_region
 from agent.migration.worker_removal_warnings import deregistrations
 from agent.model import names
+from agent.model.plan import FixedInstance
 from tests.build import claim, left_folder, snapshot
 from tests.migration.cost_preview_helpers import SMALL, run_pod, serve_kind
 from tests.migration.fixed_helpers import Json, add_worker, import_node, manifests
@@ -454,3 +457,13 @@ def test_a_server_gets_its_probe_before_anything_is_installed(cluster: Cluster, 
 
     assert cost(tmp_path, "--region", REGION).stdout.endswith("  joinery cost --step workloads\n")
     assert '{"name":"main","readinessProbe":{"tcpSocket":{"port":3000}}}' in script_of(tmp_path, "workloads")
+
+
+def test_a_worker_that_the_daemon_has_not_looked_up_yet_is_looked_up_and_the_others_keep_their_prices(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    priced = FixedInstance(cluster.instances["a"], "t3.large", ZONE_A, price_nano_usd=1)
+    nodes = tuple(map(wire.node, raw_items(cluster.api, api_paths.nodes())))
+    daemons = snapshot(nodes=nodes, fixed_instances={"a": priced})
+    found = with_fixed_instances(daemons, str(tmp_path / "none"), str(tmp_path / "admin.conf"), REGION).fixed_instances
+    assert (found["a"], found["b"].id) == (priced, cluster.instances["b"])

@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -10,9 +11,11 @@ import yaml
 
 from agent.kube import api_paths
 from agent.model import names
+from agent.report.serving.status_client import Unanswered, ask
+from agent.sim.aws.iam import NODE
 from agent.sim.aws.subprocess_client import REGION
 from agent.sim.controllers.input_and_output import is_true
-from agent.sim.daemon_process import JOINERY
+from agent.sim.daemon_process import JOINERY, DaemonProcess
 from agent.sim.sandbox import FixedMachine, Sandbox, SandboxFailed, apply
 from tests.real.cluster.processes import wait_until
 
@@ -32,6 +35,12 @@ def pods_on(sandbox, node):
     listed = json.loads(sandbox.api.get(api_paths.pods("default")))["items"]
     there = (pod for pod in listed if pod["spec"].get("nodeName") == node)
     return {pod["metadata"]["name"]: pod["status"].get("phase") for pod in there}
+
+
+def has_snapshot(sandbox):
+    with suppress(Unanswered):
+        return bool(ask(sandbox.status_address, "/api/v1/snapshot"))
+    return False
 
 
 @pytest.mark.parametrize("has_daemon", [True, False])
@@ -70,6 +79,25 @@ def test_a_node_with_a_node_pod_and_a_server_is_emptied_and_taken_back(tmp_path,
         assert not [
             key for key in (*node["metadata"]["labels"], *node["metadata"].get("annotations", ())) if "joinery" in key
         ]
+
+
+def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_instance(tmp_path):
+    with Sandbox(tmp_path, fixed=FIXED) as sandbox, ExitStack() as stack:
+        wait_until("two nodes", lambda: sandbox.fixed_ready() == 2)
+        for name in ("metal-1", "metal-2"):
+            sandbox.api.create(api_paths.nodes(), {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
+        settings = ("--settings", str(sandbox.settings))
+        may_not_read_ec2 = sandbox.environment | {"AWS_ACCESS_KEY_ID": NODE}
+        arguments = ["run", *settings, "--kubeconfig", str(sandbox.daemon_kubeconfig)]
+        daemon = DaemonProcess(arguments, may_not_read_ec2, tmp_path / "joinery.log")
+        stack.callback(daemon.stop)
+        wait_until("a refused look", lambda: daemon.events("workers.unreadable"))
+        wait_until("a snapshot", lambda: has_snapshot(sandbox))
+
+        said = sandbox.joinery("replace", "--dry-run", OLD, "metal-1", "metal-2", *settings)
+        [instance] = (one.id for one in sandbox.ec2.listed() if one.tags[names.TAG_NAME] == OLD)
+        assert re.findall(r"--instance-ids (\S+)", said) == [instance]
+        assert re.findall(r"instance of node (\S+) was not found", said) == ["metal-1", "metal-2"]
 
 
 def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path):

@@ -34,11 +34,11 @@ NO_METRICS: Final = "no metrics API tells what they use"
 def with_fixed_instances(snapshot: Snapshot, settings: str, kubeconfig: str | None, region: str = "") -> Snapshot:
     """Return the snapshot with the instances of its fixed nodes, unless the nodes tell their type and ID themselves.
 
-    They get no prices, so the same table prices them and new nodes. If they cannot be looked up, a note says why.
+    A daemon's snapshot lacks those of workers that have just joined, and all if the daemon cannot read EC2. The added
+    ones get no prices, so the same table prices them and new nodes. If they cannot be looked up, a note says why.
     """
-    if snapshot.fixed_instances or all(
-        node.provider_id and names.INSTANCE_TYPE in node.meta.labels for node in fixed_nodes(snapshot)
-    ):
+    unknown = (node for node in fixed_nodes(snapshot) if node.name not in snapshot.fixed_instances)
+    if all(node.provider_id and names.INSTANCE_TYPE in node.meta.labels for node in unknown):
         return snapshot
     try:
         with opened(settings, kubeconfig, region) as (api, session):
@@ -47,7 +47,7 @@ def with_fixed_instances(snapshot: Snapshot, settings: str, kubeconfig: str | No
         say([f"fixed nodes cannot be looked up in EC2: {error}"])
         return snapshot
     cluster = msgspec.structs.replace(snapshot.cluster, region=snapshot.cluster.region or session.region)
-    return msgspec.structs.replace(snapshot, fixed_instances=found, cluster=cluster)
+    return msgspec.structs.replace(snapshot, fixed_instances=found | snapshot.fixed_instances, cluster=cluster)
 
 
 def idle_workloads(api: KubeApi) -> list[IdleWorkload]:

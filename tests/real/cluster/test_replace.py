@@ -105,7 +105,7 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
             said = stack.joinery("replace", *WORKERS, "--settings", settings, kubeconfig=proxy.kubeconfig)
 
         assert proxy.writes >= len(WORKERS)
-        assert all(f"--instance-ids {instance}" in said for instance in instances.values())
+        assert all(f"--instance-ids {instance}" in said for instance in instances.values()), said
         ready_at, evicted_at, went_to = {}, {}, defaultdict(dict)
         for node in changes(api, api_paths.nodes(), since):
             if is_true(node, "Ready"):
