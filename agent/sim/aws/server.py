@@ -351,6 +351,21 @@ def main(arguments: list[str]) -> int:
         """A request handler that logs nothing; ``/_calls`` lists the calls instead."""
 
         disable_nagle_algorithm = True
+        # Send headers and body together. Between two writes, Terraform's SDK may close the connection and repeat a call
+        # that has worked, which then fails as a duplicate: https://github.com/aws/aws-sdk-go-v2/issues/2737
+        wbufsize = -1
+
+        def handle_expect_100(self) -> bool:
+            """Ask for the request's body at once, although writes are buffered."""
+            goes_on = super().handle_expect_100()
+            self.wfile.flush()
+            return goes_on
+
+        def finish(self) -> None:
+            """Close the connection without a traceback if it was dropped with the answer still in the buffer."""
+            with contextlib.suppress(ConnectionError):
+                self.wfile.close()
+            super().finish()
 
         def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
             """Do nothing."""

@@ -95,3 +95,22 @@ def test_a_queue_takes_and_gives_messages(world: World) -> None:
     url = sqs.create_queue(QueueName="interruptions")["QueueUrl"]
     sqs.send_message(QueueUrl=url, MessageBody="spot")
     assert [m["Body"] for m in sqs.receive_message(QueueUrl=url)["Messages"]] == ["spot"]
+
+
+def connected(server: Server) -> socket.socket:
+    return socket.create_connection(("127.0.0.1", urlparse(server.endpoint).port or 0), timeout=60)
+
+
+def test_a_short_answer_arrives_in_one_piece(embedded_ec2: Server) -> None:
+    for _ in range(200):
+        with connected(embedded_ec2) as connection:
+            connection.sendall(b"GET /_images HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            headers, _, body = connection.recv(1 << 16).partition(b"\r\n\r\n")
+        assert headers.startswith(b"HTTP/1.1 200")
+        assert body
+
+
+def test_a_client_that_holds_back_its_body_is_asked_for_it(embedded_ec2: Server) -> None:
+    with connected(embedded_ec2) as connection:
+        connection.sendall(b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n")
+        assert connection.recv(1 << 16).startswith(b"HTTP/1.1 100")
