@@ -28,6 +28,8 @@ from agent.model.scheduling_constraints import Requirement
 
 CLOCKS_DIFFER: Final = timedelta(seconds=5)
 """A kubelet dates an eviction, and the API server dates the successor."""
+NEXT_SIZE_BELOW: Final = 3
+"""A family's next size has less than this many times the memory."""
 
 
 def crowded_out(cluster: ClusterState) -> dict[str, tuple[datetime, Pod]]:
@@ -79,23 +81,25 @@ def _preferring_larger_node(pod: Pod, victims: Sequence[KubeletEviction]) -> Pod
 
     kube-scheduler sees the pod's memory as free, and fills it at the next scale-out if other nodes have no room. So
     another node of that size would be overfilled too. On a larger node, more pods leave more of their requests unused.
+
+    Until a new node has failed too, only the next size is preferred: another pool's huge machines cost too much to try.
     """
-    sizes = [one.node_mib for one in victims[1:] if _was_too_small(one, victims[0].at)]
-    if not (largest := max(sizes, key=int, default="")):
+    later = [one for one in victims[1:] if one.node_mib.isdecimal()]
+    on_new_nodes = [one for one in later if one.node_joined_at and one.node_joined_at > victims[0].at]
+    if not (sizes := [int(one.node_mib) for one in (*on_new_nodes, *filter(_used_much_beyond_request, later))]):
         return pod
+    larger = [Requirement(names.INSTANCE_MEMORY, "Gt", (str(max(sizes)),))]
+    if not on_new_nodes:
+        larger.append(Requirement(names.INSTANCE_MEMORY, "Lt", (str(NEXT_SIZE_BELOW * max(sizes)),)))
     # These terms are tried in order. As a node affinity, they would change the pod's topology spread.
-    return replace(pod, volume_terms=((Requirement(names.INSTANCE_MEMORY, "Gt", (largest,)),), ()))
+    return replace(pod, volume_terms=(tuple(larger), ()))
 
 
-def _was_too_small(victim: KubeletEviction, first_at: datetime) -> bool:
-    """Return whether the node came after the first victim, or this one used a large share of it beyond its request.
+def _used_much_beyond_request(victim: KubeletEviction) -> bool:
+    """Return whether the victim used a large share of its node beyond its request.
 
     For a small pod, the next size would cost far more than it needs. A killed container's use is only an upper bound.
     """
-    if not victim.node_mib.isdecimal():
-        return False
-    if victim.node_joined_at is not None and victim.node_joined_at > first_at:
-        return True
     hidden_mib = (victim.used_bytes - victim.requested_bytes) / MIB
     return victim.message != OOM_KILLED and hidden_mib >= SMALL * int(victim.node_mib)
 

@@ -128,10 +128,8 @@ def sized(kind):
     return replace(kind, requirements=(*kind.requirements, label))
 
 
-@pytest.mark.parametrize(
-    ("memory", "mib", "kind"), [("0", 1300, "t3.large"), ("0", 700, "t3.medium"), ("700Mi", 1300, "t3.medium")]
-)
-def test_a_pod_that_is_evicted_again_gets_a_larger_node_only_if_its_request_hid_much_of_the_old_one(memory, mib, kind):
+def evicted_twice(memory, mib, *others, types=TYPES):
+    """Return a cluster whose t3.medium has evicted a pod twice, and runs its successor."""
     pods = (
         replica("db-v1-2", memory, meta=meta("db-v1-2", namespace="default", created_at=NOW)),
         replica("side-v1-0", "3000Mi"),
@@ -139,8 +137,29 @@ def test_a_pod_that_is_evicted_again_gets_a_larger_node_only_if_its_request_hid_
     full = own(1, *pods, kind="t3.medium", labels={names.INSTANCE_MEMORY: "4096"})
     about = {"node": full.node.name, "eviction": EVICTED.format(mib << 10, memory)}
     gone = tuple(replica(f"db-v1-{n}", memory, ready_since=NOW - (1 - n) * MINUTE, **about) for n in range(2))
-    cluster = world(full, evicted_pods=gone, pools=(KEEPING,), instance_types={"default": tuple(map(sized, TYPES))})
+    offered = {"default": tuple(map(sized, types))}
+    return world(full, *others, evicted_pods=gone, pools=(KEEPING,), instance_types=offered)
+
+
+@pytest.mark.parametrize(
+    ("memory", "mib", "kind"), [("0", 1300, "t3.large"), ("0", 700, "t3.medium"), ("700Mi", 1300, "t3.medium")]
+)
+def test_a_pod_that_is_evicted_again_gets_a_larger_node_only_if_its_request_hid_much_of_the_old_one(memory, mib, kind):
+    assert bought(decide(evicted_twice(memory, mib))) == [kind]
+
+
+@pytest.mark.parametrize(("has_joined_since", "kind"), [(False, "t3.medium"), (True, "t3.xlarge")])
+def test_a_size_is_skipped_only_after_a_new_node_has_proved_too_small(has_joined_since, kind):
+    cluster = evicted_twice("0", 1300, types=[one for one in TYPES if one.name in {"t3.medium", "t3.xlarge"}])
+    if has_joined_since:
+        [node] = cluster.nodes
+        cluster = replace(cluster, nodes=(replace(node, meta=replace(node.meta, created_at=NOW - MINUTE / 2)),))
     assert bought(decide(cluster)) == [kind]
+
+
+def test_a_pod_that_is_evicted_again_takes_the_room_of_a_far_larger_node():
+    roomy = own(2, kind="t3.xlarge", labels={names.INSTANCE_MEMORY: "16384"})
+    assert not decide(evicted_twice("0", 1300, roomy)).launches
 
 
 def test_killed_replicas_get_no_larger_node_by_their_share_of_the_old_one():
