@@ -45,6 +45,12 @@ _IF_TERRAFORM: Final = (
     "# take it out of your configuration and inventory, and run terraform apply. See that",
     "# the plan destroys no other machine, as a shifted count would.",
 )
+WITHOUT_COMMAND: Final = (
+    "# If such a machine still runs, find it and terminate it first, or you go on paying for it.",
+    "# Before that, deregister it from any load balancer, or requests fail. If an Auto Scaling",
+    "# group or Terraform made it, remove it there, or it is made again.",
+)
+"""The advice for a machine that no command can safely name."""
 
 
 class Halted(Exception):  # noqa: N818 - a state, not a fault
@@ -224,8 +230,7 @@ def removal_commands(
     """
     instance, forget = instance_of(node, found), f"kubectl delete node {shell(node.name)}"
     if not instance:
-        missing = f"# The instance of node {shell(node.name)} was not found."
-        return [f"{missing} Terminate the machine first, or you go on paying for it.", forget]
+        return [f"# The instance of node {shell(node.name)} is not known.", *WITHOUT_COMMAND, forget]
     # Another account may have a machine with the same address.
     doubt = [f"# {instance} was found by the node's address; see that it is this machine."] * (not instance_of(node))
     described = dict(described or {})

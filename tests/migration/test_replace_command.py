@@ -97,7 +97,8 @@ def test_each_node_gets_its_instance_or_a_warning_although_the_daemon_knows_no_i
         said = sandbox.joinery("replace", "--dry-run", OLD, "metal-1", "metal-2", *settings)
         [instance] = (one.id for one in sandbox.ec2.listed() if one.tags[names.TAG_NAME] == OLD)
         assert re.findall(r"--instance-ids (\S+)", said) == [instance]
-        assert re.findall(r"instance of node (\S+) was not found", said) == ["metal-1", "metal-2"]
+        assert re.findall(r"instance of node (\S+) is not known", said) == ["metal-1", "metal-2"]
+        assert said.count("remove it there, or it is made again") == 1
 
 
 def test_a_dead_node_is_no_way_back_and_a_refusal_names_an_earlier_run(tmp_path):

@@ -60,8 +60,8 @@ def test_without_anybody_to_ask_the_commands_fit_any_group():
     end, forget = removal_commands(node, None)
     assert end.startswith("aws autoscaling terminate-instance-in-auto-scaling-group --instance-id i-0abc --should-dec")
     assert forget == "kubectl delete node old-1"
-    comment, forget = removal_commands(old("metal"), None)
-    assert "Terminate the machine first" in comment
+    *comments, forget = removal_commands(old("metal"), None)
+    assert all(advice in " ".join(comments) for advice in ("terminate it first", "load balancer", "made again"))
     assert forget == "kubectl delete node metal"
 
 
