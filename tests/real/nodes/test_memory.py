@@ -116,10 +116,14 @@ def refuse_blind_move(cluster: Cluster):
     """The daemon would buy one t3.medium for all pods."""
     command = f"joinery replace {' '.join(WORKERS)}"
 
-    def is_refused() -> bool:
-        return "could run out of memory" in cluster.run(f"{command} --dry-run 2>&1 || true")
+    def are_all_measured() -> bool:
+        """A kubelet's figure may be from the seconds in which a pod still filled its memory."""
+        asked = (f"kubectl get --raw /api/v1/nodes/{name}/proxy/metrics/resource" for name in WORKERS)
+        figures = r'^pod_memory_working_set_bytes{namespace="default",.*} (\S+)'
+        used = re.findall(figures, cluster.run("; ".join(asked)), re.MULTILINE)
+        return sum(float(amount) >= HELD_MIB << 20 for amount in used) == len(APPS)
 
-    cluster.wait("the kubelets' figures", is_refused, seconds=120, pause=10)
+    cluster.wait("the kubelets' figures", are_all_measured, seconds=120, pause=5)
     assert "by its measured use, and requests none" in " ".join(cluster.show(f"! {command} 2>&1").split())
     assert not cluster.get(f"nodes -l {names.REPLACE}")
 
