@@ -523,3 +523,8 @@ def test_members_take_turns_beside_a_database_whose_grace_period_fills_the_drain
     evicted = records_of(Evicted, History(10274, 4500, steps), "members-leave-in-turn")
     first, second, *_ = (one.at for one in evicted if one.pod.startswith("default/queue-"))
     assert second - first > 5
+
+
+def test_a_bill_is_compared_with_a_packing_that_holds_what_pods_use():
+    steps = [step(0, "consolidation"), step(0, "used_memory"), step(876, "hungry_pods")]
+    assert play(History(50234, 11_760, steps)).violations == []

@@ -22,13 +22,14 @@ from tests.virtual.checks import history as h
 from tests.virtual.checks.invariants import UNDER_WAY
 from tests.virtual.checks.record import deadline_of
 from tests.virtual.claims import SAVINGS, UNBUDGETED, accounts, instance_of, reason_of
+from tests.virtual.histories.memory import used_mib
 from tests.virtual.histories.pods import RESIZED
 from tests.virtual.histories.steps import DAY, HOUR, MINUTE
 from tests.virtual.histories.truth import Truth, is_in_gang, owner_of
 from tests.virtual.models import gangs
 from tests.virtual.models.api_server import CLAIMS, PODS, Json, time_of
 from tests.virtual.models.cloud import nano_usd
-from tests.virtual.models.components import is_ready, requests_of
+from tests.virtual.models.components import amounts, is_ready, requests_of
 from tests.virtual.models.controllers import annotation, has_taint, is_deleted, label, name_of
 from tests.virtual.models.jobs import FINAL
 from tests.virtual.models.workloads import STOP_SECONDS, Deployment
@@ -531,12 +532,18 @@ def first_fit(truth: Truth, pool: Json, pods: list[Json]) -> list[tuple[str, str
     nodes: list[tuple[Json, list[Json]]] = []
     for pod in sorted(pods, key=lambda p: -requests_of(p).cpu_milli):
         candidates = (*nodes, *(truth.new_node(pool, kind, zone) for kind, zone, _ in offered))
-        found = next((one for one in candidates if truth.fits(one[0], pod, one[1])), None)
+        roomy = (one for one in candidates if _has_memory_for(one[0], [*one[1], pod]))
+        found = next((one for one in roomy if truth.fits(one[0], pod, one[1])), None)
         if found is None:
             return []
         found[1].append(pod)
         nodes += [] if any(found is one for one in nodes) else [found]
     return [(label(node, names.INSTANCE_TYPE), "on-demand") for node, _ in nodes]
+
+
+def _has_memory_for(node: Json, pods: list[Json]) -> bool:
+    """Return whether the node holds what the pods really use, which may be more than they request."""
+    return sum(map(used_mib, pods)) * 2**20 <= amounts(node["status"]["allocatable"]).memory_bytes
 
 
 # Messages: "All is well" means that nobody needs to do anything.
