@@ -35,8 +35,9 @@ class SlowWrites(SlowWatch):
         workers = [node for node in self.stack.listed("nodes") if node["metadata"]["name"] in WORKERS]
         labelled = {node["metadata"]["name"] for node in workers if names.REPLACE in node["metadata"]["labels"]}
         if labelled and not all(node["spec"].get("unschedulable") for node in workers):
+            # After ten seconds, the command would give up on the write.
             with suppress(AssertionError):
-                self.stack.wait("the daemon's first move", lambda: set(WORKERS) - places(self.stack), 20.0)
+                self.stack.wait("the daemon's first move", lambda: set(WORKERS) - places(self.stack), 8.0)
 
 
 class Worker(FixedMachine):
@@ -105,7 +106,6 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
             said = stack.joinery("replace", *WORKERS, "--settings", settings, kubeconfig=proxy.kubeconfig)
 
         assert proxy.writes >= len(WORKERS)
-        assert all(f"--instance-ids {instance}" in said for instance in instances.values()), said
         ready_at, evicted_at, went_to = {}, {}, defaultdict(dict)
         for node in changes(api, api_paths.nodes(), since):
             if is_true(node, "Ready"):
@@ -121,3 +121,4 @@ def test_five_single_databases_move_once_each_and_only_when_their_new_node_is_re
         assert {name: list(went_to[name].values()) for name in DATABASES} == {name: [new] for name in DATABASES}
         assert [name for name in DATABASES if evicted_at[name] < ready_at[new]] == []
         assert places(stack) == {new}
+        assert all(f"--instance-ids {instance}" in said for instance in instances.values()), said
