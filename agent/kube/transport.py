@@ -3,7 +3,7 @@
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from http import HTTPStatus
 from typing import Any
 
@@ -65,14 +65,17 @@ class Watch(Iterator[bytes]):
         self._stopped = True
         try:
             self._answer.shutdown()
-        except (OSError, ValueError):
+        except (OSError, ValueError, RuntimeError):
             return  # it ended by itself meanwhile
 
     def close(self) -> None:
         """Close the connection. Only the thread that iterates may call this."""
         self._answer.close()
+        # Ending the generator returns the connection to the pool, which takes the pool's lock. If that were left to the
+        # garbage collector, it could happen in a thread that holds this lock, and all calls would hang for ever.
+        self._lines.close()
 
-    def _read_lines(self) -> Iterator[bytes]:
+    def _read_lines(self) -> Generator[bytes, None, None]:
         """Yield the non-empty lines of the response as they arrive."""
         rest = b""
         for chunk in self._answer.stream(_CHUNK_BYTES):

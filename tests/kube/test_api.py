@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import socket
 import threading
@@ -236,6 +237,33 @@ def test_silence_on_a_watch_is_noticed(api: KubeApi) -> None:
 
 def test_a_watch_can_be_stopped_from_another_thread(api: KubeApi) -> None:
     assert stopped_from_another_thread(api) == []
+
+
+def test_a_watch_that_has_ended_can_still_be_stopped(api: KubeApi) -> None:
+    watch = api.watch(api_paths.nodes(), {"resourceVersion": "100"}, 1, 5.0)
+    assert list(watch) == []
+    watch.stop()
+    watch.close()
+
+
+def test_a_watch_that_is_closed_halfway_leaves_no_connection_to_the_garbage_collector(
+    api: KubeApi, server: ApiServer
+) -> None:
+    """The collector may run in a thread that holds the pool's lock. Returning a connection there blocks all calls."""
+    server.put(NODE, {})
+    pool = api._access.pool.connection_from_url(api._access.server).pool
+    gc.disable()
+    try:
+        watch = api.watch(api_paths.nodes(), {"resourceVersion": "100"}, 60, 60.0)
+        next(watch)
+        watch.close()
+        del watch
+        free = pool.qsize()
+        gc.collect()
+    finally:
+        gc.enable()
+    assert pool.qsize() == free == pool.maxsize
+    assert decoded(api.get(NODE))["metadata"]["name"] == "a"
 
 
 def test_one_api_serves_many_threads(api: KubeApi, server: ApiServer) -> None:
