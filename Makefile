@@ -87,7 +87,7 @@ test: $(STAMP)  ## Run the test suite, with the demo's story from end to end (ne
 	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m "not slow" $(NEAR) $(SHORT)
 
 test-slow: $(STAMP)  ## Run the tests that start many processes or play long stories (about twelve minutes)
-	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m slow $(NEAR)
+	$(PYTEST) -n $(WORKERS) --dist worksteal --durations 15 -m "slow and not release" $(NEAR)
 
 test-cluster: $(STAMP)  ## Test with a real control plane of Kubernetes 1.34 (needs Go and micromamba)
 	$(BIN)/python tests/real/cluster/build.py
@@ -116,7 +116,7 @@ test-lowest:  ## Run the demo and the tests of the libraries with the lowest ver
 	  --deselect tests/manifests/kinds/test_volume_types.py::test_the_lists_are_those_that_ec2_documents
 
 test-release: test-newest test-providers test-lowest  ## Test what only a rare change can break, and try new generated examples
-	$(PYTEST) -n logical -m release tests/virtual
+	$(PYTEST) -n logical --dist worksteal -m release $(NEAR) tests/virtual
 	JOINERY_TEST_EXAMPLES=fresh $(PYTEST) -n auto -m hypothesis $(NEAR)
 
 NODES := $(BIN)/python -m tests.real.nodes
@@ -138,7 +138,7 @@ test-system: $(STAMP)  ## Test with sshd, zsh, fish, shellcheck, promtool and sy
 test-browser: $(STAMP)  ## Test the status page in Chromium (needs chromium and chromedriver; two minutes)
 	$(PYTEST) tests/real/browser
 
-test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about twenty minutes)
+test-virtual: $(STAMP)  ## Kill the daemon at each of its writes, and play random histories, in virtual time (about ten minutes)
 	$(PYTEST) -n logical --dist worksteal --durations 15 -m "not release" tests/virtual
 
 test-systemd: $(STAMP)  ## Run the units under a real systemd (needs root and cgroup v2)

@@ -57,10 +57,12 @@ def exported_keys(minutes):
     ("profile", "sentence"),
     [("login", "Begin?"), ("logged-out", "; log in"), ("sso", "; log in"), ("brief-after-mfa", "29 min left")],
 )
+@pytest.mark.slow
 def test_a_login_gets_an_offer_or_the_reason_why_not(run, profile, sentence):
     assert sentence in run(AWS_PROFILE=profile, typed="123456\n")
 
 
+@pytest.mark.slow
 def test_one_mfa_code_serves_the_offer_terraform_and_the_removal(run):
     output = run(AWS_PROFILE="mfa", typed="123456\ny\n")
 
@@ -70,6 +72,7 @@ def test_one_mfa_code_serves_the_offer_terraform_and_the_removal(run):
 
 
 @pytest.mark.parametrize(("minutes", "sentence"), [(15, "14 min left"), (59, "Begin?")])
+@pytest.mark.slow
 def test_exported_keys_must_outlast_the_trial(run, minutes, sentence):
     assert sentence in run(**exported_keys(minutes))
 

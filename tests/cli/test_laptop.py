@@ -71,6 +71,7 @@ def joinery(sandbox, command, profile="login"):
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_the_commands_work_with_a_login_one_mfa_code_and_a_context(sandbox):
     document = yaml.safe_load(sandbox.kubeconfig.read_text())
     context = f"--context {document.pop('current-context')}"
@@ -88,6 +89,7 @@ def test_the_commands_work_with_a_login_one_mfa_code_and_a_context(sandbox):
     joinery(sandbox, f"plan {context}")
 
 
+@pytest.mark.slow
 def test_the_most_detailed_log_names_each_call_and_no_secret(sandbox):
     sandbox.settings.write_text(yaml.safe_dump(yaml.safe_load(sandbox.settings.read_text()) | {"logLevel": "debug"}))
 

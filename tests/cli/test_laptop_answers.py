@@ -140,6 +140,7 @@ def test_a_laptop_imports_tries_checks_reads_logs_and_bumps_images(sandbox, tmp_
     assert len(sandbox.daemon.events("status.not_published")) == 1
 
 
+@pytest.mark.release
 def test_a_laptop_agrees_with_the_daemons_machine_or_says_what_it_cannot_know(sandbox):
     laptop = Computer(sandbox)
     without_aws = Computer(sandbox, AWS_ACCESS_KEY_ID="", AWS_SECRET_ACCESS_KEY="")

@@ -9,6 +9,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(("story", "hand_over", "most_dollars"), [("shop", True, 14.5), ("ci", False, 10)])
+@pytest.mark.release
 def test_the_bill_does_not_ratchet(story, hand_over, most_dollars):
     """A day on fixed machines costs the shop $18.43, and CI $27.65."""
     with weeks(story, days=2, hand_over=hand_over) as cluster:

@@ -82,6 +82,7 @@ class LargeNodeFirst(Story):
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_the_story_also_ends_well_if_the_large_node_is_replaced(server: Server, tmp_path: Path) -> None:
     ended_well, said = told(tmp_path, server, script(), LargeNodeFirst)
     assert ended_well, said

@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 import yaml
 from click.testing import CliRunner
 
@@ -17,6 +18,7 @@ from tests.sim.first_pool_helpers import WEB
 from tests.sim.rig import brisk_sandbox
 
 
+@pytest.mark.slow
 def test_it_is_planned_at_the_regions_prices_and_then_runs_a_pod(server, tmp_path):
     with brisk_sandbox(tmp_path, server) as sandbox:
         here = sandbox.environment | {"KUBECONFIG": str(sandbox.kubeconfig), "JOINERY_SETTINGS": str(sandbox.settings)}

@@ -76,6 +76,7 @@ def night(server: Server, tmp_path: Path) -> Iterator[Night]:
 
 
 @pytest.mark.timeout(1200)
+@pytest.mark.release
 def test_each_row_for_the_night_leads_to_the_answer_and_back_to_health(night: Night) -> None:
     for play in (the_bill_jumped, the_control_plane_machine_died, nodes_do_not_join, a_node_is_not_drained, a_backup):
         play(night)

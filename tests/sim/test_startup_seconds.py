@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
@@ -14,6 +15,7 @@ from tests.sim.first_pool_helpers import WEB
 from tests.sim.rig import brisk_sandbox
 
 
+@pytest.mark.slow
 def test_every_step_is_known_and_stays_so_when_the_daemon_and_the_pod_are_gone(server, tmp_path):
     with brisk_sandbox(tmp_path, server) as sandbox:
         here = sandbox.environment | {"KUBECONFIG": str(sandbox.kubeconfig), "JOINERY_SETTINGS": str(sandbox.settings)}

@@ -8,11 +8,9 @@ from tests.virtual.departures.cases import covering
 from tests.virtual.departures.playing import play
 from tests.virtual.known_misses import Results
 
-# Every third case is played for each change, and the others before a release.
-CASES = [pytest.param(case, marks=[pytest.mark.release] if n % 3 else []) for n, case in enumerate(covering())]
 
-
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.sample(30)
+@pytest.mark.parametrize("case", list(covering()), ids=lambda case: case.name)
 def test_a_departure_costs_no_more_than_is_allowed_or_known(case):
     played, results = play(case), Results(1)
     results.add(case.name, played.faults)

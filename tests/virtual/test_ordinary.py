@@ -18,6 +18,7 @@ KEEP_MESH = ("PodDisruptionBudget default/istiod", "PersistentVolumeClaim defaul
 
 
 @pytest.mark.parametrize("name", CLUSTERS)
+@pytest.mark.sample(1)
 def test_a_day_has_no_outage_and_no_message_and_the_upgrade_after_it_ends_or_names_what_keeps_it(name):
     with CLUSTERS[name]() as cluster:
         began, before = cluster.now, len(cluster.nodes())

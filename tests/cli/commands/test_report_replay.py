@@ -107,6 +107,7 @@ def test_of_a_busy_record_only_the_last_whole_days_are_played_unless_since_asks_
     assert "--since" not in whole.stderr
 
 
+@pytest.mark.slow
 def test_once_nodes_were_launched_their_own_seconds_count_also_after_they_are_gone(ramp: str, tmp_path: Path) -> None:
     def ready(name: str, seconds: int, **annotations: str):
         about = meta(name, created_at=NOW, annotations=annotations)
@@ -130,6 +131,7 @@ def test_once_nodes_were_launched_their_own_seconds_count_also_after_they_are_go
     assert asked(*given, "--with", pools)["with"]["waits"]["longestSeconds"] == 37
 
 
+@pytest.mark.slow
 def test_the_proposed_annotation_can_be_copied_and_ends_the_waits(ramp: str, tmp_path: Path) -> None:
     plain = pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "10m"})
     given = ["--record", ramp, "-f", written(tmp_path, "now.json", plain)]

@@ -179,6 +179,7 @@ def said(dump: str, folder: Path, kind: str) -> Manifest:
     return found
 
 
+@pytest.mark.release
 def test_what_a_plan_says_of_each_kind_of_edit_happens_when_it_is_made(cluster: Cluster, tmp_path: Path) -> None:
     dump, before = cluster.saved(tmp_path, "before.json"), cluster.claims().keys()
     answers = [said(dump, tmp_path, kind) for kind in EDITS]

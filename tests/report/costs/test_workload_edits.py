@@ -112,6 +112,7 @@ def test_it_says_that_hand_overs_are_off(snapshot):
 
 
 @pytest.mark.parametrize(("stores", "last_type"), [((), "m5.large"), ((CACHE,), "m5.2xlarge")])
+@pytest.mark.slow
 def test_the_edits_free_a_node_without_an_outage_unless_a_store_keeps_it(stores, last_type):
     with site(handOver=True) as cluster:
         cluster.world.idle_seconds = cluster.world.chore_seconds = 30 * MINUTE
