@@ -7,7 +7,7 @@ from tests.virtual.nights import CLOSES, App, Night, draw, play
 ONE_AT_A_TIME = {"maxUnavailable": 1}
 GUARDED, PLAIN = App(2, "800m", ONE_AT_A_TIME), App(2, "800m")
 CLIENT = App(1, "800m", ONE_AT_A_TIME, needs_database=True, has_node_port=True)
-SEEDS = range(1, 17)
+REGULAR = (10, 12, 13)
 NIGHTS = {
     "a period that ends after the opening": (Night((GUARDED,), grace="48h"), 1),
     "a period that ends at night": (Night((GUARDED,), grace="35m"), 0),
@@ -35,10 +35,13 @@ def test_only_the_nodes_stay_whose_drain_could_not_end(name):
     assert play(night) == ([], staying)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sample(16)  # REGULAR is the sample
+@pytest.mark.parametrize(
+    "seed", [seed if seed in REGULAR else pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 17)]
+)
 def test_a_random_night_needs_nobody(seed):
     assert play(draw(seed), seed).faults == []
 
 
-def test_some_random_nights_have_probes_that_ask_a_database_and_some_have_none():
-    assert {any(app.needs_database for app in draw(seed).apps) for seed in SEEDS} == {True, False}
+def test_the_regular_nights_have_probes_that_ask_a_database_and_one_has_none():
+    assert {any(app.needs_database for app in draw(seed).apps) for seed in REGULAR} == {True, False}
