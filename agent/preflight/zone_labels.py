@@ -5,7 +5,7 @@ from typing import Final
 
 from agent.kube import api_paths
 from agent.model import names
-from agent.model.commands import kubectl
+from agent.model.commands import add_labels
 from agent.preflight.check_context import Site
 from agent.preflight.finding import Finding
 from agent.preflight.list_formatting import listing
@@ -45,7 +45,7 @@ def _advice(site: Site, nodes: list[str]) -> str:
     for zone in sorted(set(zones.values())):
         in_zone = (node for node in nodes if zones.get(node) == zone)
         labels = f"{names.ZONE}={zone}", f"{names.REGION}={site.settings.region}"
-        commands.append(kubectl("label", "node", *in_zone, *labels).line)
+        commands.append(add_labels("node", *in_zone, *labels).line)
     if commands:
         clauses.append(f"run: `{' && '.join(commands)}`")
     return "; ".join(clauses)

@@ -109,7 +109,7 @@ class Team(Migration):
     def kubectl(self, words: list[str]) -> None:
         api = self.sandbox.api
         match words:
-            case ["label", "--overwrite", "node", *nodes, label]:
+            case ["label", "--overwrite", "node", *nodes, label, "--field-manager=joinery"]:
                 for name in nodes:
                     api.merge_patch(api_paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
             case ["patch", "deployment", name, "-n", "team", "--type", "strategic" | "merge", "-p", patch]:

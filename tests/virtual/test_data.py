@@ -278,7 +278,7 @@ def test_a_deletion_says_at_once_how_to_go_on_and_then_takes_its_whole_grace_per
         [node] = team.nodes_of("guarded")
         order(team, [node])
         team.run(MINUTE)
-        command = f"kubectl annotate node {node} {names.DISPOSABLE}=true"
+        command = f"kubectl annotate node {node} {names.DISPOSABLE}=true --field-manager=joinery"
         assert command in kubectl.commands_in(played.told())
 
         team.run(15 * MINUTE)

@@ -55,7 +55,7 @@ def cordoned(cluster):
 def try_again(cluster):
     """Do what the warning says."""
     [trouble] = troubles(cluster)
-    if found := re.search(r"kubectl annotate nodeclaim (\S+) (\S+)-`", trouble.message):
+    if found := re.search(r"kubectl annotate nodeclaim (\S+) (\S+)- --field-manager=joinery`", trouble.message):
         cluster.cluster.change(f"/{CLAIMS}/{found[1]}", {"metadata": {"annotations": {found[2]: None}}})
     else:
         assert f"`joinery replace {cluster.old}`" in trouble.message

@@ -34,8 +34,7 @@ from agent.core.state import backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import next_buying_time
 from agent.core.state.leaving_nodes import REASONS, policy_of
-from agent.model import names
-from agent.model.commands import delete_machine
+from agent.model.commands import allow_eviction, delete_machine, protect_nodes
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.plan import Notice, Waste
 from agent.model.reasons import Blocked, Reason, ReasonCode, count, monthly
@@ -206,7 +205,7 @@ def _waste_notice(cluster: ClusterState, waste: Waste, kept: Sequence[tuple[Cand
     if waste.is_from_jobs:
         clauses.append("to keep such pods off large nodes, give Jobs and CI runners a tainted NodePool of their own")
     if staying.pools:
-        clauses.append(f"as a last resort, {ACCEPT_DOWNTIME}: `{staying.downtime_command}`")
+        clauses.append(f"as a last resort, {ACCEPT_DOWNTIME}: {staying.downtime_command}")
     if len(kept) > 1:
         clauses.append(f"to see each node: `joinery explain nodepool/{shell(pool.name)}`")
     clauses.append(silencing(*(candidate.node.name for candidate, _ in kept[:_MOST_NAMED])))
@@ -228,7 +227,7 @@ def _with_last_resort(notice: Notice, reason: ReasonCode) -> Notice:
 
 def silencing(*nodes: str) -> str:
     """Return the sentence on how to keep the nodes on purpose, which ends their warnings."""
-    return f"To end only this warning: `kubectl annotate node {shell(*nodes)} {names.DO_NOT_DISRUPT}=true`"
+    return f"To end only this warning: {protect_nodes(*nodes)}"
 
 
 def _with_way_out(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> str:
@@ -238,10 +237,7 @@ def _with_way_out(cluster: ClusterState, candidate: Candidate, cause: Blocked) -
     kind, _, key = cause.blocker.partition(" ")
     namespace, _, name = key.partition("/")
     if cause.kind == HoldKind.NO_CONTROLLER:
-        sentences.append(
-            "Delete it, or let it be evicted: "
-            f"`kubectl annotate pod -n {shell(namespace)} {shell(name)} {names.SAFE_TO_EVICT}=true`"
-        )
+        sentences.append(f"Delete it, or let it be evicted: {allow_eviction(namespace, name)}")
     elif cause.kind == HoldKind.POD_BUDGET and any(len(budgets_of(cluster, pod)) > 1 for pod in candidate.pods):
         sentences.append(f"Let only one budget select each pod. To list them: `kubectl get pdb -n {shell(namespace)}`")
     elif kind == "PodDisruptionBudget" and cause.kind == HoldKind.POD_BUDGET:

@@ -10,12 +10,11 @@ from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import changes
 from agent.model import names
-from agent.model.commands import mark_disposable
+from agent.model.commands import mark_disposable, protect_nodes
 from agent.model.kubernetes import NodeClaim, NodePool
 from agent.model.names import NodeName
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, count
-from agent.model.user_messages import shell
 
 _MOST_NAMED: Final = 8
 
@@ -64,5 +63,4 @@ def _sentence(cluster: ClusterState, pool: NodePool, kept: Sequence[tuple[NodeCl
     others = [(claim, hold) for claim, hold in kept if hold.blocker not in told]
     clauses += (f"node {claim.node_name} stays, because {hold.message}" for claim, hold in others[:1])
     nodes = [str(claim.node_name) for claim, _ in kept[:_MOST_NAMED]]
-    silence = f"`kubectl annotate node {shell(*nodes)} {names.DO_NOT_DISRUPT}=true`"
-    return f"{'; '.join(clauses)}. To end only this warning: {silence}"
+    return f"{'; '.join(clauses)}. To end only this warning: {protect_nodes(*nodes)}"

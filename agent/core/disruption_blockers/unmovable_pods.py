@@ -10,10 +10,10 @@ from agent.core.scheduling.pod_classification import is_active, is_expendable
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.commands import allow_eviction
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.scheduling_constraints import Requirement
-from agent.model.user_messages import shell
 
 
 class Stranded(msgspec.Struct, frozen=True):
@@ -34,9 +34,7 @@ def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stran
     pods = tuple(pods)
     if (pod := first_lost_pod(pods)) is not None:
         why = "is lost with the node: it has no controller that would create it anew"
-        fine = (
-            f"`kubectl annotate pod -n {shell(pod.meta.namespace)} {shell(pod.meta.name)} {names.SAFE_TO_EVICT}=true`"
-        )
+        fine = allow_eviction(pod.meta.namespace, pod.meta.name)
         return Stranded(pod.key, why, f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {fine}")
     if any(pod.claims for pod in pods):
         pods = storage_of(cluster).with_volume_needs(pods)[0]

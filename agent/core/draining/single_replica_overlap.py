@@ -15,6 +15,7 @@ from agent.core.scheduling.volume_limits import EBS
 from agent.core.scheduling.volumes import storage_of
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.commands import allow_eviction
 from agent.model.kubernetes import Pod
 from agent.model.user_messages import shell
 
@@ -39,7 +40,7 @@ def why_not_evicted(cluster: ClusterState, pod: Pod) -> str:
         f"pod would write to {volume} before the old one has stopped; to move it safely, which takes it down until "
         f"the new pod runs: `kubectl cordon {shell(pod.node_name or 'NODE')}`, and then: "
         f"`kubectl rollout restart deployment -n {shell(namespace, owner.meta.name)}`; or, if it may run twice: "
-        f"`kubectl annotate pod -n {shell(namespace, pod.meta.name)} {names.SAFE_TO_EVICT}=true`"
+        f"{allow_eviction(namespace, pod.meta.name)}"
     )
 
 

@@ -13,6 +13,7 @@ from agent.join.existing_workers import Worker
 from agent.kube import api_paths
 from agent.kube.installation.object_kinds import Manifest
 from agent.model import names
+from agent.model.commands import add_labels
 from agent.model.user_messages import shell
 from agent.preflight.account.iam_roles import exposure
 from agent.preflight.check_context import Site
@@ -59,7 +60,7 @@ def _missing(node: Manifest, worker: Worker, region: str) -> Iterator[str]:
     wanted = {names.INSTANCE_TYPE: worker.instance_type, names.ZONE: worker.zone, names.REGION: region}
     present = node["metadata"].get("labels") or {}
     if labels := [f"{key}={value}" for key, value in wanted.items() if key not in present]:
-        yield f"kubectl label node {shell(worker.node, *labels)}"
+        yield add_labels("node", worker.node, *labels).line
     if not (node.get("spec") or {}).get("providerID"):
         patch = msgspec.json.encode({"spec": {"providerID": f"aws:///{worker.zone}/{worker.instance}"}}).decode()
         yield f"kubectl patch node {shell(worker.node)} -p {shell(patch)}"

@@ -129,7 +129,7 @@ def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
     found = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
     found += (f"  {clause}" for clause in kept.staying.clauses(names_all=is_verbose))
     if kept.staying.pools:
-        found.append(f"As a last resort, {ACCEPT_DOWNTIME}: `{kept.staying.downtime_command}`")
+        found.append(f"As a last resort, {ACCEPT_DOWNTIME}: {kept.staying.downtime_command}")
     if is_verbose or not kept.staying.by_cause:
         found.append("The kept nodes:")
         for one in kept.nodes:

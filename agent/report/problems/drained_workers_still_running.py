@@ -6,6 +6,7 @@ from typing import Final
 
 from agent.core.draining.fixed_workers import emptied_at, is_emptied
 from agent.model import names
+from agent.model.commands import protect_nodes
 from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
 from agent.model.reasons import count
@@ -58,7 +59,7 @@ def emptied_troubles(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> It
         message = (
             f"{title}; the bill falls only when you terminate {them}; {_give_back(nodes)}; "
             f"to keep {them} as your way back, without a warning: "
-            f"`kubectl annotate node {shell(*_names(nodes))} {names.DO_NOT_DISRUPT}=true`"
+            f"{protect_nodes(*_names(nodes))}"
         )
         yield Trouble("Cluster", cluster, "MachinesEmptied", message, title, handled=is_recent)
     if nodes := [node for node in emptied if node.name in running and node.name in kept]:

@@ -106,7 +106,7 @@ def test_by_default_only_what_could_hurt_is_named_and_the_rest_is_counted():
     assert "default/passwords Why: It is a StatefulSet without a volume" in text
     assert "Of the others, 2 move without downtime, 2 keep their nodes, 2 are Jobs." in text
     assert not re.search(r"free its node|probe|hand-over|allow-downtime", text)
-    assert f"kubectl annotate statefulset -n default tsdb {names.DISPOSABLE}=true" in map(
+    assert f"kubectl annotate statefulset -n default tsdb {names.DISPOSABLE}=true --field-manager=joinery" in map(
         str.strip, result.stdout.splitlines()
     )
     assert len(result.output.splitlines()) <= 40
@@ -382,7 +382,7 @@ def test_explain_and_a_dry_upgrade_give_the_same_answer(shop):
     first = json.loads(shop.joinery("workloads", "-o", "json").stdout)["workloads"][0]
     assert json.loads(shop.joinery("explain", "pod/shop/queue-a-0", "-o", "json").stdout)["workload"] == first
     assert (
-        f"kubectl annotate deployment -n shop queue {names.DISPOSABLE}=true"
+        f"kubectl annotate deployment -n shop queue {names.DISPOSABLE}=true --field-manager=joinery"
         in shop.joinery("explain", "pod/shop/queue-a-0").stdout
     )
     warnings = shop.joinery("upgrade-nodes", "--dry-run").stderr

@@ -196,7 +196,10 @@ def test_a_node_that_has_just_expired_is_a_warning_if_it_drifted_days_ago():
 
 def test_a_node_from_which_the_copies_were_moved_goes_as_the_plan_advises():
     (kept,) = planned([SATELLITE], "expiry", **LINSTOR).blocked
-    assert f"`kubectl annotate node {NODE} {names.DISPOSABLE}=true` (this destroys all data" in kept.message
+    assert (
+        f"`kubectl annotate node {NODE} {names.DISPOSABLE}=true --field-manager=joinery` (this destroys all data"
+        in kept.message
+    )
     there = world(own(1), pods=(replace(SATELLITE, node_name=NODE),), **LINSTOR)
     [node] = there.nodes
     emptied = replace(node, meta=replace(node.meta, annotations=DISPOSABLE))

@@ -19,7 +19,7 @@ DEPLOYMENT = Workload(meta("web", namespace="default"), "Deployment", ())
 OTHER = Workload(meta("dns", namespace="default"), "Deployment", ())
 SET = meta("web-5d8f", namespace="default")
 JOB = meta("web-2891", namespace="default")
-ON_NAMESPACE = "kubectl annotate namespace default disposable.joinery.sh/web=true"
+ON_NAMESPACE = "kubectl annotate namespace default disposable.joinery.sh/web=true --field-manager=joinery"
 
 
 def cluster_of(kind, *owners, name="web-5d8f-x", uid="", record="", disposable=()):
@@ -43,7 +43,7 @@ def marked(owner):
 
 def after(command):
     """Return ``Snapshot.disposable`` once the command has annotated a Namespace."""
-    *_, namespace, annotation = shlex.split(command)
+    *_, namespace, annotation, _field_manager = shlex.split(command)
     about = {"name": namespace, "annotations": dict([annotation.split("=")])}
     return wire.namespace(json.dumps({"metadata": about}).encode()).disposable
 

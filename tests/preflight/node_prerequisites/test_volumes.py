@@ -27,7 +27,7 @@ def warnings(cluster, name):
 def run(cluster, fix):
     """Carry out the commands `kubectl label node` and `kubectl patch node` of an advice."""
     for command in fix.split("`")[1].split(" && "):
-        _, verb, _, node, *words = shlex.split(command)
+        _, verb, _, node, *words = shlex.split(command.removesuffix(" --field-manager=joinery"))
         patch = {"metadata": {"labels": dict(w.split("=") for w in words)}} if verb == "label" else json.loads(words[1])
         cluster.api.merge_patch(api_paths.nodes(node), patch)
 
@@ -44,7 +44,10 @@ def test_a_machine_that_an_earlier_terraform_made_gets_the_label_that_the_driver
 
         cluster.run(Running(**PLUGIN | {"daemonset": "other", "at": "worker-2"}))
         [finding] = warnings(cluster, "ebs-driver")
-        assert finding.fix == "`kubectl label node worker-2 node.kubernetes.io/instance-type=t3.medium`"
+        assert (
+            finding.fix
+            == "`kubectl label node worker-2 node.kubernetes.io/instance-type=t3.medium --field-manager=joinery`"
+        )
 
         run(cluster, finding.fix)
         assert warnings(cluster, "ebs-driver") == []

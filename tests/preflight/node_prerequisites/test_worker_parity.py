@@ -245,7 +245,7 @@ def test_fixed_nodes_without_a_zone_are_named_once_a_pod_spreads_by_zone(cluster
 
     assert "worker-1" in finding.message
     for command in finding.fix.removeprefix("run: ").strip("`").split(" && "):
-        *nodes, zone, region = command.removeprefix("kubectl label node ").split()
+        *nodes, zone, region, _field_manager = command.removeprefix("kubectl label node ").split()
         labels = dict(label.split("=") for label in (zone, region))
         assert labels[names.ZONE][:-1] == labels[names.REGION] == REGION
         for node in nodes:

@@ -97,7 +97,7 @@ def test_files_outlast_a_drift_and_the_deletion_of_their_nodes_until_the_printed
         assert_all_is_there()
         status, events = cluster.show("joinery status || true"), cluster.run("kubectl get events -A")
         for node in nodes:
-            command = f"kubectl annotate node {node} {names.DISPOSABLE}=true"
+            command = f"kubectl annotate node {node} {names.DISPOSABLE}=true --field-manager=joinery"
             assert command in status
             assert command in events
             cluster.run(command)

@@ -102,5 +102,5 @@ def test_a_line_gives_up_one_workload_below_its_mount_path(screens: dict[str, li
     words = " ".join(" ".join(screens[screen]).split())
     for name, path in STORES.items():
         mark = shlex.join(("kubectl", "--context", CONTEXT, "annotate", "deployment", "-n", "default", name))
-        assert f"{mark} {names.DISPOSABLE}=true" in commands_on(screens[screen])
+        assert f"{mark} {names.DISPOSABLE}=true --field-manager=joinery" in commands_on(screens[screen])
         assert f"destroys {path} of Deployment default/{name}, at its next move: {mark}" in words

@@ -395,7 +395,7 @@ def test_a_saving_that_guesses_hold_back_is_told_and_comes_true_with_the_printed
     assert lines[-2:] == ["Next, once you have decided on that data:", "  joinery cost"]
     assert names.DISPOSABLE not in json.dumps(advice_json.document(report)["steps"]), "no script gives data up"
     first, second = (shlex.split(line) for line in lines if line.lstrip().startswith("kubectl "))
-    (*lead, cart, mark), (*_, sessions, _) = first, second
+    (*lead, cart, mark, _), (*_, sessions, _, _) = first, second
     assert lead == ["kubectl", "annotate", "deployment", "-n", "shop"]
     assert "of Deployment shop/cart, at its next move:" in lines[[*map(str.strip, lines)].index(shlex.join(first)) - 1]
     for uid, one in team.workloads.items():

@@ -43,7 +43,7 @@ def test_the_cost_is_what_a_smaller_node_would_save_and_the_remedies_follow() ->
         (
             "As a last resort, accept that consolidation interrupts all the pool's single replicas, "
             "and erases what these keep outside a persistent volume: "
-            "`kubectl annotate nodepool workers joinery.sh/allow-downtime=true`"
+            "`kubectl annotate nodepool workers joinery.sh/allow-downtime=true --field-manager=joinery`"
         ),
     ]
 

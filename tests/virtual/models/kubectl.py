@@ -24,7 +24,7 @@ def commands_in(text: str) -> list[str]:
 
 
 def run(cluster, command: str) -> None:
-    kind, *words = shlex.split(command)[2:]
+    kind, *words = [word for word in shlex.split(command)[2:] if not word.startswith("--field-manager=")]
     namespace, words = (words[1], words[2:]) if words[0] == "-n" else ("", words)
     edits = [word for word in words if "/" in word]
     annotations = dict(edit.split("=") if "=" in edit else (edit.removesuffix("-"), None) for edit in edits)

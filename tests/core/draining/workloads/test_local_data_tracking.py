@@ -110,7 +110,7 @@ def test_a_pod_without_room_on_its_only_node_is_told_the_remedy(fields, words):
 def test_the_command_that_gives_a_folder_up_can_be_pasted():
     on_spot = own(1, small("wiki", **WRITES), node_name=HOME, labels={names.CAPACITY_TYPE: "spot"})
     [step] = Message.of(told(decide(world(on_spot)), "DataOnSpot")).steps
-    assert step.command == "kubectl annotate pod -n default wiki joinery.sh/disposable=true"
+    assert step.command == "kubectl annotate pod -n default wiki joinery.sh/disposable=true --field-manager=joinery"
 
 
 def test_lost_data_is_told_for_a_day_unless_its_node_was_deleted_on_purpose():

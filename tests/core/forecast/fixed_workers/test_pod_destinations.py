@@ -90,7 +90,10 @@ def test_data_on_a_nodes_disk_is_named_with_the_way_out():
     world = snapshot(nodes=(old("old-1"),), pods=(pod("db", node="old-1", host_folder="/srv/db"),))
     [why] = outlook(world, {"old-1"}).data.values()
     assert why.startswith("pod default/db writes to /srv/db on its disk; to give that up: ")
-    assert ": `kubectl annotate pod -n default db joinery.sh/disposable=true` (this destroys " in why
+    assert (
+        ": `kubectl annotate pod -n default db joinery.sh/disposable=true --field-manager=joinery` (this destroys "
+        in why
+    )
 
 
 def test_the_folder_of_a_finished_backup_keeps_a_fixed_node():

@@ -111,7 +111,7 @@ def test_a_machine_with_data_stays_and_only_a_guess_names_a_way_to_give_it_up() 
             Cause.DATA,
             (
                 "pod default/queue-0 seems to keep data in the emptyDir data; if that is only a cache: "
-                "`kubectl annotate pod -n default queue-0 joinery.sh/disposable=true` "
+                "`kubectl annotate pod -n default queue-0 joinery.sh/disposable=true --field-manager=joinery` "
                 "(this destroys data of Pod default/queue-0, at its next move)"
             ),
         ),
