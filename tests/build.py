@@ -3,6 +3,8 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from msgspec.structs import replace
+
 from agent.model import names
 from agent.model.ec2 import Image, InstanceType, Machine, NodeClass, Offering, Subnet
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod, Taint
@@ -180,6 +182,19 @@ def after_failed_replacement(old: NodeClaim) -> StateConfigMap:
     return StateConfigMap(
         stored=StoredState(backoffs={f"replacement/{old.name}": Backoff(1, NOW, NOW + timedelta(minutes=10), reason)})
     )
+
+
+def failed_instance(number: int = 9, *, state_reason: str = "Client.InstanceInitiatedShutdown") -> Machine:
+    """Return an instance that has ended. By default it has powered itself off, as after a failure of its userData."""
+    return machine(number, claim=f"workers-{number}", state="terminated", state_reason=state_reason)
+
+
+def failed_claim(instance: Machine, *, minutes_ago: int = 0, **meta_fields: Any) -> NodeClaim:
+    """Return the instance's NodeClaim, which was deleted two minutes after its creation and never got a node."""
+    launched = claim(instance.tags[names.TAG_CLAIM], instance=instance)
+    deleted_at = NOW - timedelta(minutes=minutes_ago)
+    times = {"created_at": deleted_at - timedelta(minutes=2), "deleted_at": deleted_at}
+    return replace(launched, meta=replace(launched.meta, **(times | meta_fields)))
 
 
 def left_folder(node: str, writer: str) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from agent.core.draining.workloads.lost_data import with_lost_data
 from agent.core.lifecycle import launch_backoff
 from agent.core.lifecycle.failed_joins import with_failed_joins
+from agent.core.lifecycle.failing_pools import with_failing_pools
 from agent.core.lifecycle.short_lived_capacity import with_early_ends
 from agent.core.lifecycle.unexpected_daemonsets import with_unforeseen_daemonsets
 from agent.core.memory_usage.workload_peaks import peaks_to_store
@@ -37,6 +38,7 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
     If kube-scheduler keeps refusing to bind a pod, the copy also clears that pod's nominated node.
     """
     current = with_failed_joins(cluster, launch_backoff.updated_backoffs(cluster))
+    current = with_failing_pools(cluster, current)
     current = with_early_ends(cluster, current)
     current = with_unforeseen_daemonsets(cluster, current)
     current = with_lost_data(cluster, current)
@@ -90,8 +92,11 @@ def unwritten(stored: StoredState, wanted: StoredState) -> StoredState | None:
 
     The mere removal of an expired entry, such as a backoff, is not worth a write.
     """
+    # Such a record does not expire, so it would apply again once the node that has ended it is gone.
+    failing = backoffs.BackoffKind.FAILING_POOL
     is_stored = (
         wanted.instances == stored.instances
+        and backoffs.of_kind(wanted.backoffs, failing) == backoffs.of_kind(stored.backoffs, failing)
         and wanted.backoffs.items() <= stored.backoffs.items()
         and set(wanted.at_risk) <= set(stored.at_risk)
         and all(stored.moved.get(owner) == period for owner, period in wanted.moved.items())

@@ -7,7 +7,10 @@ from agent.aws.baked_images import BakedImages
 from agent.aws.ec2 import Ec2
 from agent.aws.errors import Denied, NoCredentials
 from agent.aws.nodeclass_resolution import has_key_pair
+from agent.core.lifecycle import failing_pools
+from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.kube.installation.object_kinds import uid_of_cluster
+from agent.kube.state_configmap import read_state_configmap
 from agent.manifests.kinds.nodepool_lint import ALLOW_REPAIRS, STOPS_REPAIRS
 from agent.model import names
 from agent.model.baking import BAKED, UNHELPFUL
@@ -141,6 +144,18 @@ def check_node_pools(site: Site) -> Iterator[Finding]:
         yield from _check_pool(pool, known, has_price_cap=site.settings.max_price_per_hour is not None)
         if any(budget.is_zero and budget.reasons is None for budget in pool.budgets):
             yield Finding("nodepool", "warn", f"{pool.name}: {STOPS_REPAIRS}", ALLOW_REPAIRS)
+
+
+def check_failed_joins(site: Site) -> Iterator[Finding]:
+    """Yield a failure for each NodePool whose new nodes fail to join, as the daemon has recorded it."""
+    if site.only_pool:
+        return  # `joinery try` is about to test the pool, and an earlier failure must not fail that test
+    stored = read_state_configmap(site.api, site.settings.namespace).stored
+    records = of_kind(stored.backoffs, BackoffKind.FAILING_POOL)
+    for pool in site.pools:
+        if pool.name in records:
+            message, _, fix = failing_pools.describe(pool.name, records[pool.name]).rpartition("; ")
+            yield Finding("nodepool", "fail", message, fix)
 
 
 def _check_pool(pool: NodePool, classes: set[str], *, has_price_cap: bool) -> Iterator[Finding]:

@@ -1,5 +1,6 @@
 """`joinery check` says what keeps pods off new nodes without Joinery knowing."""
 
+import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,9 +14,10 @@ from agent.kube.api import KubeApi
 from agent.kube.state_configmap import BACKOFFS, CONFIG_MAP
 from agent.model import names
 from agent.preflight.check_context import Site
+from agent.preflight.nodepool_readiness import check_failed_joins
 from agent.preflight.scheduling_pitfalls import check_default_spread, check_taints
 from agent.settings import Settings
-from tests.build import NOW
+from tests.build import NOW, failed_claim, failed_instance, snapshot
 from tests.core.provisioning.runaway_launches_helpers import world
 from tests.kube.install_server import InstallServer
 from tests.report.example_plans import pool
@@ -42,6 +44,22 @@ def test_a_taint_that_several_new_nodes_had_is_named(looked: Looked, nodes: int,
     [found] = check_taints(site)
     assert found.level == level
     assert ("startupTaints" in found.message) == (level == "warn")
+
+
+def test_a_pool_whose_nodes_fail_to_join_fails_the_check_except_before_joinery_try(looked: Looked) -> None:
+    cluster, site = looked
+    cluster.store(api_paths.node_pools("workers"), pool() | {"metadata": {"name": "workers", "generation": 1}})
+    assert not list(check_failed_joins(site))
+
+    failed = failed_instance()
+    plan = decide(snapshot(claims=(failed_claim(failed),), machines=(failed,)))
+    data = {BACKOFFS: msgspec.json.encode(plan.stored.backoffs).decode()}
+    cluster.store(api_paths.config_maps(names.NAMESPACE, CONFIG_MAP), {"metadata": {"name": CONFIG_MAP}, "data": data})
+    [finding] = check_failed_joins(site)
+    assert finding.level == "fail"
+    assert f"instance {failed.id} did not join" in finding.message
+    assert "`joinery try workers`" in finding.fix
+    assert not list(check_failed_joins(dataclasses.replace(site, only_pool="workers")))
 
 
 @pytest.mark.parametrize(("flag", "level"), [("--v=2", "ok"), ("--config=/etc/kubernetes/own.yaml", "warn")])

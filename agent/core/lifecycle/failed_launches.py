@@ -5,6 +5,7 @@ differ only in which failures they count:
 
 * ``launch_backoff`` delays the next purchase after any of them.
 * ``failed_joins`` avoids a zone or type, and ``image_tests`` an image, after a machine has failed to start.
+* ``failing_pools`` reports a pool whose nodes fail to start, until one works.
 * ``short_lived_capacity`` avoids capacity that EC2 takes away.
 * ``state_between_cycles`` counts the machines that never joined, for a pool's protected mode.
 """

@@ -45,15 +45,17 @@ def test_resume_accepts_smaller_workloads_but_keeps_the_way_back_of_a_single_rep
         server.close()
 
 
-def test_resume_ends_backoffs_but_remembers_where_pods_have_left_their_files(tmp_path: Path) -> None:
+def test_resume_ends_backoffs_but_remembers_left_files_and_pools_that_fail_to_join(tmp_path: Path) -> None:
     server = InstallServer()
     try:
         kubeconfig = str(server.kubeconfig(tmp_path / "admin.conf"))
         CliRunner().invoke(root, ["pause", "--kubeconfig", kubeconfig])
         [(key, record)] = left_folder("worker-1", "default/wiki").items()
-        server.objects[APPROVALS]["data"]["backoffs"] = json.dumps({key: record, "uid-web": record})
+        failing = record | {"reason": {"code": "JoinFailed", "message": "instance i-1 did not join"}}
+        stored = {key: record, "uid-web": record, "failing/workers": failing}
+        server.objects[APPROVALS]["data"]["backoffs"] = json.dumps(stored)
         assert CliRunner().invoke(root, ["resume", "--kubeconfig", kubeconfig]).exit_code == 0
-        assert list(json.loads(server.objects[APPROVALS]["data"]["backoffs"])) == [key]
+        assert list(json.loads(server.objects[APPROVALS]["data"]["backoffs"])) == [key, "failing/workers"]
     finally:
         server.close()
 

@@ -12,8 +12,8 @@ from agent.model.kubernetes import Condition
 from tests.build import NOW, claim, conditions, machine, meta, node, pod, snapshot
 
 CAUSES = {
-    "Client.InstanceInitiatedShutdown": BackoffKind.FAILED_JOIN,
-    "Server.InternalError": BackoffKind.EARLY_END,
+    "Client.InstanceInitiatedShutdown": {BackoffKind.FAILED_JOIN, BackoffKind.FAILING_POOL},
+    "Server.InternalError": {BackoffKind.EARLY_END},
 }
 
 
@@ -38,7 +38,7 @@ def lessons(cause, *, is_rebuilt=False, marks=(), has_node=False, is_reclaimed=F
 
 @pytest.mark.parametrize("cause", CAUSES)
 def test_a_new_instance_that_ends_delays_the_next_launch_and_teaches_what_to_avoid(cause):
-    assert lessons(cause) == ({BackoffKind.LAUNCH, CAUSES[cause]}, {"workers": 1})
+    assert lessons(cause) == ({BackoffKind.LAUNCH, *CAUSES[cause]}, {"workers": 1})
 
 
 @pytest.mark.parametrize("cause", CAUSES)

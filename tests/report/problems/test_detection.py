@@ -20,7 +20,7 @@ from agent.report.status import status_text
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen
 from agent.report.status_document import Fleet, Running, needs_attention, verdict
-from tests.build import NOW, claim, conditions, machine, meta, pod, pool, snapshot
+from tests.build import NOW, claim, conditions, failed_claim, failed_instance, machine, meta, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard
 from tests.core.draining.termination_helpers import after, marked
 from tests.report.fleets import LABELS, drawn
@@ -73,15 +73,14 @@ def test_a_class_that_is_not_ready_is_why_a_pool_launches_nothing_and_its_pods_a
 
 
 def test_several_things_are_named_worst_first_and_those_of_a_kind_once() -> None:
-    memory = InProcessState(join_failures={PoolName("workers"): 3})
+    failed = failed_instance()
     instance = machine(3, claim="workers-3")
     slow = claim("workers-3", instance=instance, conditions=conditions("Launched", at=NOW - 6 * MINUTE))
     seen = snapshot(
-        claims=(slow,),
-        machines=(instance,),
+        claims=(slow, failed_claim(failed)),
+        machines=(instance, failed),
         pods=(pod("a", cpu="4"), pod("b", cpu="4")),
         settings=DecisionSettings(max_price_nano_usd=1),
-        memory=memory,
     )
     assert headline(seen) == (
         "Nodes of NodePool workers do not join; workers-3 takes long to join; maxPricePerHour is reached"
@@ -104,10 +103,17 @@ def test_nodes_that_were_bought_in_vain_are_told_from_the_second_on() -> None:
     assert not summary(snapshot(), plan, PriceTable("", "", "", exact=True)).trouble, "no pod waits any more"
 
 
-def test_failed_joins_leave_the_headline_when_nothing_waits_for_a_node() -> None:
-    memory = InProcessState(join_failures={PoolName("workers"): 1})
-    assert headline(snapshot(pods=(pod(),), memory=memory)) == "Nodes of NodePool workers do not join"
-    assert headline(snapshot(memory=memory)) == "All is well"
+def test_a_failed_join_is_in_the_headline_also_when_no_pod_is_pending() -> None:
+    failed = failed_instance()
+    seen = snapshot(claims=(failed_claim(failed),), machines=(failed,))
+    assert headline(seen) == "Nodes of NodePool workers do not join"
+
+
+def test_a_node_that_never_became_ready_is_in_the_headline_also_when_no_pod_is_pending() -> None:
+    failed = failed_instance()
+    joined = msgspec.structs.replace(failed_claim(failed), conditions=conditions("Launched", "Registered"))
+    seen = snapshot(claims=(joined,), machines=(failed,))
+    assert headline(seen) == "New nodes of NodePool workers do not become ready"
 
 
 def test_a_warning_of_the_plan_needs_attention_whatever_its_code_and_other_notices_do_not() -> None:

@@ -9,7 +9,7 @@ from agent.aws.bundled_instance_types import PriceTable
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Condition
-from agent.model.names import InstanceTypeName, PoolName
+from agent.model.names import InstanceTypeName
 from agent.model.plan import DecisionSettings, InProcessState, StateConfigMap
 from agent.report.costs import cost_text
 from agent.report.costs.optimal_fleet_price import Packing
@@ -17,7 +17,7 @@ from agent.report.status import status_text
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen
 from agent.report.status_document import Fleet, FleetNode, verdict
-from tests.build import NOW, claim, machine, meta, node, pod, pool, snapshot
+from tests.build import NOW, claim, failed_claim, failed_instance, machine, meta, node, pod, pool, snapshot
 from tests.core.disruption.rules_disruption_helpers import guard, own, running, small, world
 from tests.report.fleets import drawn, joined
 
@@ -146,15 +146,16 @@ def test_a_pool_has_its_limits_and_what_its_budgets_let_go() -> None:
 
 def test_trouble_is_what_a_person_can_end_and_is_told_with_the_next_command() -> None:
     memory = InProcessState(
-        join_failures={PoolName("workers"): 3},
         capacity_errors=(CapacityError("spot", NOW + timedelta(minutes=3), "t3.large", "a"),),
     )
-    _, _, fleet = drawn(snapshot(pods=(pod(),), memory=memory))
+    failed = failed_instance()
+    _, _, fleet = drawn(snapshot(pods=(pod(),), claims=(failed_claim(failed),), machines=(failed,), memory=memory))
     told = {t.code: t.message for t in fleet.trouble}
-    assert told["JoinFailed"].startswith("the last 3 joins of NodePool workers failed; to see why: `joinery logs")
+    assert told["JoinFailed"].startswith(f"the last join of NodePool workers failed: instance {failed.id} did not join")
+    assert f"to see why: `joinery logs {failed.id}`" in told["JoinFailed"]
     assert told["InsufficientCapacity"].startswith("EC2 has no capacity for spot t3.large a")
     assert verdict(fleet) == (False, "Nodes of NodePool workers do not join"), "of capacity the daemon sees to itself"
-    assert [t.handled for t in fleet.trouble] == [False, True]
+    assert {t.code for t in fleet.trouble if not t.handled} == {"JoinFailed"}
 
 
 def test_a_limit_that_is_reached_is_one_trouble_for_all_pods_that_wait_for_it() -> None:

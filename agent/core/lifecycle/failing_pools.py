@@ -1,0 +1,144 @@
+"""Records the NodePools whose new nodes fail to join, so that users hear of it before a pod needs such a node.
+
+After a typo in userData, the old nodes keep working, and only the occasional replacement fails. Hours can pass between
+two attempts, and there may be no further one. So the failure is stored in the cluster, as a back-off that delays
+nothing. The record ends when a node of the pool joins, or when an edit changes what the pool launches.
+
+A failure is not recorded if it says nothing about the next node:
+
+* Another node of the pool has joined since the failed one was launched.
+* EC2 took the instance back, or a user terminated it.
+* It was launched before the last edit.
+* It was the test node of a baked image, which is then not used, or of `joinery try`, whose user sees the result.
+"""
+
+import hashlib
+from datetime import datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.core.lifecycle import network_test
+from agent.core.lifecycle.failed_launches import FailedLaunch, failed_launch
+from agent.core.state import backoffs
+from agent.core.state.backoffs import BackoffKind, Backoffs
+from agent.core.state.cluster import ClusterState, hashes
+from agent.model import names
+from agent.model.ec2 import NodeClass
+from agent.model.kubernetes import NodeClaim, NodePool
+from agent.model.plan import Backoff
+from agent.model.reasons import Reason
+from agent.model.user_messages import shell
+
+_KIND = BackoffKind.FAILING_POOL
+
+
+def with_failing_pools(cluster: ClusterState, current: Backoffs) -> Backoffs:
+    """Return the back-offs with an up-to-date record for each pool whose new nodes fail."""
+    records = backoffs.of_kind(current, _KIND)
+    updated = {key: backoff for key, backoff in current.items() if backoffs.kind_of(key, backoff) is not _KIND}
+    failures_by_pool = _failures_by_pool(cluster)
+    for pool in cluster.snapshot.pools:
+        record = records.get(pool.name)
+        failures = failures_by_pool.get(pool.name, [])
+        if record is not None or failures:
+            record = _next_record(cluster, pool, record, failures)
+        if record is not None:
+            updated[_KIND.key(pool.name)] = record
+    return updated
+
+
+def describe(pool_name: str, record: Backoff) -> str:
+    """Return the message for a record, as `joinery status` and `joinery check` print it. The last clause is the fix."""
+    attempt = "launch" if record.joined else "join"
+    plural = "launches" if record.joined else "joins"
+    last_attempts = attempt if record.tries == 1 else f"{record.tries} {plural}"
+    return (
+        f"the last {last_attempts} of NodePool {pool_name} failed: {record.reason.message}; "
+        f"to test a new node, which ends this problem if it works: `joinery try {shell(pool_name)}`"
+    )
+
+
+def _failures_by_pool(cluster: ClusterState) -> dict[str, list[FailedLaunch]]:
+    """Return the launches that gave no ready node and that may have failed because of the pool or its class."""
+    failures_by_pool: dict[str, list[FailedLaunch]] = {}
+    for claim in cluster.snapshot.claims:
+        if claim.pool is None or claim.is_true("Initialized"):
+            continue
+        failure = failed_launch(cluster, claim)
+        if failure is None or failure.is_ended_by_ec2:
+            continue
+        machine = cluster.machine_of(claim)
+        state_reason = machine.state_reason if machine is not None else ""
+        # For example, EC2 terminates an instance at once if it cannot use the KMS key of a disk.
+        is_misconfigured = state_reason.startswith("Client.") and "UserInitiated" not in state_reason
+        if failure.failed_to_start or is_misconfigured or network_test.given_up_for(claim):
+            failures_by_pool.setdefault(claim.pool, []).append(failure)
+    return failures_by_pool
+
+
+def _next_record(
+    cluster: ClusterState, pool: NodePool, record: Backoff | None, failures: list[FailedLaunch]
+) -> Backoff | None:
+    """Return the pool's record after these failures, or None if nothing suggests that its next node will fail."""
+    node_class = cluster.node_class.get(pool.node_class)
+    if node_class is None or node_class.resolving or not node_class.ready:
+        # Its images are unknown, as after a restart of the daemon, so an edit cannot be detected yet.
+        return record
+    revision = _revision(pool, node_class)
+    if record is not None:
+        is_over = record.revision != revision or _has_worked_since(cluster, pool, record.ended_at, record.joined)
+        if is_over:
+            record = None
+
+    for failure in sorted(failures, key=lambda failure: (failure.ended_at, failure.claim.name)):
+        claim = failure.claim
+        has_joined = claim.is_true("Registered")
+        is_test_of_base_image = claim.tested_image in {image.id for image in node_class.images}
+        if claim.is_trial and not is_test_of_base_image:
+            continue
+        if _is_outdated(cluster, pool, claim):
+            continue
+        if _has_worked_since(cluster, pool, claim.meta.created_at or failure.ended_at, has_joined):
+            continue
+        if backoffs.is_new_failure(record, claim, failure.ended_at):
+            record = backoffs.after_failure(cluster, _KIND, record, _reason(failure), failed_at=failure.ended_at)
+            record = replace(record, joined=has_joined, revision=revision)
+    return record
+
+
+def _revision(pool: NodePool, node_class: NodeClass) -> str:
+    """Return a digest of what the pool launches. Unlike its generation, that ignores edits of limits or budgets."""
+    image_ids = sorted(image.id for image in node_class.images)
+    inputs = (pool.hash, pool.requirements, node_class.meta.uid, node_class.meta.generation, image_ids)
+    return hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()[:12]
+
+
+def _is_outdated(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> bool:
+    """Return whether the pool's template or its class has been edited since the NodeClaim was created."""
+    current_hashes = hashes(pool, cluster.node_class.get(pool.node_class))
+    return any(claim.meta.annotations.get(key, value) != value for key, value in current_hashes.items())
+
+
+def _has_worked_since(cluster: ClusterState, pool: NodePool, since: datetime, must_be_ready: bool) -> bool:
+    """Return whether a node of the pool has joined after ``since`` or, with ``must_be_ready``, has become ready."""
+    condition = "Initialized" if must_be_ready else "Registered"
+    for claim in cluster.snapshot.claims:
+        if claim.pool != pool.name or not claim.is_true(condition):
+            continue
+        # The conditions of an adopted NodeClaim are new, although its node may be old.
+        is_adopted = names.ADOPT in claim.meta.annotations
+        is_recent = (claim.changed_at(condition) or since) > since
+        if is_recent and not is_adopted and not _is_outdated(cluster, pool, claim):
+            return True
+    return False
+
+
+def _reason(failure: FailedLaunch) -> Reason:
+    instance_id = (failure.claim.provider_id or "").rpartition("/")[2] or failure.claim.name
+    outcome = "joined, but did not become ready" if failure.claim.is_true("Registered") else "did not join"
+    message = (
+        f"instance {instance_id} {outcome} ({failure.ended_at:%Y-%m-%d %H:%M} UTC); "
+        f"to see why: `joinery logs {shell(instance_id)}`"
+    )
+    return Reason(_KIND.code, message)
