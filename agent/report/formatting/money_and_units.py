@@ -68,7 +68,22 @@ def clock(moment: datetime, now: datetime) -> str:
 
 def cause_name(cause: str) -> str:
     """Return a cause of cost for people. A NodePool or a CapacityBuffer stands for its headroom."""
-    return f"the headroom of {cause}" if cause.partition(" ")[0] in {"NodePool", "CapacityBuffer"} else cause
+    kind, _, key = cause.partition(" ")
+    match kind:
+        case "NodePool" | "CapacityBuffer":
+            return f"the headroom of {cause}"
+        case "Others":
+            return f"various workloads in namespace {namespace_of(cause)}" if key else "everything else"
+        case "EmptyNodes":
+            return f"empty nodes of NodePool {key}"
+        case "Baking":
+            return "image baking"
+        case "Try":
+            return "joinery try"
+        case "Unrecorded":
+            return "causes that were not recorded"
+        case _:
+            return cause
 
 
 def namespace_of(cause: str) -> str:

@@ -1,6 +1,6 @@
 """Detects a sudden rise in what the cluster costs, and names the workload behind it."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
@@ -8,6 +8,7 @@ from typing import Final
 from agent.model.plan import Snapshot
 from agent.model.reasons import count
 from agent.report.formatting.money_and_units import cause_name, clock, usd
+from agent.report.records.cause_grouping import grouped_by_namespace, largest_first
 from agent.report.records.cost_causes import Causes
 from agent.report.records.cost_history import Entry
 from agent.report.records.daily_costs import HOUR, Hours
@@ -33,8 +34,8 @@ def cost_jump(
     """Yield one ``Trouble`` if the cluster's hourly cost has jumped far above its usual cost.
 
     The usual cost is the higher of two figures: the cost an hour ago, and the dearest hour of the last eight days. A
-    peak like an earlier, shorter one counts only once it has made the whole last hour that dear. If the nodes that
-    Joinery has bought meanwhile explain most of the rise, the message names what they were bought for, by price.
+    peak like an earlier, shorter one counts only once it has made the whole last hour that dear. The message names a
+    workload, or else a namespace, only if the nodes that were launched for it explain most of the rise.
     """
     # A node that gets its price, as all do when the daemon gets its rights, has not become dearer.
     entries = [entry for entry in entries if entry.is_known and entry.unpriced_nodes <= fleet.money.unpriced_nodes]
@@ -54,9 +55,9 @@ def cost_jump(
     when = "an hour ago" if since - LONGEST_GAP <= then <= since else f"at {clock(then, fleet.at)} UTC"
     first = then - FIRST_LINE_WITHIN if at_first else then
     bought = [n for n in fleet.nodes if n.node_claim and n.phase != "Launching" and (n.created_at or first) >= first]
-    explains_rise = 2 * sum(node.price_per_hour or 0 for node in bought) > now - before
-    cause, nodes, price = _dearest_cause(bought if explains_rise else (), snapshot, bought_for())
-    blame = f": {usd(price)}/h on {count(nodes, 'node')} bought for {cause_name(cause)}" if cause else ""
+    new_nodes = _prices_by_cause(bought, snapshot, bought_for())
+    cause = _main_cause(_rise_by_cause(new_nodes, entries, first), now - before)
+    blame = f": {_describe_nodes_of(cause, new_nodes)}" if cause else ""
     title = f"the cluster costs {usd(now)}/h, up from {usd(before)}/h {when}{blame}"
     message = f"{title}; to see what was bought: `joinery history`; to stop buying: `joinery pause`"
     yield Trouble("Workload", cause.partition(" ")[2], "CostJump", message, title=title, topic="cost")
@@ -77,16 +78,47 @@ def _bought_at_first(entries: Sequence[Entry], until: datetime) -> float:
     )
 
 
-def _dearest_cause(nodes: Iterable[FleetNode], snapshot: Snapshot, recorded: BoughtFor) -> tuple[str, int, float]:
-    """Return what most of the nodes' price was spent for, with the number of its nodes and its hourly cost.
-
-    The name is empty if that is not known for any node.
-    """
-    causes, claims = Causes(snapshot), {str(claim.name): claim for claim in snapshot.claims}
-    costs, counts = defaultdict[str, float](float), Counter[str]()
+def _prices_by_cause(nodes: Iterable[FleetNode], snapshot: Snapshot, recorded: BoughtFor) -> list[dict[str, float]]:
+    """Return each node's hourly price, split among the causes that it was launched for."""
+    causes = Causes(snapshot)
+    claims = {str(claim.name): claim for claim in snapshot.claims}
+    prices: list[dict[str, float]] = []
     for node in nodes:
-        for cause, share in (recorded.get(node.node_claim) or causes.bought_for(claims[node.node_claim])).items():
-            costs[cause] += share * (node.price_per_hour or 0)
-            counts[cause] += 1
-    name = max(sorted(costs), key=lambda cause: costs[cause], default="")
-    return name, counts[name], costs[name]
+        shares = recorded.get(node.node_claim) or causes.bought_for(claims[node.node_claim])
+        prices.append({cause: share * (node.price_per_hour or 0) for cause, share in shares.items()})
+    return prices
+
+
+def _rise_by_cause(
+    new_nodes: Iterable[Mapping[str, float]], entries: Iterable[Entry], since: datetime
+) -> dict[str, float]:
+    """Return how many dollars per hour each cause has added since a time."""
+    rises: defaultdict[str, float] = defaultdict(float)
+    for prices in new_nodes:
+        for cause, price in prices.items():
+            rises[cause] += price
+    # A node that only replaces an older one adds nothing.
+    for entry in entries:
+        for change in entry.changes:
+            if change.bought_at is not None and change.bought_at < since <= change.at:
+                for cause, share in change.bought_for.items():
+                    rises[cause] -= share * change.price_per_hour
+    return rises
+
+
+def _main_cause(rises: Mapping[str, float], total_rise: float) -> str:
+    """Return the cause, or else the namespace, that explains more than half of the rise; "" if none does."""
+    for candidates in (rises, grouped_by_namespace(rises)):
+        for cause in largest_first(candidates):
+            if candidates[cause] > total_rise / 2:
+                return cause
+    return ""
+
+
+def _describe_nodes_of(cause: str, new_nodes: Iterable[Mapping[str, float]]) -> str:
+    """Return a phrase with the hourly price and the number of the new nodes of a cause or a namespace."""
+    prices: list[float] = []
+    for prices_of_node in new_nodes:
+        if price := grouped_by_namespace(prices_of_node, named={cause}).get(cause):
+            prices.append(price)
+    return f"{usd(sum(prices))}/h on {count(len(prices), 'node')} bought for {cause_name(cause)}"

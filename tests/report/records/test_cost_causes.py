@@ -2,11 +2,14 @@
 
 from datetime import timedelta
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from agent.model import names
 from agent.model.capacity_buffers import CapacityBuffer
 from agent.model.kubernetes import Headroom, Workload
+from agent.model.reasons import Reason
 from agent.report.costs import cost_text
 from agent.report.plans import plan_text
 from agent.report.records.cost_history import Entry, History, spent
@@ -89,3 +92,85 @@ def test_a_period_that_is_hardly_recorded_or_by_an_earlier_release_is_not_compar
     assert (
         "too little of the period before to compare. Joinery's nodes ran mostly for:\n  Job ml/usual  $216.00" in text
     )
+
+
+def bare_pods(namespace, number):
+    """Return pods without a controller. Each is a cause of its own, and later ones are larger."""
+    return [
+        pod(meta=meta(f"pod{index}", namespace=namespace), cpu=f"{20 + index}m", memory="1Mi", owner_kind="")
+        for index in range(number)
+    ]
+
+
+def test_causes_that_do_not_fit_in_a_line_count_for_their_namespace(tmp_path):
+    period = recorded(tmp_path, pods=bare_pods("ci", 40))
+    assert sum(period.causes.values()) == pytest.approx(period.total, rel=1e-3)
+    assert (len(period.causes), next(iter(period.causes))) == (21, "Others ci/*")
+    assert "ran mostly for:\n  various workloads in namespace ci  $0.017\n\n" in cost_text.past(period)
+
+
+def test_a_node_that_was_launched_without_pods_has_a_cause(tmp_path):
+    assert "  empty nodes of NodePool workers  $0.017\n" in cost_text.past(recorded(tmp_path))
+
+
+def test_what_an_earlier_release_left_out_of_a_line_is_counted_as_unrecorded():
+    entries = [replace(entry, causes={"Job ml/usual": 4}) for entry in hours(0, 24, usual=9)]
+    period = spent(entries, NOW, NOW + timedelta(days=1))
+    assert period.causes == pytest.approx({"Unrecorded": 5 * 24, "Job ml/usual": 4 * 24})
+
+
+def with_causes(entry, causes):
+    own_nodes = Share("workers", "on-demand", 1, sum(causes.values()), 0)
+    return replace(entry, shares=(entry.shares[0], own_nodes), causes=causes)
+
+
+def test_many_short_lived_pods_are_one_change_of_their_namespace():
+    web = {"Deployment shop/web": 1}
+    before = [with_causes(entry, web) for entry in hours(-24, 0)]
+    after = [with_causes(entry, web | {f"Pod ci/build-{number}": 5}) for number, entry in enumerate(hours(0, 24))]
+    assert "  various workloads in namespace ci  +$120.00  from $0.00 to $120.00\n\n" in day([*before, *after])
+
+
+def test_a_rise_that_is_spread_over_many_namespaces_is_shown():
+    after = [with_causes(entry, {f"Deployment preview-{number}/web": 5}) for number, entry in enumerate(hours(0, 24))]
+    assert "  everything else  +$120.00  from $24.00 to $144.00\n\n" in day([*hours(-24, 0), *after])
+
+
+def test_a_service_that_a_new_one_has_pushed_out_of_the_lines_has_not_become_cheaper():
+    named = {f"Deployment shop/service-{number}": 1 for number in range(19)}
+    earlier = named | {"Deployment shop/smallest": 0.9, "Others shop/*": 5}
+    later = named | {"Deployment shop/new": 3, "Others shop/*": 5.9}
+    entries = [with_causes(entry, earlier if entry.at < NOW else later) for entry in hours(-24, 24)]
+    changed = spent(entries, NOW, NOW + timedelta(days=1)).changed
+    assert [(change.cause, round(change.cost - change.before)) for change in changed] == [("Deployment shop/new", 72)]
+
+
+def record_launch_after_its_pods_are_gone(folder, *, is_own_launch, reason=None):
+    """Return the recorded launch of a node for the only pod of Deployment ml/train."""
+    workloads = {"uid-train": Workload(meta("train", namespace="ml"), "Deployment")}
+    train = pod(meta=meta("train-1", namespace="ml"), owner_uid="uid-train")
+    at_launch, plan, _ = drawn(snapshot(pods=(train,), workloads=workloads))
+    [launch] = plan.launches
+    journal = Journal(None)
+    if is_own_launch:
+        journal.publish(at_launch, replace(plan, actions=(replace(launch, reason=reason or launch.reason),)), ())
+    claim, node, machine = joined(1)
+    annotations = {names.PODS: msgspec.json.encode(launch.pods).decode()}
+    claim = replace(claim, meta=replace(claim.meta, name=launch.draft.name, annotations=annotations))
+    later = snapshot(claims=(claim,), nodes=(node,), machines=(machine,))
+    [change] = History(folder / "h").update(later, drawn(later)[2], journal)
+    return change
+
+
+def test_a_launch_keeps_its_cause_although_its_pods_are_gone_before_it_is_recorded(tmp_path):
+    change = record_launch_after_its_pods_are_gone(tmp_path, is_own_launch=True)
+    assert (change.bought_for, change.reason) == ({"Deployment ml/train": 1}, "for 1 pod: ml/train-1")
+
+
+def test_a_launch_keeps_any_other_reason_that_the_plan_gave(tmp_path):
+    reason = Reason("ReplicasGathered", "a second node for Deployment ml/train")
+    assert record_launch_after_its_pods_are_gone(tmp_path, is_own_launch=True, reason=reason).reason == reason.message
+
+
+def test_another_daemons_launch_for_pods_that_are_gone_counts_for_their_namespace(tmp_path):
+    assert record_launch_after_its_pods_are_gone(tmp_path, is_own_launch=False).bought_for == {"Others ml/*": 1}

@@ -137,3 +137,24 @@ def test_a_burst_like_those_of_other_days_is_a_jump_only_if_it_lasts(minutes, is
 
 def test_the_first_seconds_of_a_record_are_not_what_the_cluster_usually_costs():
     assert "up from $1.00/h" in verdict(jumps(20, [entry(10, 0.4), entry(9.8, 1), entry(2, 20)]))[1]
+
+
+def test_a_workload_that_explains_a_small_part_of_the_rise_is_not_named():
+    web = replicas("web", 1)
+    fleet = jumps(5.3, [entry(61, 0.8)], {}, (0.4, keys(web)), (4.1, []), pods=web)
+    assert verdict(fleet)[1] == "The cluster costs $5.30/h, up from $0.800/h an hour ago"
+    assert fleet.trouble[0].name == ""
+
+
+def test_many_small_pods_that_explain_the_rise_together_are_named_by_their_namespace():
+    builds = [pod(meta=meta(f"build{number}", namespace="ci"), owner_kind="") for number in range(4)]
+    fleet = jumps(9, [entry(61, 1)], {}, *((2, [build.key]) for build in builds), pods=builds[:2])
+    assert verdict(fleet)[1].endswith(": $8.00/h on 4 nodes bought for various workloads in namespace ci")
+
+
+def test_a_workload_whose_node_was_only_replaced_is_not_named():
+    web = {"Deployment default/web": 1}
+    removal = Change(NOW - MINUTE, "removed", "old", "workers", "t3.large", "spot", 4, "drifted", bought_for=web)
+    entries = [entry(61, 5), replace(entry(1, 12), changes=(replace(removal, bought_at=NOW - 600 * MINUTE),))]
+    fleet = jumps(12, entries, {}, (4, []), recorded={"workers-2": web})
+    assert verdict(fleet)[1] == "The cluster costs $12.00/h, up from $5.00/h an hour ago"
