@@ -1,5 +1,7 @@
 """Helpers that test_advice.py shares with other tests."""
 
+from datetime import timedelta
+
 from msgspec import to_builtins
 from msgspec.structs import replace
 
@@ -107,7 +109,10 @@ def own_report(*pods, fixed=None, **fields):
         for one in seen.instance_types["default"]
     )
     every = {"nodes": (*seen.nodes, *fixed.nodes), "pods": (*seen.pods, *fixed.pods)}
-    seen = replace(seen, instance_types={"default": types}, **every)
+    # Nodes of this age do not count as part of a burst.
+    launched_at = seen.now - timedelta(days=2)
+    claims = tuple(replace(claim, meta=replace(claim.meta, created_at=launched_at)) for claim in seen.claims)
+    seen = replace(seen, instance_types={"default": types}, claims=claims, **every)
     fleet = summary(seen, decide(seen), price_table("ap-northeast-2"))
     return advice_text.Report(seen, fleet, Advice(seen, Facts({node.name: MEDIUM for node in fixed.nodes}), {}), None)
 

@@ -1,0 +1,116 @@
+"""Keeps a saving from relying on free capacity that exists only during a burst.
+
+The pods of a fixed worker may fit into the gaps of nodes that Joinery has launched for a burst. That looks free, but
+those pods would then keep the nodes running after the burst. So the advice plans as if the pods could not go there.
+One snapshot cannot tell when a burst ends, so a node counts as temporary unless there is evidence that it stays.
+"""
+
+from collections.abc import Collection
+from datetime import timedelta
+from typing import Final
+
+from msgspec.structs import replace
+
+from agent.core.disruption_blockers.blocking_rules import lasting_hold
+from agent.core.draining.workloads.workload_replicas import topmost_owner
+from agent.core.scheduling.pod_classification import is_reschedulable, name_stem, promised_pods
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import Node, NodeClaim, Pod
+from agent.model.plan import Snapshot
+from agent.model.resources import ZERO, Resources
+from agent.model.scheduling_constraints import Requirement
+
+LONGEST_BURST: Final = timedelta(days=1)
+"""A node that is older has lasted through the quiet hours of a day."""
+
+AutoscaledWorkloads = Collection[tuple[str, str, str]] | None
+"""The kind, namespace and name of each workload that an HPA or KEDA scales. None if they are not known."""
+
+
+def without_temporary_capacity(snapshot: Snapshot, autoscaled: AutoscaledWorkloads) -> Snapshot:
+    """Return a snapshot in which the pods of fixed nodes cannot be rescheduled to Joinery's temporary nodes."""
+    if not snapshot.claims:
+        return snapshot
+    cluster = ClusterState.of(snapshot)
+    steady_pods = _rescheduled_steady_pods(cluster, autoscaled)
+    claims: list[NodeClaim] = []
+    hostnames: list[str] = []
+    for claim in snapshot.claims:
+        node = cluster.node_of(claim)
+        if node is None:
+            # It has no hostname yet. Without allocatable resources, it holds only what it was launched for.
+            claims.append(replace(claim, allocatable=ZERO))
+            continue
+        claims.append(claim)
+        if not _stays_anyway(cluster, claim, node, steady_pods):
+            hostnames.append(node.meta.labels.get(names.HOSTNAME, node.name))
+
+    pods = snapshot.pods
+    if hostnames:
+        fixed_nodes = {node.name for node in snapshot.nodes if node.is_fixed}
+        other_nodes = Requirement(names.HOSTNAME, "NotIn", tuple(hostnames))
+        pods = tuple(_restricted(pod, other_nodes) if pod.node_name in fixed_nodes else pod for pod in pods)
+    return replace(snapshot, claims=tuple(claims), pods=pods)
+
+
+def _restricted(pod: Pod, requirement: Requirement) -> Pod:
+    """Return the pod with a further requirement. As a node affinity, that would also change its topology spread."""
+    if not is_reschedulable(pod):
+        return pod
+    old_terms = pod.volume_terms or ((),)
+    return replace(pod, volume_terms=tuple((*term, requirement) for term in old_terms))
+
+
+def _stays_anyway(cluster: ClusterState, claim: NodeClaim, node: Node, steady_pods: Collection[str]) -> bool:
+    """Return whether one of Joinery's nodes would keep running without any pod from a fixed node."""
+    pool = cluster.pool_of(claim)
+    is_never_consolidated = pool is not None and (pool.replicas is not None or pool.consolidate_after_seconds is None)
+    if is_never_consolidated or lasting_hold(cluster, node) is not None:
+        return True
+
+    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)]
+    now = cluster.snapshot.now
+    if now - (claim.meta.created_at or now) >= LONGEST_BURST:
+        return any(pod.restart_policy == "Always" for pod in pods)
+
+    # If most of the node serves a burst, consolidation replaces it by a smaller one afterwards.
+    has_steady_pod = any(pod.key in steady_pods for pod in pods)
+    steady = Resources.total(pod.requests for pod in pods if pod.key in steady_pods)
+    other = Resources.total(pod.requests for pod in pods if pod.key not in steady_pods)
+    return has_steady_pod and other.cpu_milli <= steady.cpu_milli and other.memory_bytes <= steady.memory_bytes
+
+
+def _rescheduled_steady_pods(cluster: ClusterState, autoscaled: AutoscaledWorkloads) -> set[str]:
+    """Return the keys of the long-running pods that replace evicted ones, unless an autoscaler may remove them.
+
+    A node that was launched for such pods, as by `joinery replace` or for drift, is new but belongs to no burst.
+    """
+    if autoscaled is None:
+        return set()
+    evicted_stems = _name_stems_of_evicted_pods(cluster.snapshot)
+    keys: set[str] = set()
+    for pod in cluster.bound:
+        if pod.restart_policy != "Always" or name_stem(pod.key) not in evicted_stems:
+            continue
+        workload = topmost_owner(pod, cluster.snapshot.workloads)
+        if workload is not None and (workload.kind, workload.meta.namespace, workload.meta.name) not in autoscaled:
+            keys.add(pod.key)
+    return keys
+
+
+def _name_stems_of_evicted_pods(snapshot: Snapshot) -> set[str]:
+    """Return the name stems of the pods for which a node was launched, if none of that node's pods exists any more.
+
+    Pending pods keep their identity when they start. Evicted pods are replaced by new ones.
+    """
+    created_at = {pod.key: pod.meta.created_at or snapshot.now for pod in snapshot.pods}
+    stems: set[str] = set()
+    for claim in snapshot.claims:
+        launched_at = claim.meta.created_at or snapshot.now
+        keys = promised_pods(claim)
+        # A StatefulSet's replacement pod has the old name, so only its age tells it from the evicted pod.
+        has_original_pod = any(key in created_at and created_at[key] <= launched_at for key in keys)
+        if not has_original_pod:
+            stems.update(name_stem(key) for key in keys)
+    return stems
