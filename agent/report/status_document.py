@@ -379,6 +379,8 @@ class Change(_Part, frozen=True):
     """The shares of its price, by the kind and name of the workloads or the headroom that it was launched for."""
     node_name: str = ""
     """For a removed node, the name of its Node, if it had one."""
+    is_estimate: bool = False
+    """Whether the price is that of another region, because this region's prices had not been read."""
 
     @property
     def cost(self) -> float:

@@ -31,7 +31,7 @@ from agent.model.user_messages import printable, shell
 from agent.report.formatting.json_output import API_VERSION, pretty
 from agent.report.plans import explain as rendered
 from agent.report.plans.explain import node_json, node_text
-from agent.report.records.object_history import Past, Recorded
+from agent.report.records.object_history import Past, Recorded, describe_gap
 from agent.report.serving.status_client import Unanswered
 
 EXAMPLES = """\b
@@ -147,6 +147,8 @@ def explain(
         if recorded is not None and output == "text" and (found := _past_of(recorded, kind, name, None)).happenings:
             click.echo(_past_text(found), nl=False)
         raise
+    if recorded is not None:
+        recorded.now = answer.snapshot.now  # a saved snapshot is explained as of its own time
     past = _past_of(recorded, kind, name, answer.snapshot) if recorded is not None else None
     concerned = msgspec.structs.replace(answer, plan=_part_about(answer, kind, name))
     plan_options.print_notes(question, concerned, shows_prices=bool(answer.snapshot.pools) or kind == "node")
@@ -159,7 +161,12 @@ def explain(
         body = pretty({"apiVersion": API_VERSION, "kind": "Explanation", "state": "Gone", "message": absent.sentence})
     if output == "json":
         more = (
-            {"recordedSince": past.since, "podsRecordedSince": past.pods_since, "past": past.happenings}
+            {
+                "recordedSince": past.since,
+                "podsRecordedSince": past.pods_since,
+                "recordGaps": past.gaps,
+                "past": past.happenings,
+            }
             if past is not None
             else {}
         )
@@ -272,6 +279,9 @@ def _absence_error(
     message = _not_found_error(absent.kind, absent.name, sorted({*absent.known, *remembered})).message
     if recorded is not None:
         message += f"; the record goes back to {recorded.since:%Y-%m-%d %H:%M} UTC"
+        if gaps := recorded.gaps():
+            earlier = f"has {count(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
+            message += f", but {earlier}{describe_gap(gaps[-1])}"
     return click.ClickException(message + f"; for another kind, write {FORMS}" * is_bare)
 
 

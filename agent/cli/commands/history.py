@@ -19,12 +19,13 @@ from agent.model.reasons import count, duration
 from agent.report import status_document as f
 from agent.report.formatting.columns import aligned
 from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.report.formatting.money_and_units import first_and_count, usd
+from agent.report.formatting.money_and_units import about, first_and_count, usd
 from agent.report.records.cost_history import Entry, history_path
-from agent.report.records.jsonl_file import LONGEST_GAP, read_lines
+from agent.report.records.history_gaps import gaps_between
+from agent.report.records.jsonl_file import in_time_order, read_lines, without_future_lines
 from agent.report.status.status_text import hourly
 
-_DOWN = "the daemon did not run"
+_GAP_TITLES = {"Restart": "the daemon on this host did not run", "NotWritten": "nothing was recorded on this host"}
 
 
 @click.command(name="history")
@@ -41,13 +42,15 @@ def history(
 ) -> None:
     """List the nodes that were bought and removed, when and why, and what the cluster cost from then on.
 
-    Then follow the problems, and the times without a daemon. It reads the record that the daemon keeps on its
+    Then follow the problems, and the gaps in the record. It reads the record that the daemon keeps on its
     machine, which goes back about a month. On another computer, it fetches that over SSH.
 
     Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
     """
-    first = since or datetime.now(UTC) - timedelta(days=1)
-    entries = _with_moved_pods(read_history(record, settings, folder, kubeconfig))
+    now = datetime.now(UTC)
+    first = since or now - timedelta(days=1)
+    entries = read_history(record, settings, folder, kubeconfig)
+    entries = _with_moved_pods(in_time_order(without_future_lines(entries, now)))
     # The last entry before the period gives the state at its start.
     before = [entry for entry in entries if entry.at < first][-1:]
     entries = [*before, *(entry for entry in entries if entry.at >= first)]
@@ -92,7 +95,7 @@ def _with_moved_pods(entries: Sequence[Entry]) -> list[Entry]:
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """A time in which something needed attention, or in which no daemon ran."""
+    """A time in which something needed attention, or which the record lacks."""
 
     began: datetime
     ended: datetime | None
@@ -101,13 +104,10 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 def incidents(entries: Sequence[Entry], since: datetime) -> list[Incident]:
-    """Return the troubles and the daemon's downtimes that had not ended before ``since``, oldest first."""
-    found = list[Incident]()
+    """Return the troubles and the record's gaps that had not ended before ``since``, oldest first."""
+    found = [Incident(gap.began, gap.ended, _GAP_TITLES[gap.reason]) for gap in gaps_between(entries)]
     began = dict[str, datetime]()
-    for before, entry in zip([None, *entries], entries, strict=False):
-        if entry.down_since is not None or (before is not None and entry.at - before.at > LONGEST_GAP):
-            last = entry.down_since or (before or entry).at
-            found.append(Incident(last, entry.at, _DOWN))
+    for entry in entries:
         found += [Incident(at, entry.at, title) for title, at in began.items() if title not in entry.troubles]
         began = {title: began.get(title, entry.at) for title in entry.troubles}
     found += [Incident(at, None, title) for title, at in began.items()]
@@ -130,8 +130,8 @@ def history_table(entries: Sequence[Entry], since: datetime) -> str:
                 change.instance or "-",
                 change.node_pool,
                 f"{change.capacity_type} {change.instance_type}",
-                f"{usd(change.price_per_hour)}/h" if change.price_per_hour else "?",
-                hourly(entry.per_hour, entry.unpriced_nodes) if entry.is_known else "?",
+                f"{about(change.is_estimate)}{usd(change.price_per_hour)}/h" if change.price_per_hour else "?",
+                about(entry.is_estimate) + hourly(entry.per_hour, entry.unpriced_nodes) if entry.is_known else "?",
                 _reason_text(change),
             )
         )
@@ -144,7 +144,9 @@ def history_table(entries: Sequence[Entry], since: datetime) -> str:
 def _incident_row(incident: Incident) -> tuple[str, str, str]:
     lasted = duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
     # A daemon may have run for a while after its last line.
-    return f"{incident.began:%m-%d %H:%M:%S}", f"up to {lasted}" if incident.title == _DOWN else lasted, incident.title
+    if incident.title == _GAP_TITLES["Restart"]:
+        lasted = f"up to {lasted}"
+    return f"{incident.began:%m-%d %H:%M:%S}", lasted, incident.title
 
 
 def _reason_text(change: f.Change) -> str:
@@ -152,7 +154,7 @@ def _reason_text(change: f.Change) -> str:
     if change.bought_at is None:
         return change.reason
     lasted = duration((change.at - change.bought_at).total_seconds())
-    cost = f"cost {usd(change.cost)} in" if change.price_per_hour else "ran for"
+    cost = f"cost {about(change.is_estimate)}{usd(change.cost)} in" if change.price_per_hour else "ran for"
     moved = f"; {count(len(change.pods), 'pod')} had to leave: {first_and_count(change.pods)}" if change.pods else ""
     return f"{change.reason}; it {cost} {lasted}{moved}"
 
@@ -167,7 +169,8 @@ def _cost_text(entry: Entry) -> str:
     """Return an entry's hourly cost, and say so if it lacks prices. Lines of earlier releases do not count those."""
     if not entry.is_known:
         return "an unknown amount"
-    return f"{'more than ' * bool(entry.unpriced_nodes)}{usd(entry.per_hour)}/h"
+    source = f" (at prices of {entry.prices_of})" if entry.is_estimate else ""
+    return f"{'more than ' * bool(entry.unpriced_nodes)}{usd(entry.per_hour)}/h{source}"
 
 
 def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
@@ -178,6 +181,7 @@ def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
             "cost": round(change.cost, 9),
             "clusterPerHour": round(entry.per_hour, 9),
             "unpricedNodes": entry.unpriced_nodes,
+            "estimatedNodes": entry.estimated_nodes,
         }
         for entry in entries
         for change in entry.changes
@@ -191,6 +195,8 @@ def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
         "perHourAfter": round(entries[-1].per_hour, 9),
         "unpricedNodesBefore": entries[0].unpriced_nodes,
         "unpricedNodesAfter": entries[-1].unpriced_nodes,
+        "estimatedNodesBefore": entries[0].estimated_nodes,
+        "estimatedNodesAfter": entries[-1].estimated_nodes,
         "changes": sorted(changes, key=lambda change: str(change["at"])),
         "troubles": incidents(entries, since),
     }

@@ -18,6 +18,11 @@ def usd(amount: float) -> str:
     return f"{sign}${size:,.{decimals}f}"
 
 
+def about(is_estimate: bool) -> str:
+    """Return the word that goes before an estimated amount, or "" for a known amount."""
+    return "about " if is_estimate else ""
+
+
 def percent(share: float) -> str:
     """Format a fraction as a whole percentage: 0.25 is ``25%``."""
     return f"{100 * share:.0f}%"

@@ -13,13 +13,15 @@ from agent.report.status_document import Share
 
 
 class Baseline(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """The fixed machines at one moment. It never changes afterwards, so no mistake can make a saving look larger."""
+    """The fixed machines at one moment. Known prices never change afterwards, so no mistake can enlarge a saving."""
 
     at: datetime
     nodes: int
     per_hour: float
     unpriced_nodes: int = 0
     """How many of the nodes ``per_hour`` lacks."""
+    is_estimate: bool = False
+    """Whether ``per_hour`` has another region's prices. Such a baseline is replaced once the prices are known."""
 
     def saves_per_hour(self, per_hour: float, unpriced_nodes: int) -> float:
         """Return how much less the cluster costs at this hourly price; negative if it costs more.
@@ -45,6 +47,10 @@ class Costs(Protocol):
     def unpriced_nodes(self) -> int:
         """The number of nodes that the shares' prices lack."""
 
+    @property
+    def is_estimate(self) -> bool:
+        """Whether some of the prices are those of another region."""
+
 
 def baseline_of(moments: Iterable[Costs]) -> Baseline | None:
     """Return the fixed machines of these moments, or None if there were none with a price.
@@ -57,5 +63,7 @@ def baseline_of(moments: Iterable[Costs]) -> Baseline | None:
         fixed = [share for share in moment.shares if not share.node_pool]
         if price := sum(share.price_per_hour for share in fixed):
             nodes = sum(share.nodes for share in fixed)
-            latest[nodes, moment.unpriced_nodes] = Baseline(moment.at, nodes, price, moment.unpriced_nodes)
-    return min(latest.values(), key=lambda one: (one.unpriced_nodes, one.per_hour), default=None)
+            latest[nodes, moment.unpriced_nodes] = Baseline(
+                moment.at, nodes, price, moment.unpriced_nodes, moment.is_estimate
+            )
+    return min(latest.values(), key=lambda one: (one.is_estimate, one.unpriced_nodes, one.per_hour), default=None)

@@ -28,7 +28,8 @@ class Observing:
         """
         self._publisher.publish(snapshot, plan, started)
         observed = record_line(snapshot, plan, self._last)
-        news = self._last is None or not observed.same(self._last) or observed.at - self._last.at >= REPEAT_AFTER
+        # The last line is in the future if the clock has been set back.
+        news = self._last is None or not observed.same(self._last) or abs(observed.at - self._last.at) >= REPEAT_AFTER
         if news and self._record.append(observed):
             self._last = observed
 

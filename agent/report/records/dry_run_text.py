@@ -25,7 +25,7 @@ def text(account: Account) -> str:
     ]
     if whole - account.seen_seconds > 1:
         lines.append(
-            f"No daemon ran for {_duration_text(whole - account.seen_seconds)} of that time, which is not counted."
+            f"The record lacks {_duration_text(whole - account.seen_seconds)} of that time, which is not counted."
         )
     lines += ["", *_launch_lines(account.bought), *_removal_lines(account.removed)]
     fixed = dollars(account.fixed_nano_usd)

@@ -97,7 +97,7 @@ class Demand:
         Writes nothing if nothing has changed. The full state is written instead of the changes in four cases: on the
         first call, once a day, after a failed write, and when pods' rules start to select a new label key.
         """
-        is_due = self._last_whole is None or snapshot.now - self._last_whole >= REPEAT_ALL_AFTER
+        is_due = self._last_whole is None or abs(snapshot.now - self._last_whole) >= REPEAT_ALL_AFTER
         before, self._objects = self._objects, (snapshot.pods, snapshot.nodes, snapshot.claims, snapshot.daemonsets)
         if self._objects == before and not is_due:
             return
@@ -303,7 +303,7 @@ def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
     first = next((number for number, entry in enumerate(entries) if entry.whole), None)
     if first is None or (since is not None and entries[-1].at <= since):
         return None
-    kept = entries[first:]
+    kept = _with_future_times_corrected(entries[first:])
     fixed, daemonsets = tuple[Node, ...](), tuple[DaemonSet, ...]()
     for entry in kept:
         fixed = entry.fixed if entry.fixed is not None else fixed
@@ -312,6 +312,18 @@ def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
     stays = tuple(stay for stay in _stays(kept) if stay.went is None or stay.went > began)
     start_times = StartTimes.of(start for entry in entries for start in entry.starts)
     return Recorded(began, kept[-1].at, stays, fixed, daemonsets, torn, start_times)
+
+
+def _with_future_times_corrected(entries: list[Entry]) -> list[Entry]:
+    """Return the entries, of which each that is later than the last one gets the time of the entry after it.
+
+    Such a line comes from a clock that was ahead. It cannot be dropped or moved, because later lines build on it.
+    """
+    corrected = list(entries)
+    for index in reversed(range(len(entries) - 1)):
+        if entries[index].at > entries[-1].at:
+            corrected[index] = msgspec.structs.replace(entries[index], at=corrected[index + 1].at)
+    return corrected
 
 
 def _stays(entries: Iterable[Entry]) -> Iterator[Stay]:

@@ -39,6 +39,8 @@ def cost_jump(
     """
     # A node that gets its price, as all do when the daemon gets its rights, has not become dearer.
     entries = [entry for entry in entries if entry.is_known and entry.unpriced_nodes <= fleet.money.unpriced_nodes]
+    if not fleet.money.estimated_nodes:
+        entries = [entry for entry in entries if not entry.is_estimate]
     if not entries:
         return
     since = fleet.at - HOUR

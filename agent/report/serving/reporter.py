@@ -70,6 +70,8 @@ TOKEN_SECONDS: Final = 60.0
 LEASE_SECONDS: Final = 5.0
 PRICES_SECONDS: Final = 120.0
 """How long after the start the cost record waits for prices. Without them, the recorded costs would be too low."""
+REGION_PRICES_WITHIN: Final = timedelta(minutes=1)
+"""How long after the start the cost record waits for this region's prices. Then it records estimates, as such."""
 FIRST_PRICES_SECONDS: Final = 15.0
 """How long after the start the page waits for prices, instead of showing "All is well" beside a part of the cost."""
 SETTLED_SECONDS: Final = 180.0
@@ -100,6 +102,7 @@ class Reporting:
         self._job_troubles = job_troubles
         self._journal = journal
         self._began = time.monotonic()
+        self._started_at = clock()
         self._running = running
         self._api, self._namespace = api, settings.namespace
         self._lease: LeaseSpec | None = None
@@ -115,7 +118,7 @@ class Reporting:
         self._tokens = TokenApi(api)
         self._token_expires_at: datetime | None = None
         self._listed = price_table(settings.region)
-        self._history = History(history_path(settings))
+        self._history = History(history_path(settings), now=self._started_at)
         self._demand = Demand(demand_path(settings))
         self._replayed = Published(demand_path(settings))
         self._metrics = Metrics(settings.metrics_prefix, self.published)
@@ -244,6 +247,8 @@ class Reporting:
             return
         unpriced = any(not last[0].instance_types.get(claim.node_class) for claim in last[0].claims)
         if unpriced and time.monotonic() - self._began < PRICES_SECONDS:
+            return
+        if last[0].prices_of and abs(self._clock() - self._started_at) < REGION_PRICES_WITHIN:
             return
         if (published := self.published()) is not None:
             snapshot, _, fleet = published

@@ -105,3 +105,50 @@ def test_the_past_is_told_even_if_the_present_cannot_be_read(explain, tmp_path):
 @pytest.mark.parametrize("record", RELEASED, ids=lambda path: path.parent.name)
 def test_the_record_of_an_earlier_release_opens_and_is_not_taken_for_a_quiet_time(explain, record):
     assert "is not known, because an earlier release wrote the record" in explain("pod/shop/cart-c", record=record)
+
+
+def record_of(tmp_path, *entries):
+    lines = (replace(entry, causes={}) for entry in entries)
+    (tmp_path / "gaps").write_bytes(msgspec.json.Encoder().encode_lines(lines))
+    return tmp_path / "gaps"
+
+
+@pytest.mark.parametrize(
+    ("entries", "sentence"),
+    [
+        pytest.param(
+            [Entry(at(-3600)), Entry(NOW, down_since=at(-3600))],
+            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: its host's daemon was restarted or down, and another may",
+            id="the host was down",
+        ),
+        pytest.param(
+            [Entry(at(-5)), Entry(NOW, down_since=at(-5))],
+            "has a gap from 11-25 11:59:55 to 11-25 12:00:00: its host's daemon was restarted",
+            id="the daemon was killed before it wrote a line",
+        ),
+        pytest.param(
+            [Entry(at(-3600)), Entry(NOW)],
+            "has a gap from 11-25 11:00:00 to 11-25 12:00:00: its host's daemon wrote nothing",
+            id="the disk was full",
+        ),
+        pytest.param([Entry(at(-1200))], "ends at 11-25 11:40:00: ", id="the disk is still full"),
+    ],
+)
+def test_each_gap_in_the_record_is_named(explain, tmp_path, entries, sentence):
+    record = record_of(tmp_path, *entries)
+    assert f"The record {sentence}" in " ".join(explain("pod/shop/cart-c", record=record).split())
+    assert f"UTC, but {sentence}" in " ".join(explain("pod/shop/gone", record=record, status=1).split())
+    [gap] = json.loads(explain("pod/shop/cart-c", "-o", "json", record=record))["recordGaps"]
+    assert gap["began"] == f"{entries[0].at:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def test_many_gaps_are_counted_and_do_not_push_out_what_happened(explain, tmp_path):
+    restarts = (Entry(at(seconds), down_since=at(seconds - 1)) for seconds in range(30))
+    text = explain("pod/shop/cart-a", record=record_of(tmp_path, *restarts, Entry(at(601), pods=(EVICTED,))))
+    assert "The record has 19 earlier gaps" in text
+    assert EVICTION in text
+
+
+def test_a_line_from_a_clock_that_was_ahead_is_no_gap_and_hides_nothing(explain, tmp_path):
+    record = record_of(tmp_path, Entry(at(3 * 86_400)), Entry(NOW), Entry(at(601), pods=(EVICTED,)))
+    assert f"since 2026-11-25 12:00 UTC:\n{EVICTION}\n" in explain("pod/shop/cart-a", record=record)

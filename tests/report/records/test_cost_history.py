@@ -16,6 +16,7 @@ from agent.report.costs import cost_text
 from agent.report.records.cost_history import Entry, History, spent
 from agent.report.records.jsonl_file import Record, read_lines
 from agent.report.records.log_and_events import Journal
+from agent.report.serving.status_page import curve
 from agent.report.status_document import Change, Share
 from tests.build import NOW, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
@@ -85,7 +86,7 @@ def test_the_history_says_when_why_for_whom_and_for_how_much(tmp_path: Path) -> 
         *["its", "NodePool", "always", "keeps", "this", "many", "nodes"],
     ]
     assert lines[2].endswith("$0.104/h  $0.00/h   its NodeClaim was deleted; it cost $0.208 in 2h")
-    assert lines[5] == "11-25 12:00:00  up to 1h50m  the daemon did not run"
+    assert lines[5] == "11-25 12:00:00  1h50m  nothing was recorded on this host"
     assert lines[-1] == "1 node bought, 1 removed. The cluster cost $0.104/h at first and $0.00/h at last."
     body = json.loads(CliRunner().invoke(command, [*asked, "-o", "json"]).stdout)
     assert [(c["action"], c["cost"], c["clusterPerHour"]) for c in body["changes"]] == [
@@ -105,7 +106,7 @@ def test_the_history_has_the_nights_troubles_and_each_restart(tmp_path: Path) ->
 
     assert said.partition("PROBLEM\n")[2].splitlines() == [
         "11-25 12:00:00  4m        EC2 cannot be read",
-        "11-25 12:04:00  up to 3m  the daemon did not run",
+        "11-25 12:04:00  up to 3m  the daemon on this host did not run",
         "11-25 12:07:00  not over  EC2 cannot be read",
         "",
         "1 node bought, 0 removed. The cluster cost an unknown amount at first and $0.104/h at last.",
@@ -225,10 +226,98 @@ def test_the_text_says_for_how_long_nobody_looked() -> None:
     text = cost_text.past(found)
     assert "workers  spot      $3.00" in text
     assert "idle       33%    $1.00" in text
-    assert "No daemon ran for 3h of this time, which is not counted" in text
+    assert "This host's record lacks 3h of this time, which is not counted" in text
 
 
 def test_a_clock_that_stepped_back_adds_nothing() -> None:
     found = spent([said(0, 1), said(-5, 9), said(0.1, 1)], None, NOW + HOUR / 5)
     assert found is not None
     assert found.total == pytest.approx(0.2)
+
+
+DAY = timedelta(days=1)
+
+
+def write(path: Path, entries: list[Entry]) -> Path:
+    path.write_bytes(msgspec.json.Encoder().encode_lines(entries))
+    return path
+
+
+def with_future_lines(position: int, hours_ahead: float = 72) -> list[Entry]:
+    """Return two hours at $6 an hour, with two lines from a clock that was ahead."""
+    entries = [said(number / 6, 6) for number in range(13)]
+    entries[position:position] = [said(hours_ahead, 60), said(hours_ahead + 0.1, 60)]
+    return entries
+
+
+@pytest.mark.parametrize("position", [0, 3, 12])
+def test_lines_from_a_clock_that_was_ahead_hide_no_later_line_from_the_cost(position: int) -> None:
+    period = spent(with_future_lines(position), NOW, NOW + 2 * HOUR)
+    assert period is not None
+    assert (period.total, period.seen_seconds) == pytest.approx((12, 7200))
+
+
+@pytest.mark.parametrize("days_later", [0, 5])
+def test_lines_from_a_clock_that_was_ahead_hide_no_later_line_from_a_restarted_daemon(
+    tmp_path: Path, days_later: int
+) -> None:
+    history = History(write(tmp_path / "h", with_future_lines(3)), now=NOW + 2 * HOUR + days_later * DAY)
+    assert history.hours[NOW + HOUR].launched == pytest.approx(6)
+    assert list(history.hours) == sorted(history.hours)
+    assert NOW + HOUR in [entry.at for entry in history.entries]
+
+
+def test_lines_from_a_clock_that_was_ahead_are_neither_a_gap_nor_the_last_cost(tmp_path: Path) -> None:
+    record = write(tmp_path / "h", with_future_lines(3, hours_ahead=100 * 365 * 24))
+    output = CliRunner().invoke(command, ["--record", str(record), "--since", "2026-11-25T00:00:00Z"]).stdout
+    assert output == "0 nodes bought, 0 removed. The cluster cost $6.00/h at first and $6.00/h at last.\n"
+
+
+def test_a_daemon_goes_on_recording_after_its_clock_has_been_set_back(tmp_path: Path) -> None:
+    history = History(tmp_path / "h")
+    for minutes in (0, 3 * 24 * 60, 3 * 24 * 60 + 10, 10, 20, 30):
+        cluster = msgspec.structs.replace(with_node(), now=NOW + timedelta(minutes=minutes))
+        assert history.wants(cluster)
+        look(history, cluster, minutes)
+    assert [entry.at - NOW for entry in history.entries] == [timedelta(minutes=minutes) for minutes in (10, 20, 30)]
+    assert list(history.hours) == [NOW]
+
+
+def record_prices(history: History, minutes: int, fixed_per_hour: float, *, is_estimate: bool) -> None:
+    """Record a cluster with one fixed node and one of Joinery's."""
+    prices_of = "us-east-1" if is_estimate else ""
+    cluster = msgspec.structs.replace(with_node(), now=NOW + timedelta(minutes=minutes), prices_of=prices_of)
+    fleet = drawn(cluster)[2]
+    shares = (Share("", "on-demand", 1, fixed_per_hour, 0), Share("workers", "on-demand", 1, 0.1, 0))
+    money = msgspec.structs.replace(fleet.money, shares=shares, estimated_nodes=2 * is_estimate, prices_of=prices_of)
+    history.update(cluster, msgspec.structs.replace(fleet, money=money), Journal(None))
+
+
+def test_prices_of_another_region_are_recorded_and_shown_as_estimates(tmp_path: Path) -> None:
+    history = History(tmp_path / "h")
+    record_prices(history, 0, 0.7, is_estimate=True)
+    record_prices(history, 10, 0.9, is_estimate=False)
+    record_prices(history, 20, 0.9, is_estimate=False)
+
+    output = CliRunner().invoke(command, ["--record", str(tmp_path / "h"), "--since", "2026-11-25T00:00:00Z"]).stdout
+    assert "about $0.104/h  about $0.800/h" in output
+    assert "cost $0.800/h (at prices of us-east-1) at first and $1.00/h at last" in output
+    period = spent(read_lines(tmp_path / "h", Entry)[0], None, NOW + HOUR / 2)
+    assert "For 10m of this time, nodes count at prices of us-east-1." in cost_text.past(period)
+    chart = curve(history.entries, NOW + HOUR / 2)
+    assert (chart.least, chart.most) == (1, 1)
+
+
+def test_a_baseline_at_estimated_prices_is_replaced_once_the_prices_are_known(tmp_path: Path) -> None:
+    history = History(tmp_path / "h")
+    for minutes in (0, 10):
+        record_prices(history, minutes, 0.7, is_estimate=True)
+    assert (history.baseline.per_hour, history.baseline.is_estimate) == (0.7, True)
+    for minutes in (20, 30):
+        record_prices(history, minutes, 0.9, is_estimate=False)
+    record_prices(history, 40, 0.7, is_estimate=True)  # a restart while the Pricing API is down
+    record_prices(history, 50, 0.7, is_estimate=True)
+
+    for loaded in (history, History(tmp_path / "h")):
+        assert (loaded.baseline.per_hour, loaded.baseline.is_estimate) == (0.9, False)
+        assert loaded.saved().per_hour == pytest.approx(-0.1), "estimates are never compared with known prices"

@@ -101,3 +101,14 @@ def test_a_pod_that_gets_a_service_is_still_one_pod(tmp_path: Path) -> None:
     [stay] = read_demand(path).stays
     assert (stay.went, list(stay.pod.meta.labels)) == (None, [names.RECORDED_WORKLOAD])
     assert "web" not in path.read_text()
+
+
+def test_lines_from_a_clock_that_was_ahead_hide_no_later_pod(tmp_path: Path) -> None:
+    demand = Demand(tmp_path / "demand.jsonl")
+    demand.update(seen(3 * 24 * 60, own("web-0")))
+    demand.update(seen(1, own("web-0"), own("web-1")))
+    demand.update(seen(5, own("web-1")))
+    record = read_demand(tmp_path / "demand.jsonl")
+    assert record is not None
+    assert (record.began, record.ended) == (NOW + MINUTE, NOW + 5 * MINUTE)
+    assert {stay.went for stay in record.stays} == {None, NOW + 5 * MINUTE}

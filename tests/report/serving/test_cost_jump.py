@@ -158,3 +158,8 @@ def test_a_workload_whose_node_was_only_replaced_is_not_named():
     entries = [entry(61, 5), replace(entry(1, 12), changes=(replace(removal, bought_at=NOW - 600 * MINUTE),))]
     fleet = jumps(12, entries, {}, (4, []), recorded={"workers-2": web})
     assert verdict(fleet)[1] == "The cluster costs $12.00/h, up from $5.00/h an hour ago"
+
+
+def test_a_jump_is_not_measured_from_an_estimate_once_the_prices_are_known():
+    entries = [replace(entry(30, 0.77), estimated_nodes=4), entry(20, 0.96), entry(2, 20)]
+    assert "up from $0.960/h" in verdict(jumps(20, entries))[1]

@@ -129,3 +129,17 @@ def test_a_standby_has_the_clusters_troubles_in_its_metrics_only_if_it_knows_of_
     own = ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}")
     reporting = Reporting(override(defaults(), own), journal, None, lambda: Running("1", leading=False))
     assert (b'joinery_trouble{code="PodsRefused"}' in reporting.pages()["/metrics"]().body) == bool(waiting)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "prices_of", "is_written"), [(5, "us-east-1", False), (5, "", True), (60, "us-east-1", True)]
+)
+def test_the_history_waits_a_minute_for_the_prices_of_its_region(tmp_path: Path, seconds, prices_of, is_written):
+    journal = Journal(None)
+    journal.publish(*drawn(snapshot(prices_of=prices_of))[:2], ())
+    times = [NOW]
+    settings = override(defaults(), ("listenAddress=none", f"observeRecord={tmp_path / 'observed.jsonl'}"))
+    reporting = Reporting(settings, journal, None, lambda: Running("1"), clock=lambda: times[-1])
+    times.append(NOW + timedelta(seconds=seconds))
+    reporting.record_costs()
+    assert (tmp_path / "history.jsonl").exists() is is_written
