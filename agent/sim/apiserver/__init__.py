@@ -16,8 +16,8 @@ emptying deleted namespaces, creating the default ServiceAccount, signing cluste
 from kubeadm's own group, and signing approved requests. Deployments, DaemonSets, scheduling, the status of budgets and
 node health are left to ``agent.sim.controllers``.
 
-Not implemented: server-side apply and managedFields; responses in protobuf; CBOR; aggregated discovery and OpenAPI v2
-(kubectl falls back); schemas of built-in kinds (their unknown fields are kept); CEL rules, both in CRDs
+Not implemented: server-side apply and managedFields; responses in protobuf; CBOR; aggregated discovery (kubectl
+falls back); schemas in OpenAPI v2, and of built-in kinds (their unknown fields are kept); CEL rules, both in CRDs
 (``x-kubernetes-validations``) and in ValidatingAdmissionPolicies (they are stored but not enforced); conversion between
 versions of a CRD; RBAC aggregation and escalation prevention; the graph of the node authorizer; logs, exec and
 port-forward; quotas and limit ranges.

@@ -9,6 +9,8 @@ from typing import Any, Final
 from agent.sim.apiserver.resources import Object, Resource, singular
 
 VERBS: Final = ("create", "delete", "deletecollection", "get", "list", "patch", "update", "watch")
+EMPTY_OPENAPI_V2: Final = b"\x0a\x032.0"
+"""A protobuf document with only ``swagger: "2.0"``. kubectl applies no ``kind: List`` unless it can download this."""
 _SUBRESOURCES: Final = {
     "Pod": (("eviction", "policy", "v1", "Eviction"), ("binding", "", "v1", "Binding")),
     "ServiceAccount": (("token", "authentication.k8s.io", "v1", "TokenRequest"),),

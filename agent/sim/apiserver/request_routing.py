@@ -100,6 +100,8 @@ class Api:
         path = "/" + "/".join(parts)
         if path in _HEALTH:
             return Response(200, b"ok", "text/plain; charset=utf-8")
+        if path == "/openapi/v2":
+            return Response(200, discovery.EMPTY_OPENAPI_V2, "application/octet-stream")
         resources = list(self._objects.reactions.served.values())
         found: Object | None = None
         if path == "/version":
