@@ -1,6 +1,6 @@
 """Finds what `joinery workloads` cannot read in manifests, where leaving it out would change an answer."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -42,18 +42,26 @@ def _faults_of_service(document: Document) -> Sequence[tuple[str, str]]:
 
 
 def ignored_hints(ignored: Iterable[Document]) -> Iterator[str]:
-    """Yield a note on the ignored objects that are misspelt, must be rendered first, or may make pods."""
-    by_reason, makers = defaultdict[str, list[str]](list), list[str]()
+    """Yield notes that count, by kind, the ignored objects that are misspelt, unrendered or may make pods."""
+    by_reason: defaultdict[str, list[Document]] = defaultdict(list)
+    pod_makers: list[Document] = []
     for document in ignored:
-        name = f"{document.kind} {document.name}".strip()
         if why := _why_ignored(document):
-            by_reason[why].append(name)
+            by_reason[why].append(document)
         elif may_make_pods(document):
-            makers.append(name)
-    for why, named in by_reason.items():
-        yield f"{', '.join(named)} {'are' if named[1:] else 'is'} ignored: {why}"
-    if makers:
-        yield f"the pods of {', '.join(makers)} are not known; once they run, use this command without -f"
+            pod_makers.append(document)
+    for why, documents in by_reason.items():
+        yield f"{_describe(documents)} {'are' if len(documents) > 1 else 'is'} ignored: {why}"
+    if pod_makers:
+        yield f"the pods of {_describe(pod_makers)} are not known; once they run, use this command without -f"
+
+
+def _describe(documents: Sequence[Document]) -> str:
+    """Return the kind and name of a single object, or the number of each kind: ``Cluster (81), Rollout (22)``."""
+    if len(documents) == 1:
+        return f"{documents[0].kind} {documents[0].name}".strip()
+    kinds = Counter(document.kind for document in documents)
+    return ", ".join(f"{kind} ({number})" for kind, number in sorted(kinds.items()))
 
 
 def _why_ignored(document: Document) -> str:

@@ -224,6 +224,17 @@ def test_what_files_do_not_show_is_named():
     assert rows(of_files(objects, "-n", "shop", "-o", "json"))["api"][0] == "handed over"
 
 
+def test_many_skipped_objects_are_counted_by_kind():
+    def custom(kind, number):
+        metadata = {"name": f"object-{number}"}
+        return {"apiVersion": "example.com/v1", "kind": kind, "metadata": metadata, "spec": {"replicas": 3}}
+
+    topics = [custom("KafkaTopic", number) for number in range(300)]
+    notes = " ".join(of_files([workload("api"), *topics, custom("Cluster", 0)]).stderr.split())
+    assert "the pods of Cluster (1), KafkaTopic (300) are not known" in notes
+    assert "object-" not in notes
+
+
 def test_a_test_of_a_chart_needs_no_namespace():
     test = workload("test", "Job") | {"metadata": {"name": "test", "annotations": {"helm.sh/hook": "test"}}}
     assert "with -n" not in of_files([test, service("api", namespace="shop")]).stderr
