@@ -405,3 +405,10 @@ def test_a_budget_that_holds_up_a_node_which_ec2_takes_back_is_told_at_once() ->
 def test_a_stored_request_is_sent_again_only_for_the_claim_that_it_was_made_for(uid: str, action: type) -> None:
     request = msgspec.structs.replace(REQUEST, tags={names.TAG_CLAIM_UID: uid})
     assert isinstance(step(snapshot(claims=(written(request),))), action)
+
+
+def test_an_instance_that_ec2_reports_as_ending_is_not_said_to_have_got_a_notice() -> None:
+    instance = machine()
+    ending = claim(instance=instance, conditions=conditions("Launched"), interruption=NOW)
+    action = step(snapshot(claims=(ending,), machines=(instance,)))
+    assert action.reason.message == f"EC2 reported at 12:00:00 UTC that instance {instance.id} cannot keep running"

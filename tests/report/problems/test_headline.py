@@ -12,7 +12,7 @@ from agent.model.plan import DecisionSettings, InProcessState, Snapshot
 from agent.report.serving.webhook import Webhook
 from agent.report.status import status_text
 from agent.report.status_document import Fleet, PendingPod, Running, needs_attention, verdict
-from tests.build import NOW, meta, pod
+from tests.build import NOW, meta, pod, snapshot
 from tests.chat import Chat
 from tests.core.disruption.rules_disruption_helpers import own, running, world
 from tests.report.fleets import drawn
@@ -89,3 +89,11 @@ def test_pods_with_one_prefix_and_different_reasons_get_a_message_each() -> None
         "pod default/test-a (+1) cannot get a node: too large",
         "pod default/test-b cannot get a node: no such label",
     ]
+
+
+def test_a_spot_interruption_is_no_reason_why_an_on_demand_pool_gets_no_node() -> None:
+    shortage = CapacityError("on-demand", NOW + MINUTE, code="InsufficientInstanceCapacity")
+    interruption = CapacityError("spot", NOW + 3 * MINUTE, "t3.large", code="Interrupted")
+    cluster = snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(shortage, interruption)))
+    [pending] = status(cluster).pending_pods
+    assert pending.message.endswith("(InsufficientInstanceCapacity); they are tried again after 12:01:00 UTC")
