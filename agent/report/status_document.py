@@ -21,6 +21,9 @@ from agent.report.formatting.json_output import API_VERSION
 HOURS_PER_MONTH: Final = times.HOURS_PER_MONTH
 FIXED: Final = "fixed"
 """Shown instead of a NodePool for nodes that Joinery did not launch."""
+BUILDERS: Final = "(builders)"
+TEST_NODES: Final = "(test nodes)"
+"""Shown instead of a NodePool for instances that never take pods. No NodePool can have these names."""
 GOING: Final = frozenset({"Replacing", "Draining", "Terminating"})
 """Phases of a node that is being removed."""
 COMING: Final = frozenset({"Launching", "Joining", "Starting"})
@@ -94,10 +97,10 @@ class FleetNode(_Part, frozen=True):
     since: datetime | None = None
     """When the phase began, if that is known."""
     reason: str = ""
-    """Why it is being removed, or what is wrong with it."""
+    """Why it is being removed, what is wrong with it, or what a builder or a test node is for."""
     node_claim: str = ""
     node_pool: str = ""
-    """Empty if Joinery did not launch it."""
+    """Empty if Joinery did not launch it. Builders have ``BUILDERS``, and test nodes have ``TEST_NODES``."""
     instance_type: str = ""
     capacity_type: str = ""
     zone: str = ""
@@ -381,6 +384,11 @@ class Change(_Part, frozen=True):
     """For a removed node, the name of its Node, if it had one."""
     is_estimate: bool = False
     """Whether the price is that of another region, because this region's prices had not been read."""
+
+    @property
+    def is_builder(self) -> bool:
+        """Whether it is about a builder, which is an instance without a NodeClaim. ``node`` is then its ID."""
+        return self.node_pool == BUILDERS
 
     @property
     def cost(self) -> float:

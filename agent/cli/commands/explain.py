@@ -157,8 +157,14 @@ def explain(
     except _Absent as absent:
         if past is None or not past.happenings:
             raise _absence_error(absent, recorded, answer.snapshot, is_bare=name == target) from None
-        text = f"{printable(absent.sentence)}.\n"
-        body = pretty({"apiVersion": API_VERSION, "kind": "Explanation", "state": "Gone", "message": absent.sentence})
+        state = "Gone"
+        sentence = absent.sentence
+        # A builder has no object in the cluster, so without the daemon only the record knows that it runs.
+        if kind == "node" and recorded is not None and recorded.has_running_builder(name):
+            state = "Builder"
+            sentence = f"instance {name} is a builder, not a node"
+        text = f"{printable(sentence)}.\n"
+        body = pretty({"apiVersion": API_VERSION, "kind": "Explanation", "state": state, "message": sentence})
     if output == "json":
         more = (
             {

@@ -126,7 +126,7 @@ def history_table(entries: Sequence[Entry], since: datetime) -> str:
             (
                 f"{change.at:%m-%d %H:%M:%S}",
                 change.action,
-                change.node,
+                "-" if change.is_builder else change.node,
                 change.instance or "-",
                 change.node_pool,
                 f"{change.capacity_type} {change.instance_type}",
@@ -138,7 +138,7 @@ def history_table(entries: Sequence[Entry], since: datetime) -> str:
     lines = aligned(rows) if listed else []
     if troubles := [_incident_row(one) for one in incidents(entries, since)]:
         lines += [*[""] * bool(lines), *aligned([("UTC", "FOR", "PROBLEM"), *troubles]), ""]
-    return "\n".join([*lines, _summary_line(entries, [change for change, _ in listed])]) + "\n"
+    return "\n".join([*lines, _summary_line(entries, [change for change, _ in listed if not change.is_builder])]) + "\n"
 
 
 def _incident_row(incident: Incident) -> tuple[str, str, str]:

@@ -13,6 +13,7 @@ from agent.core.disruption.effects_on_pods import UPGRADE, WorkloadName, effect_
 from agent.core.disruption_blockers.candidates import Candidate, candidates
 from agent.core.disruption_blockers.unmovable_pods import stranded_pod
 from agent.core.draining.workloads.pod_storage import give_up_commands, has_data_to_lose, sign_of_data
+from agent.core.explanations.instances_without_pods import describe_builder_instance, describe_test_node
 from agent.core.lifecycle.nodepool_status import paused
 from agent.core.lifecycle.startup_durations import Startup, startup
 from agent.core.scheduling.offerings import price_of
@@ -27,7 +28,7 @@ from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import ReasonCode, why_kept
 from agent.model.user_messages import shell
 
-State = Literal["Fixed", "Starting", "Stays", "Goes", "Leaving"]
+State = Literal["Fixed", "Starting", "Stays", "Goes", "Leaving", "Builder"]
 _PAUSED: Final = "Joinery is paused; to continue: `joinery resume`"
 _HEED_PAUSE: Final = frozenset(method.reason for method in METHODS if method.heeds_pause)
 
@@ -86,7 +87,7 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
     claim = next((c for c in snapshot.claims if name in {c.name, n.name if (n := nodes[c.name]) else ""}), None)
     if claim is None:
         fixed = next((n for n in snapshot.nodes if n.name == name), None)
-        return _explain_fixed_node(plan, fixed) if fixed is not None else None
+        return _explain_fixed_node(plan, fixed) if fixed is not None else _explain_builder(cluster, name)
     node = nodes[claim.name]
     events = {a.claim.name: a.at for a in plan.actions if isinstance(a, RecordPodEvent)}
     headroom = {key for key, placeholder in plan.placeholders.items() if placeholder.is_headroom}
@@ -94,11 +95,14 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
     candidate = next((c for c in candidates(cluster, room, events, headroom) if c.claim.name == claim.name), None)
     state, message = (
         _leaving_state(plan, claim, is_paused=paused(snapshot))
+        or _test_node_state(cluster, claim)
         or _non_candidate_state(cluster, plan, claim, node, candidate)
         or ("Stays", "")
     )
     causes = tuple(_causes(cluster, plan, candidate)) if candidate is not None and not message else ()
     message = message or _verdict(causes)
+    if claim.is_trial:
+        message += f"; it is {describe_test_node(cluster, claim)}"
     pods = tuple(filter(is_reschedulable, cluster.pods_on.get(node.name, ()))) if node is not None else ()
     one = stranded_pod(cluster, pods, node.name) if node is not None else None
     if one is not None and (state in {"Goes", "Leaving"} or any(c.blocker == f"Pod {one.pod}" for c in causes)):
@@ -155,6 +159,28 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplained:
         instance_type=labels.get(names.INSTANCE_TYPE, ""),
         zone=labels.get(names.ZONE, ""),
     )
+
+
+def _explain_builder(cluster: ClusterState, instance_id: str) -> NodeExplained | None:
+    """Return the explanation for a builder, or None if no builder with this ID exists."""
+    builder = cluster.machine.get(names.InstanceId(instance_id))
+    if builder is None or not (builder.bake and builder.alive):
+        return None
+    return NodeExplained(
+        node=builder.id,
+        state="Builder",
+        message=describe_builder_instance(builder),
+        instance_type=builder.instance_type,
+        capacity_type=builder.capacity_type,
+        zone=builder.zone,
+    )
+
+
+def _test_node_state(cluster: ClusterState, claim: NodeClaim) -> tuple[State, str] | None:
+    """Return the state and the message for a test node that EC2 has not refused, or None for any other node."""
+    if not claim.is_trial or cluster.launch_error(claim.name):
+        return None
+    return "Stays" if claim.is_true("Initialized") else "Starting", "its test has not ended yet"
 
 
 def _leaving_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[State, str] | None:

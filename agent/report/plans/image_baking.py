@@ -3,16 +3,14 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from agent.core.explanations.instances_without_pods import describe_builder_instance
 from agent.core.state.cluster import ClusterState
-from agent.model import names
 from agent.model.actions import LaunchBuilder
 from agent.model.baking import PLAIN, bake_records
 from agent.model.plan import Plan, Snapshot
 from agent.report import status_document as f
 from agent.report.formatting.json_output import Json, dollars
 
-BUILDERS: Final = "(builders)"
-"""Shown instead of a NodePool for builders. No NodePool can have this name."""
 PHASE: Final = "Baking"
 """The phase of a builder in the list of nodes."""
 
@@ -48,13 +46,12 @@ def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) ->
         if machine.bake and machine.alive:
             is_stopped = machine.state in {"stopping", "stopped"}
             price = price_of(machine.instance_type, machine.zone)
-            doing = "has finished" if is_stopped else "prepares"
             yield f.FleetNode(
                 name=machine.id,
                 phase=PHASE,
                 since=machine.launched_at,
-                reason=f"no node: it {doing} the image of EC2NodeClass {machine.tags.get(names.TAG_CLASS, '')}",
-                node_pool=BUILDERS,
+                reason=describe_builder_instance(machine),
+                node_pool=f.BUILDERS,
                 instance_type=machine.instance_type,
                 capacity_type=machine.capacity_type,
                 zone=machine.zone,

@@ -1,7 +1,7 @@
 """Builds the status document from a snapshot and its plan, as a pure function. All status output is made from it."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from datetime import datetime
 from statistics import median_high
 from typing import Any, Final
@@ -13,11 +13,13 @@ from agent.core.disruption_blockers.blocking_rules import HoldKind
 from agent.core.disruption_blockers.candidates import finishing_reason
 from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, BudgetUse, next_change
 from agent.core.draining.single_replica_hand_over import is_released
+from agent.core.explanations.instances_without_pods import describe_test_node
 from agent.core.lifecycle.startup_durations import FIRST_POD, startup
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.offerings import price_of
 from agent.core.scheduling.pod_classification import is_reschedulable, promised_pods
 from agent.core.state.cluster import ClusterState, waits_for
+from agent.core.state.leaving_nodes import DELETED
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode
 from agent.model.commands import SWEEP
@@ -79,7 +81,7 @@ def summary(snapshot: Snapshot, plan: Plan, listed: PriceTable, unled: str = "")
             if not one.is_over
         ),
         trouble=troubles(cluster, plan, nodes),
-        plan=tuple(_steps(plan)),
+        plan=tuple(_steps(plan, {node.name for node in nodes if node.node_pool == f.TEST_NODES})),
         images=tuple(image_baking.class_images(snapshot)),
     )
 
@@ -194,12 +196,16 @@ def _claimed_node(
     labels = node.meta.labels | claim.meta.labels if node is not None else claim.meta.labels
     phase, since = _phase(cluster, claim, node)
     if (departure := cluster.departure(claim)) is not None:
-        reason = reason or departure.reason.message
+        is_test_over = claim.is_trial and departure.reason.code == DELETED
+        reason = reason or ("its test has ended" if is_test_over else departure.reason.message)
     if phase == "Launching" and (refusal := cluster.launch_error(claim.name)):
         reason = f"EC2 has refused to launch it: {refusal}"
     if phase == "Replacing":
         reason = f"goes once {' and '.join(waits_for(claim))} can take its pods: {reason}"
-    if node is not None and node.name in held:
+    if claim.is_trial:
+        # What blocks its removal is Joinery's own annotation, which no user has to remove.
+        reason = "; ".join(filter(None, (describe_test_node(cluster, claim), reason)))
+    elif node is not None and node.name in held:
         reason = f"{reason}; {held[node.name]}" if reason else held[node.name]
     price = price_of(cluster, claim)
     if not price and labels.get(names.CAPACITY_TYPE) == _ON_DEMAND:
@@ -214,7 +220,7 @@ def _claimed_node(
         since=since,
         reason=reason,
         node_claim=claim.name,
-        node_pool=claim.pool or "",
+        node_pool=f.TEST_NODES if claim.is_trial else claim.pool or "",
         instance_type=labels.get(names.INSTANCE_TYPE, ""),
         capacity_type=labels.get(names.CAPACITY_TYPE, ""),
         zone=labels.get(names.ZONE, ""),
@@ -426,9 +432,13 @@ def _fleet_pools(cluster: ClusterState, nodes: Iterable[f.FleetNode]) -> Iterato
         of_pool[node.node_pool].append(node)
     budgets = BudgetUse(cluster)
     used: defaultdict[PoolName, Resources] = defaultdict(lambda: ZERO)
+    # Test nodes are not listed under their pool, but they count against its limits.
+    test_nodes: Counter[PoolName] = Counter()
     for claim in cluster.snapshot.claims:
         if claim.pool is not None and claim.meta.deleted_at is None:
             used[claim.pool] += claim.capacity
+            if claim.is_trial:
+                test_nodes[claim.pool] += 1
     for pool in sorted(cluster.snapshot.pools, key=lambda p: (-p.weight, p.name)):
         pool_nodes = of_pool[pool.name]
         going = sum(n.phase in f.GOING for n in pool_nodes)
@@ -443,7 +453,7 @@ def _fleet_pools(cluster: ClusterState, nodes: Iterable[f.FleetNode]) -> Iterato
             price_per_hour=_cost(pool_nodes),
             idle_per_hour=_idle_cost(pool_nodes),
             resources=_total_resources(n.resources for n in pool_nodes if _is_in_use(cluster, n)),
-            limits=tuple(_limits(pool, used[pool.name], len(pool_nodes) - going)),
+            limits=tuple(_limits(pool, used[pool.name], len(pool_nodes) - going + test_nodes[pool.name])),
             disruptions=tuple(_allowed_disruptions(pool, budgets)),
             budgets_change_at=next_change(pool, cluster.snapshot.now),
             trouble=why_pool_cannot_launch(cluster, pool),
@@ -485,32 +495,32 @@ def _allowed_disruptions(pool: NodePool, budgets: BudgetUse) -> Iterator[f.Disru
         yield f.Disruption(reason, None if allowed >= UNLIMITED else allowed, sentence)
 
 
-def _steps(plan: Plan) -> Iterator[f.Step]:
+def _steps(plan: Plan, test_nodes: Container[str]) -> Iterator[f.Step]:
     """Yield the plan's launches, disruptions and blocked disruptions as steps for the status document.
 
-    A node is left out if it stays only because consolidation finds no cheaper place for its pods.
+    A node is left out if it stays only because consolidation finds no cheaper place for its pods, or because it is
+    one of the ``test_nodes``.
     """
     for launch in plan.launches:
         # Pods of a node that is replaced still run there.
         is_for_pending = launch.reason.code == "Provisioned" and plan.placeholders.keys().isdisjoint(launch.pods)
         pending = launch.pods if is_for_pending else ()
+        is_test_node = names.TRIAL in launch.draft.annotations
         yield f.Step(
             "launch",
             f"{launch.capacity_type} {launch.instance_type} {launch.zone}",
-            launch.draft.pool,
+            f.TEST_NODES if is_test_node else launch.draft.pool,
             dollars(launch.price_nano_usd),
             f"for {count(len(pending), 'pending pod')}" if pending else launch.reason.message,
         )
     for builder in image_baking.builder_launches(plan):
         price = dollars(builder.price_nano_usd)
-        yield f.Step(
-            "launch", image_baking.describe_builder(builder), image_baking.BUILDERS, price, builder.reason.message
-        )
+        yield f.Step("launch", image_baking.describe_builder(builder), f.BUILDERS, price, builder.reason.message)
     for action in disruptions(plan):
         name = action.node.name if action.node is not None else action.claim.name
         yield f.Step("disrupt", name, action.pool, -dollars(action.savings_nano_usd), action.reason.message)
     # Well-packed nodes are routine, so they are left to joinery explain.
     packed = {(b.node, b.reason) for b in plan.memory.unconsolidatable}
     for blocked in plan.blocked:
-        if (blocked.node, blocked.reason) not in packed:
+        if (blocked.node, blocked.reason) not in packed and blocked.node not in test_nodes:
             yield f.Step("keep", blocked.node, "", 0, why_kept(blocked.reason, blocked.message))

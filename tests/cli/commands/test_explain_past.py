@@ -152,3 +152,9 @@ def test_many_gaps_are_counted_and_do_not_push_out_what_happened(explain, tmp_pa
 def test_a_line_from_a_clock_that_was_ahead_is_no_gap_and_hides_nothing(explain, tmp_path):
     record = record_of(tmp_path, Entry(at(3 * 86_400)), Entry(NOW), Entry(at(601), pods=(EVICTED,)))
     assert f"since 2026-11-25 12:00 UTC:\n{EVICTION}\n" in explain("pod/shop/cart-a", record=record)
+
+
+def test_a_running_builder_that_only_the_record_knows_is_not_called_gone(explain, tmp_path):
+    builder = replace(BOUGHT, node="i-9", instance="i-9", node_pool="(builders)", bought_for={})
+    text = explain("i-9", record=record_of(tmp_path, Entry(NOW, changes=(builder,))))
+    assert text.startswith("instance i-9 is a builder, not a node.\n")

@@ -18,7 +18,7 @@ from agent.report.records.jsonl_file import Record, read_lines
 from agent.report.records.log_and_events import Journal
 from agent.report.serving.status_page import curve
 from agent.report.status_document import Change, Share
-from tests.build import NOW, meta, pod, snapshot
+from tests.build import NOW, machine, meta, pod, snapshot
 from tests.report.fleets import drawn, joined
 
 HOUR = timedelta(hours=1)
@@ -30,8 +30,8 @@ def look(history: History, seen: Snapshot, minutes: float, journal: Journal | No
 
 
 def with_node() -> Snapshot:
-    claim, node, machine = joined(1)
-    return snapshot(claims=(claim,), nodes=(node,), machines=(machine,))
+    claim, node, instance = joined(1)
+    return snapshot(claims=(claim,), nodes=(node,), machines=(instance,))
 
 
 def test_a_node_is_bought_once_and_removed_with_the_reason(tmp_path: Path) -> None:
@@ -47,11 +47,11 @@ def test_a_node_is_bought_once_and_removed_with_the_reason(tmp_path: Path) -> No
 
 
 def test_a_node_is_bought_for_pods_that_wait_or_instead_of_another(tmp_path: Path) -> None:
-    claim, node, machine = joined(1)
+    claim, node, instance = joined(1)
     wanted = msgspec.structs.replace(
         claim, meta=msgspec.structs.replace(claim.meta, annotations={names.PODS: '["shop/web-2","shop/web-1"]'})
     )
-    seen = snapshot(claims=(wanted,), nodes=(node,), machines=(machine,))
+    seen = snapshot(claims=(wanted,), nodes=(node,), machines=(instance,))
     [bought] = look(History(tmp_path / "a"), seen, 0)
     assert (bought.reason, bought.pods) == ("for 2 pods: shop/web-1 (+1)", ("shop/web-2", "shop/web-1"))
 
@@ -68,7 +68,7 @@ def test_a_node_is_bought_for_pods_that_wait_or_instead_of_another(tmp_path: Pat
     both = snapshot(
         claims=(wanted, msgspec.structs.replace(old, meta=about)),
         nodes=(node, old_node),
-        machines=(machine, old_machine),
+        machines=(instance, old_machine),
     )
     changes = {c.node: c.reason for c in look(History(tmp_path / "c"), both, 0)}
     assert changes["workers-1"] == "replaces workers-2", "its pods run there and are not pending"
@@ -321,3 +321,15 @@ def test_a_baseline_at_estimated_prices_is_replaced_once_the_prices_are_known(tm
     for loaded in (history, History(tmp_path / "h")):
         assert (loaded.baseline.per_hour, loaded.baseline.is_estimate) == (0.9, False)
         assert loaded.saved().per_hour == pytest.approx(-0.1), "estimates are never compared with known prices"
+
+
+def test_a_builder_is_not_recorded_as_removed_while_ec2_cannot_be_read(tmp_path: Path) -> None:
+    tags = machine().tags | {names.TAG_BAKE: "bake-1"}
+    del tags[names.TAG_CLAIM_UID]
+    with_builder = snapshot(machines=(machine(tags=tags),))
+    [launch] = look(History(tmp_path / "h"), with_builder, 0)
+    restarted = History(tmp_path / "h")
+    assert look(restarted, snapshot(machines=None), 1) == ()
+    assert look(restarted, with_builder, 2) == ()
+    [removal] = look(restarted, snapshot(), 3)
+    assert (launch.is_builder, removal.reason) == (True, "its bake has ended")

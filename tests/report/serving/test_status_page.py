@@ -158,3 +158,9 @@ def test_the_rate_of_a_month_follows_the_cost_that_it_is_made_from() -> None:
     fleet = drawn()[2]
     words = draw(msgspec.structs.replace(fleet, money=msgspec.structs.replace(fleet.money, max_per_hour=5))).words
     assert words.index("an hour at list price") < words.index("a month at this rate") < words.index("Joinery's nodes")
+
+
+def test_only_commands_are_set_as_code_and_other_backticks_stay() -> None:
+    message = "no node has the label team=a`b`c; see: `joinery pending`"
+    fleet = msgspec.structs.replace(drawn()[2], pending_pods=(PendingPod("shop/web", "Waiting", message),))
+    assert b"team=a`b`c; see: <code>joinery pending</code>" in page(fleet, verdict(fleet), (), {}, None)
