@@ -1,4 +1,4 @@
-"""Watches for a descheduler that would evict the pods of nodes which Joinery cordons or taints."""
+"""Watches for a descheduler whose policy takes Services down beside Joinery."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -36,6 +36,6 @@ class Deschedulers:
     def troubles(self) -> Iterator[Trouble]:
         """Yield a trouble for each conflict. One that nobody can end by an edit or a right needs no action."""
         for one in self._conflicts:
-            title = f"the descheduler {one.name} {'evicts' if one.is_known else 'may evict'} pods too early"
+            title = f"the descheduler {one.name} {one.headline}"
             message = f"{one.message}; {one.remedy}"
             yield Trouble("Descheduler", one.name, "DeschedulerEvicts", message, title, handled=not one.needs_action)

@@ -1,4 +1,4 @@
-"""Checks that no descheduler evicts the pods of nodes that Joinery cordons or taints, or undoes its packing."""
+"""Checks that no descheduler takes Services down beside Joinery, or undoes its packing."""
 
 from collections.abc import Iterator
 from typing import Final

@@ -19,6 +19,13 @@ def profiles(enabled=True, node_fit=True, **arguments):
     return {"apiVersion": "descheduler/v1alpha2", "kind": "DeschedulerPolicy", "profiles": [profile]}
 
 
+def profile_with(plugin):
+    """Return a policy whose only harmful part is this balance plugin."""
+    policy = profiles(excludedTaints=OURS)
+    policy["profiles"][0]["plugins"]["balance"]["enabled"].append(plugin)
+    return policy
+
+
 def strategies(enabled=True, **arguments):
     strategy = {"enabled": enabled} | ({"params": arguments} if arguments else {})
     return {"apiVersion": "descheduler/v1alpha1", "kind": "DeschedulerPolicy", "strategies": {PLUGIN: strategy}}

@@ -15,7 +15,15 @@ from agent.preflight import Site
 from agent.preflight.descheduler import check_descheduler
 from agent.settings import defaults
 from tests.kube.install_server import InstallServer
-from tests.migration.descheduler_helpers import OURS, cron_job, deployment, pod_template, profiles, strategies
+from tests.migration.descheduler_helpers import (
+    OURS,
+    cron_job,
+    deployment,
+    pod_template,
+    profile_with,
+    profiles,
+    strategies,
+)
 
 
 class Cluster:
@@ -65,6 +73,48 @@ def test_a_harmful_policy_fails_the_check_until_the_printed_edit_is_made(cluster
     assert {*OURS, *(arguments.get("excludedTaints") or ())} <= set(edit["excludedTaints"])
     cluster.install(version(**arguments | edit))
     assert cluster.findings() == []
+
+
+@pytest.mark.parametrize("plugin", ["LowNodeUtilization", "HighNodeUtilization"])
+def test_a_utilization_plugin_fails_the_check_until_the_printed_edit_is_made(cluster, plugin):
+    policy = profile_with(plugin)
+    policy["profiles"][0]["pluginConfig"].append({"name": plugin, "args": {"thresholds": {"cpu": 20}}})
+    cluster.install(policy)
+    [finding] = cluster.findings()
+    assert finding.level == "fail"
+    assert f"in its profile default, remove {plugin} from plugins.balance.enabled" in finding.fix
+
+    policy["profiles"][0]["plugins"]["balance"]["enabled"].remove(plugin)
+    cluster.install(policy)
+    assert cluster.findings() == []
+
+
+@pytest.mark.parametrize("plugin", ["LowNodeUtilization", "HighNodeUtilization"])
+def test_a_utilization_strategy_of_the_old_format_fails_the_check_until_it_is_disabled(cluster, plugin):
+    cluster.install(strategies() | {"strategies": {plugin: {"enabled": True}}})
+    [finding] = cluster.findings()
+    assert finding.level == "fail"
+    assert f"in its strategy {plugin}, set enabled: false" in finding.fix
+
+    cluster.install(strategies() | {"strategies": {plugin: {"enabled": False}}})
+    assert cluster.findings() == []
+
+
+def test_a_policy_with_both_harms_gets_one_failure_with_both_edits(cluster):
+    policy = profiles()
+    policy["profiles"][0]["plugins"]["balance"]["enabled"].append("LowNodeUtilization")
+    cluster.install(policy)
+    [finding] = cluster.findings()
+    assert "set excludedTaints" in finding.fix
+    assert "remove LowNodeUtilization" in finding.fix
+
+
+def test_the_daemon_reports_a_utilization_plugin_under_its_own_title(cluster):
+    cluster.install(profile_with("LowNodeUtilization"))
+    deschedulers = Deschedulers(cluster.api, "joinery-system")
+    deschedulers.read()
+    [trouble] = deschedulers.troubles()
+    assert trouble.title == "the descheduler kube-system/descheduler evicts pods by node utilization"
 
 
 def duplicates(**params):
