@@ -74,7 +74,8 @@ def _may_have_objects(path: Path) -> bool:
         text = read_text(str(path))
     except click.ClickException:
         return True
-    if len(set(_AT_THE_TOP.findall(text))) > 1:
+    may_be_settings = "items: []" in text  # The agent.yaml in Git also has the fields of an empty List.
+    if len(set(_AT_THE_TOP.findall(text))) > 1 and not may_be_settings:
         return True
     loaded = load_documents(text, str(path))
     if loaded.faults:

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
+from agent.manifests.yaml_documents import EMPTY_LIST
 from agent.model import names
 from agent.sim.aws import iam
 from tests.docs.pages import ROOT, Page
@@ -109,7 +110,8 @@ def lose_the_connection(cluster: Cluster, laptop: Laptop, nodes):
     assert laptop.type(f"{BOTH} --cluster team").endswith("sh joinery/iam.sh\n")
 
     assert daemons(nodes)[:1] == first
-    assert settings_of(nodes[0]) == settings_of(nodes[1]) == yaml.safe_load(laptop.type("cat joinery/agent.yaml"))
+    assert settings_of(nodes[0]) == settings_of(nodes[1])
+    assert yaml.safe_load(laptop.type("cat joinery/agent.yaml")) == settings_of(nodes[0]) | EMPTY_LIST
     assert not nodes[1].run("find /tmp -name install.sh")
 
 

@@ -93,7 +93,6 @@ def ask_for_the_cost(laptop: Laptop):
 def install(cluster: Cluster, laptop: Laptop):
     assert last_line(laptop.type(INSTALL, answer="y")).endswith(IAM)
     assert laptop.type("ls -A joinery").split() == [
-        ".sourceignore",
         "agent.yaml",
         "hosts",
         "iam.sh",

@@ -1,0 +1,85 @@
+"""Lets Flux apply the directory for Git, although its agent.yaml has settings instead of objects.
+
+Without a kustomization.yaml, Flux fails if any YAML file in its path is not a manifest. So agent.yaml also gets the
+fields of an empty List, in which Flux, Argo CD and kubectl find nothing to apply. Both alternatives do harm:
+
+* A .sourceignore turns off Flux's default exclusions, such as .sops.yaml, in the whole repository.
+* A kustomization.yaml hides each manifest that it does not list, and Flux then deletes those objects.
+"""
+
+from contextlib import suppress
+from typing import Final
+
+import yaml
+
+from agent.cli.installer.folder_hosts import SETTINGS
+from agent.cli.installer.git_folder import GitFolder
+from agent.manifests.validation.yaml_parser import decode_text
+from agent.manifests.yaml_documents import EMPTY_LIST
+from agent.manifests.yaml_writer import inline
+from agent.settings import SettingsError, written_in
+
+_FIELDS: Final = [f"{key}: {inline(value)}" for key, value in EMPTY_LIST.items()]
+_COMMENT: Final = "# These three lines make Flux skip this file. Delete them before you use Joinery 0.13.0 or older."
+_SOURCEIGNORE: Final = ".sourceignore"
+_OUR_SOURCEIGNORE: Final = "# Flux applies the other YAML files. This one is for `joinery install`.\n/agent.yaml\n"
+"""What releases 0.12.0 and 0.13.0 wrote."""
+
+
+def prepare_for_flux(folder: GitFolder, notes: list[str]) -> None:
+    """Add the empty List to agent.yaml, and delete the unedited .sourceignore of an earlier release.
+
+    Raises ``OSError``.
+    """
+    settings_path = folder.path / SETTINGS
+    old_text = decode_text(settings_path.read_bytes())
+    new_text = with_empty_list(old_text)
+    if new_text is None:
+        notes.append(f"if Flux applies {folder.path}/, add these fields to {settings_path}: {', '.join(_FIELDS)}")
+        return
+    if new_text != old_text:
+        folder.write(SETTINGS, new_text, folder.written.get(SETTINGS, "the same settings, in a form that Flux accepts"))
+
+    # This comes last, so that Flux can apply the directory even if the command is interrupted.
+    ignore_path = folder.path / _SOURCEIGNORE
+    if not ignore_path.is_file():
+        return
+    ignore_text = ignore_path.read_text(encoding="utf-8", errors="replace")
+    if ignore_text == _OUR_SOURCEIGNORE:
+        ignore_path.unlink()
+        notes.append(f"{ignore_path} was deleted, because it turned off Flux's default exclusions; commit that too")
+    elif f"/{SETTINGS}" in ignore_text.splitlines():
+        notes.append(
+            f"{ignore_path} was edited, and is kept; its line /{SETTINGS} is no longer needed, and any pattern in it "
+            "turns off Flux's default exclusions"
+        )
+
+
+def with_empty_list(text: str) -> str | None:
+    """Return the text of a valid settings file with the fields of an empty List. Every other character is kept.
+
+    Returns None if the result would not have the same settings.
+    """
+    with suppress(yaml.YAMLError, SettingsError):
+        root = next(node for node in yaml.compose_all(text, yaml.SafeLoader) if isinstance(node, yaml.MappingNode))
+        if any(key.value == "kind" for key, _ in root.value):
+            return text
+        new_text = _insert_fields(text, root)
+        if written_in(new_text.encode(), SETTINGS) == written_in(text.encode(), SETTINGS):
+            return new_text
+    return None
+
+
+def _insert_fields(text: str, root: yaml.MappingNode) -> str:
+    """Insert the fields into the top-level mapping, in its own style."""
+    if root.flow_style:
+        after_brace = root.start_mark.index + 1
+        return f"{text[:after_brace]}{', '.join(_FIELDS)}, {text[after_brace:]}"
+    newline = "\r\n" if "\r\n" in text else "\n"
+    indent = " " * root.start_mark.column
+    before = text[: root.end_mark.index]
+    after = text[root.end_mark.index :]
+    if not before.endswith("\n"):
+        before += newline
+    added_lines = [f"{indent}{line}{newline}" for line in (_COMMENT, *_FIELDS)]
+    return before + "".join(added_lines) + after
