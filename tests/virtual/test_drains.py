@@ -546,7 +546,7 @@ def test_an_uncordon_undoes_replace():
         world.run(60)
         node = world.cluster.get(fixed)
         marks = {names.REPLACE, names.EXCLUDE_FROM_LOAD_BALANCERS, names.CORDONED_AT, names.EXCLUDED_AT}
-        marks.add(names.DRAINED_AT)
+        marks.add(names.DRAINED_INSTANCE)
         assert not marks & {*node["metadata"]["labels"], *node["metadata"].get("annotations", ())}
         assert not node["spec"].get("unschedulable")
 

@@ -93,3 +93,20 @@ def test_a_team_that_gives_its_machines_back_or_keeps_one_on_purpose_gets_no_war
     team.give_back(2)
 
     assert team.titles() == []
+
+
+def test_an_uncordon_by_kured_gets_one_warning_that_outlasts_a_restart_and_ends_with_a_new_drain(team: Team) -> None:
+    title = f"node {team.machines[0].id} is no longer safe to terminate"
+    team.world.cluster.change(team.nodes[0], {"spec": {"unschedulable": None}})
+    team.world.run(HOUR)
+    team.world.processes[-1].kill()
+    team.world.run(HOUR)
+    assert names.REPLACE not in team.world.cluster.get(team.nodes[0])["metadata"]["labels"]
+    [warning] = team.titles()
+    assert warning.lower() == title
+
+    team.world.cluster.change(team.nodes[0], {"metadata": {"labels": {names.REPLACE: ""}}})
+    team.world.run(2 * HOUR)
+    assert team.world.cluster.get(team.nodes[0])["metadata"]["labels"][names.REPLACE] == names.DRAINED
+    [_warning, all_clear] = team.titles()
+    assert title in all_clear

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from typing import Final
 
-from agent.core.draining.fixed_workers import emptied_at, is_emptied
+from agent.core.draining.fixed_workers import emptied_at, is_emptied, is_uncordoned_after_drain
 from agent.model import names
 from agent.model.commands import protect_nodes
 from agent.model.kubernetes import Node
@@ -75,6 +75,19 @@ def emptied_troubles(snapshot: Snapshot, fleet_nodes: Iterable[FleetNode]) -> It
             f"once {_agreeing(nodes, 'it is', 'they are')} terminated: `kubectl delete node {shell(*_names(nodes))}`"
         )
         yield Trouble("Cluster", cluster, "MachinesOff", message, title, handled=True)
+
+
+def uncordoned_worker_troubles(snapshot: Snapshot) -> Iterator[Trouble]:
+    """Yield a warning for each drained worker that a user, or a program such as kured, has uncordoned."""
+    for node in snapshot.nodes:
+        if is_uncordoned_after_drain(node) and node.ready == "True":
+            title = f"node {node.name} is no longer safe to terminate"
+            message = (
+                f"{title}; it was uncordoned after Joinery had drained it, so pods can run there again; "
+                f"to drain it again: `joinery replace {shell(node.name)}`; "
+                f"to keep it, and end this warning: `joinery replace --undo {shell(node.name)}`"
+            )
+            yield Trouble("Node", node.name, "WorkerUncordoned", message, title)
 
 
 def _cost(nodes: Sequence[Node], prices: dict[str, float | None]) -> str:

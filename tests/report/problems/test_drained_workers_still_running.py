@@ -96,3 +96,20 @@ def test_a_machine_that_runs_without_its_kubelet_is_still_paid_for():
 def test_a_node_that_is_still_being_drained_is_not_to_be_given_back():
     about = meta("old", labels={names.REPLACE: ""}, annotations={names.CORDONED_AT: ago(3)})
     assert told(fleet_of(Node(about, unschedulable=True, ready="True"))) == {}
+
+
+@pytest.mark.parametrize(
+    ("label", "annotations", "is_warning"),
+    [
+        pytest.param(names.DRAINED, {}, True, id="before the daemon has removed the label"),
+        pytest.param(None, {names.DRAINED_AT: ago(1)}, True, id="afterwards"),
+        pytest.param("", {names.DRAINED_AT: ago(1)}, False, id="at the start of a new drain"),
+        pytest.param(None, {}, False, id="after replace --undo"),
+    ],
+)
+def test_the_status_says_that_an_uncordoned_worker_is_no_longer_safe_to_terminate(label, annotations, is_warning):
+    labels = {} if label is None else {names.REPLACE: label}
+    fleet = fleet_of(Node(meta("old", labels=labels, annotations=annotations), ready="True"))
+    screen = str(status_text.status(fleet, status_text.Screen(120)))
+    assert ("WorkerUncordoned" in {trouble.code for trouble in needs_attention(fleet)}) == is_warning
+    assert ("joinery replace --undo old" in screen) == is_warning
