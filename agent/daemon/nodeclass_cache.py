@@ -351,6 +351,7 @@ class Classes:
             "placementGroup": _placement_group_status(resolved.placement_group),
             "instanceProfile": resolved.instance_profile,
             "conditions": conditions(ranked),
+            "observedGeneration": manifest.meta.generation,
         }
 
 
@@ -429,7 +430,8 @@ def _status_differs(held: dict[str, object], wanted: dict[str, object]) -> bool:
         ordered = sorted(subnets, key=lambda s: str(s.get("id")))
         return {k: v for k, v in (status | {"subnets": ordered}).items() if v or k in wanted}
 
-    mine = comparable(held)
+    # The CRD of 0.13.0 prunes observedGeneration. Waiting for it to appear would repeat the write in every cycle.
+    mine = {"observedGeneration": wanted["observedGeneration"]} | comparable(held)
     return any(mine.get(k) != v for k, v in comparable(wanted).items())
 
 

@@ -204,5 +204,6 @@ def _with_written_status(pool: NodePool, plan: Plan) -> NodePool:
         node_count=found.node_count,
         resources=found.resources,
         class_generation=found.class_generation,
+        observed_generation=pool.meta.generation,
         conditions=found.conditions if is_ready else pool.conditions,
     )

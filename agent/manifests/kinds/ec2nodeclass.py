@@ -24,7 +24,7 @@ from agent.manifests.kinds.ec2nodeclass_selectors import (
     instance_tag_value,
 )
 from agent.manifests.kinds.kubelet_config import Kubelet
-from agent.manifests.kinds.metadata import CONDITION_LIST, SHORT_NAME, Conditions, ObjectMeta
+from agent.manifests.kinds.metadata import CONDITION_LIST, OBSERVED_GENERATION, SHORT_NAME, Conditions, ObjectMeta
 from agent.manifests.userdata_checks.ami_families import BY_ALIAS, FamilyName
 from agent.manifests.validation.aws_names import InstanceProfileName, RoleName
 from agent.manifests.validation.base_models import Observed, Rule, Written
@@ -241,6 +241,8 @@ class EC2NodeClassStatus(Observed):
     """Placement group found."""
     instance_profile: str | None = None
     """Instance profile in use."""
+    observed_generation: Whole | None = OBSERVED_GENERATION
+    """The generation of the spec to which this status refers; -1 until the daemon has written it."""
     conditions: Conditions = CONDITION_LIST
     """Ready, AMIsReady, SubnetsReady, SecurityGroupsReady, InstanceProfileReady, CapacityReservationsReady,
     PlacementGroupReady, ValidationSucceeded, Baked, ClusterUsesECR."""

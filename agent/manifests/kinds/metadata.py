@@ -73,6 +73,8 @@ Conditions = tuple[Condition, ...]
 CONDITION_LIST = Field(
     default=(), json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]}
 )
+# Flux skips its comparison of the generations if this field is absent, so its default is one that never matches.
+OBSERVED_GENERATION = Field(default=None, json_schema_extra={"format": "int64", "default": -1})
 
 
 class NodeClassRef(Written):

@@ -4,7 +4,14 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
-from agent.manifests.kinds.metadata import CONDITION_LIST, SHORT_NAME, Conditions, NodeClassRef, ObjectMeta
+from agent.manifests.kinds.metadata import (
+    CONDITION_LIST,
+    OBSERVED_GENERATION,
+    SHORT_NAME,
+    Conditions,
+    NodeClassRef,
+    ObjectMeta,
+)
 from agent.manifests.kinds.requirements_and_taints import (
     DISTINCT_TAINTS,
     RESTRICTED,
@@ -162,6 +169,8 @@ class NodePoolStatus(Observed):
     """Total capacity of the pool's nodes."""
     nodes: Whole = Field(0, json_schema_extra={"format": "int64", "default": 0})
     """How many nodes the pool has."""
+    observed_generation: Whole | None = OBSERVED_GENERATION
+    """The generation of the spec to which this status refers; -1 until the daemon has written it."""
     node_class_observed_generation: Whole | None = Field(None, json_schema_extra={"format": "int64"})
     """The generation of the class to which the conditions refer."""
     conditions: Conditions = CONDITION_LIST

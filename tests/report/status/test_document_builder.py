@@ -121,6 +121,13 @@ def test_a_pending_pod_has_the_sentence_that_says_what_becomes_of_it() -> None:
     assert verdict(fleet) == (False, "Pod default/huge cannot get a node")
 
 
+def test_a_paused_pool_says_why_it_launches_nothing_although_it_is_ready() -> None:
+    ready = Condition("Ready", "True", "Paused", "Joinery is paused")
+    _, _, fleet = drawn(snapshot(pools=(pool(conditions=(ready,)),), configmap=StateConfigMap(paused=True)))
+    assert [shown.trouble for shown in fleet.pools] == ["Joinery is paused"]
+    assert "NodeClassNotReady" not in {trouble.code for trouble in fleet.trouble}
+
+
 def test_pods_that_wait_for_others_for_a_resume_or_for_ec2_say_so() -> None:
     batch = drawn(snapshot(pods=(pod(),), provision=False))[2].pending_pods[0]
     assert "for all of them together" in batch.message
