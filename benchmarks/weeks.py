@@ -28,6 +28,8 @@ from tests.virtual.ordinary.weeks import DAEMONS, DAY, STORIES, daily_bills, wee
 MOST_DOLLARS = {"shop": (90, 99), "ci": (55, 55)}
 """The bounds of the first week's bill and of a later week's, with a new installation's settings."""
 MOST_GROWTH_PERCENT = 10
+MOST_HOURS_ON_ONE_NODE = 10
+"""The bound of the hours in which a Service's replicas share one node, in the stories whose bills have bounds."""
 MOST_REPLAY_ERROR_PERCENT = 5
 CHARTS = {
     "charts": {},
@@ -107,6 +109,7 @@ def play(story: str, count: int, seed: int, *, hand_over: bool, bakes: bool) -> 
         bills = tuple(sum(days[first : first + 7]) for first in range(0, len(days), 7))
         most_first, most_later = MOST_DOLLARS[story] if hand_over and story in MOST_DOLLARS else (None, None)
         most_growth = MOST_GROWTH_PERCENT if most_first else None
+        most_hours = MOST_HOURS_ON_ONE_NODE if most_first else None
         began = time.process_time()
         error = recording.replayed_dollars() / sum(bills) - 1
         replay_seconds = time.process_time() - began
@@ -125,7 +128,7 @@ def play(story: str, count: int, seed: int, *, hand_over: bool, bakes: bool) -> 
             *baking.rows(story, count),
             Row(f"{story}: outages, lost Jobs and errors", (harm,), "in all", 0, digits=0),
             Row(f"{story}: evictions", (len(evictions) / count,), "a week", digits=0),
-            Row(f"{story}: a Service's replicas on one node", (cluster.hours_on_one_node(),), "hours", digits=1),
+            Row(f"{story}: a Service's replicas on one node", (cluster.hours_on_one_node(),), "hours", most_hours, 1),
             Row(f"{story}: outdated nodes", (outdated,), "at the end", digits=0),
             Row(f"{story}: disks that are left", (len(cluster.world.cloud.left_disks),), "at the end", 0, digits=0),
             Row(f"{story}: messages", (len(cluster.chat.lines),), "in all", digits=0),
