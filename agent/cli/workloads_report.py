@@ -41,6 +41,7 @@ from agent.report.formatting.json_output import API_VERSION, Json, pretty
 from agent.report.plans import low_memory_requests as low_request_text
 from agent.report.plans import workloads_table
 from agent.report.plans.workloads_summary import Section, screen, short_screen
+from agent.report.problems.colocated_replicas import workload_notes
 from agent.snapshot.from_files.conversion import objects
 from agent.snapshot.from_files.duplicate_names import with_generated_names, without_repeats
 from agent.snapshot.from_files.hpa_and_keda import autoscaled
@@ -75,7 +76,9 @@ def print_workloads(
         leaking = leaks(snapshot)
         low = [one for one in low_requests(snapshot, idle) if str(one.workload) not in leaking]
         notes += [f"{describe(key)}; {REMEDY}" for key in sorted(leaking.keys() & pods_by_workload(snapshot).keys())]
-        notes += job_cautions(ClusterState.of(snapshot), idle or (), None)
+        cluster = ClusterState.of(snapshot)
+        notes += job_cautions(cluster, idle or (), None)
+        notes += workload_notes(cluster, has_all_namespaces=not namespace)
     found = answers(snapshot, lambda pod: not namespace or pod.meta.namespace == namespace)
     notes += _notes(snapshot, found, is_brief=is_brief)
     if not is_brief or not found:

@@ -22,7 +22,7 @@ NODE_LABELS = (
     *(names.INSTANCE_MEMORY, names.LOCAL_NVME, names.USER_DATA_STARTED, names.JOIN_STARTED, names.BAKED),
     *(names.EXCLUDE_FROM_LOAD_BALANCERS, names.DO_NOT_SYNC_TAINTS, names.PARTITION, names.REPLACE, names.CONTROL_PLANE),
 )
-TAINTS = (names.FINISHING_TAINT, names.MEMORY_TAINT, names.IDLE_TAINT, names.DISRUPTED_TAINT, names.DISRUPTING_TAINT)
+TAINTS = (names.FINISHING_TAINT, *names.SOFT_TAINTS, names.DISRUPTED_TAINT, names.DISRUPTING_TAINT)
 TAINTS += (names.UNREGISTERED_TAINT, names.TRIAL, "node.kubernetes.io/memory-pressure", "example.com/odd")
 CONDITIONS = ("MemoryPressure", "DiskPressure", "NetworkUnavailable", "KernelDeadlock", "AcceleratedHardwareReady")
 

@@ -9,8 +9,10 @@ from typing import Final, Literal
 
 import msgspec
 
+from agent.core.disruption.replica_separation import separated_pods
 from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
 from agent.core.draining.memory_leaks import CAPS, LEAK, leaks, naming_leak
+from agent.core.draining.single_replica_hand_over import is_released, is_separating
 from agent.core.lifecycle.scheduler_disagreements import scheduler_objections
 from agent.core.memory_usage.effective_requests import use_and_request, with_used_memory
 from agent.core.provisioning.limits import Usage
@@ -119,6 +121,10 @@ def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplained | N
     state, sentence = _state(snapshot, pod, placement, refusal)
     if placement is not None and (words := scheduler_objections(cluster, (placement,)).get(key)):
         sentence = f'is not bound yet, and the scheduler last said "{words}"'
+    if placement is not None and separated_pods(cluster, (placement,)):
+        sentence = f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
+    elif is_released(pod) and is_separating(cluster, pod):
+        sentence += " until its replacement serves on another node, because all its replicas ran on this one"
     launch = placement.launch if placement is not None else None
     return PodExplained(
         key,

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from agent.core.disruption.deleted_nodeclaims import kept_although_deleted
+from agent.core.disruption.replica_separation import separated_pods
 from agent.core.draining.deleted_pools import waiting_nodes
 from agent.core.scheduling.offerings import is_allowed
 from agent.core.scheduling.pod_classification import is_reschedulable
@@ -54,6 +55,8 @@ def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     begun = {node.name for _, node in kept if node is not None}
     instances = {claim.provider_id.rpartition("/")[2] for claim, _ in kept if claim.provider_id is not None}
     drained = left | {NodeName(entry.node) for entry in waiting.values()}  # a pod with a place leaves these too
+    # A replica that is separated from the others leaves a node that stays.
+    drained |= {pod.node_name for pod in separated_pods(cluster, plan.placements) if pod.node_name is not None}
     pods = (_pod_afterwards(pod, drained if pod.key in places else left, places) for pod in snapshot.pods)
     return msgspec.structs.replace(
         snapshot,

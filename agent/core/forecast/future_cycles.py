@@ -9,6 +9,7 @@ import msgspec
 
 from agent.core.decide import decide
 from agent.core.disruption.deleted_nodeclaims import kept_although_deleted
+from agent.core.disruption.replica_separation import separated_pods
 from agent.core.draining.deleted_pools import waiting_nodes
 from agent.core.forecast.cluster_after_plan import simulate_plan
 from agent.core.scheduling.offerings import price_of
@@ -117,8 +118,12 @@ def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
 
 
 def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
-    """Return whether the plan places any pod, other than placeholders on existing nodes. Those are never bound."""
-    real = {pod.key for pod in snapshot.pods}
+    """Return whether the plan places any pod, other than placeholders on existing nodes. Those are never bound.
+
+    A replica that is separated onto an existing node does not count either. Each would take a cycle of its own.
+    """
+    separated = separated_pods(ClusterState.of(snapshot), plan.placements) if plan.placements else []
+    real = {pod.key for pod in snapshot.pods} - {pod.key for pod in separated}
     return any(placement.pod in real or placement.node is None for placement in plan.placements)
 
 

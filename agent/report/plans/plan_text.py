@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from agent.core.decide import decide
+from agent.core.disruption.replica_separation import separated_pods
 from agent.core.provisioning.provisioning_request_status import request_progress
 from agent.core.scheduling.pod_classification import pending
 from agent.core.state.cluster import ClusterState
@@ -65,7 +66,7 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
         ("+", "builder", describe_builder(b), money(b.price_nano_usd), "", f"at most that price; {b.reason.message}")
         for b in builder_launches(plan)
     ]
-    rows += _placement_rows(plan)
+    rows += _placement_rows(snapshot, plan)
     rows += _kept_rows(snapshot, plan)
     rows += refusal_rows(refusal for refusal in plan.refusals if not request_of(refusal.pod))
     rows += _request_rows(snapshot, plan)
@@ -130,15 +131,20 @@ def disruption_row(action: DisruptNode, kind: str) -> Row:
     return ("-", "disrupt", what, money(-action.savings_nano_usd), f"pool {action.pool}", action.reason.message)
 
 
-def _placement_rows(plan: Plan) -> list[Row]:
-    """Return a row for each existing node or NodeClaim that the plan places pods on."""
+def _placement_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
+    """Return a row for each existing node or NodeClaim that the plan places pods on, and for a separated replica."""
+    separated = separated_pods(ClusterState.of(snapshot), plan.placements) if plan.placements else []
+    moves: list[Row] = [
+        ("=", "move", f"pod {pod.key}", "", "", f"all replicas of its Deployment run on node {pod.node_name}")
+        for pod in separated
+    ]
     onto: defaultdict[str, list[PodKey]] = defaultdict(list)
     for placement in plan.placements:
         if placement.node is not None:
             onto[f"node {placement.node}"].append(placement.pod)
         elif placement.claim is not None:
             onto[f"NodeClaim {placement.claim}"].append(placement.pod)
-    return [
+    return moves + [
         ("=", "use", where, "", "", f"has room for {purpose(pods, plan.placeholders, 'pod')}")
         for where, pods in sorted(onto.items())
     ]

@@ -93,7 +93,11 @@ def _choose_node(pod: Pod, seats: list[NodeWithFreeResources]) -> tuple[NodeWith
         summary = ", ".join(f"{count} {reason}" for reason, count in sorted(refusals.items()))
         tail = f": {summary}." if summary else "."
         return None, f"0/{len(seats)} nodes are available{tail}"
-    return max(fitting, key=lambda s: (not s.node.is_idle, _free_share(pod, s), s.node.name)), ""
+    return max(fitting, key=lambda s: (not _is_avoided(s.node), _free_share(pod, s), s.node.name)), ""
+
+
+def _is_avoided(node: Node) -> bool:
+    return node.is_idle or node.has_move_taint
 
 
 def _domains_within_skew(pod: Pod, spread: TopologySpread, seats: list[NodeWithFreeResources]) -> set[str]:

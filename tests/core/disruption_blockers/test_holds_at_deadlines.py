@@ -79,6 +79,15 @@ def after_a_move():
     return cluster(beside=[successor], configmap=StateConfigMap(stored=moved))
 
 
+def during_separation():
+    released = app(annotations={names.HANDED_OVER: NOW.isoformat()}, owner_kind="", owner_uid="", released_from="a-1")
+    workloads = {
+        "deployment": Workload(meta("a", namespace="default", uid="deployment"), "Deployment", replicas=2),
+        "a": Workload(meta("a-1", namespace="default", uid="a"), "ReplicaSet", replicas=2, owner_uid="deployment"),
+    }
+    return cluster(released, app("b"), workloads=workloads)
+
+
 class Row(NamedTuple):
     snapshot: Snapshot
     """In it, the hold applies to the first node."""
@@ -110,6 +119,7 @@ TABLE = {
         cluster(app(writes_to_network_volume=True), workloads={"a": Workload(meta("a"), "Deployment", recreates=True)}),
         EVERY_DEADLINE_BUT_SPOT,
     ),
+    blocking_rules.held_by_separation: Row(during_separation(), "period"),
     blocking_rules.held_by_bare_pod: Row(cluster(app(owner_kind="", owner_uid="")), EVERY_DEADLINE_BUT_SPOT),
     blocking_rules.held_by_failed_replacement: Row(
         cluster(configmap=backing_off(BackoffKind.REPLACEMENT, "workers-1")), "closing closing-with-period period"

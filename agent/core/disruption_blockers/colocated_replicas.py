@@ -1,0 +1,214 @@
+"""Finds the workloads behind a Service whose replicas all run on one node, and says what keeps them there.
+
+If that node fails, the Service is down until new pods have started. ``disruption.replica_separation`` moves one replica
+of each workload that has no blocker. Reports name the blockers of the others.
+"""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+import msgspec
+
+from agent.core.disruption_blockers.blocking_rules import causes_of, held_by_annotation, held_by_place_out_of_reach
+from agent.core.disruption_blockers.candidates import as_candidate
+from agent.core.disruption_blockers.nodepool_budgets import BudgetUse, allowed_disruptions
+from agent.core.draining import single_replica_hand_over
+from agent.core.draining.single_replica_blockers import is_serving
+from agent.core.draining.workloads.downtime_causes import BY_BUDGETS, Cause
+from agent.core.draining.workloads.workload_replicas import replicas_of
+from agent.core.scheduling.pod_classification import is_active
+from agent.core.scheduling.taints import tolerates
+from agent.core.state.cluster import ClusterState, StateNode, nodes_by_name
+from agent.model import names
+from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
+from agent.model.names import ClassName
+
+SETTLING_TIME: Final = timedelta(minutes=5)
+"""How long all replicas must have been ready. Until then, a rollout or an autoscaler may well separate them."""
+BUDGET_REASON: Final = "Underutilized"
+"""A move obeys the disruption budgets and the blockers of consolidation, because it is just as optional."""
+ONE_WORKER: Final = "no second worker runs pods behind Services"
+
+_BLOCKER_BY_CAUSE: Final = {
+    Cause.STATEFUL: "only a Deployment can start a new pod before an old one stops",
+    Cause.NO_HAND_OVER: "the setting handOver is off",
+    Cause.OPTED_IN: "the setting handOver is off",
+    Cause.AT_ONCE: "the setting handOverSeconds is 0",
+    Cause.OPTED_OUT: f'they are annotated {names.HAND_OVER}: "false"',
+    Cause.VOLUME: "they use a volume or a device",
+    Cause.RECREATE: "their Deployment's strategy allows no extra pod",
+    Cause.AFFINITY: "their placement depends on other pods",
+    Cause.HASH: f"a Service or a PodDisruptionBudget selects them by {names.POD_TEMPLATE_HASH}",
+    Cause.UNREADY: "an earlier hand-over of one of them has failed",
+    Cause.ANNOTATED: "an annotation such as do-not-disrupt protects one of them",
+    Cause.EMPTY_DIR: "they have an emptyDir that looks like data",
+    Cause.NODE_DISK: "their data is on the node's disk",
+    Cause.PINNED: "they may run only on that node",
+} | dict.fromkeys(BY_BUDGETS, "a PodDisruptionBudget allows no disruption")
+"""Clauses about several replicas. ``Cause.why`` is worded for a single one."""
+
+
+class ColocatedReplicas(msgspec.Struct, frozen=True):
+    """The replicas of one controller, which are all ready, all behind a Service, and all on one node."""
+
+    pods: tuple[Pod, ...]
+    """The pod that became ready last comes last."""
+    node: Node
+    ready_since: datetime
+
+    @property
+    def youngest(self) -> Pod:
+        """The pod to move. A ReplicaSet also prefers to delete its youngest pod."""
+        return self.pods[-1]
+
+    @property
+    def due_at(self) -> datetime:
+        """When they have shared the node for long enough to be separated."""
+        return self.ready_since + SETTLING_TIME
+
+
+def pods_sharing_one_node(cluster: ClusterState) -> dict[str, list[Pod]]:
+    """Return the pods of each controller that has several, all on one node, by its UID. For ``ClusterState.once``.
+
+    This is a cheap first filter over all pods. ``colocated_replicas`` makes the remaining checks for one controller.
+    """
+    if not cluster.snapshot.services:
+        return {}
+    pods_by_owner: dict[str, list[Pod]] = {}
+    spread_owners = {""}  # pods without a controller are no replicas
+    for pod in cluster.bound:
+        owner_uid = pod.owner_uid
+        if owner_uid in spread_owners or not is_active(pod):
+            continue
+        siblings = pods_by_owner.get(owner_uid)
+        if siblings is None:
+            pods_by_owner[owner_uid] = [pod]
+        elif siblings[0].node_name == pod.node_name:
+            siblings.append(pod)
+        else:
+            spread_owners.add(owner_uid)
+            del pods_by_owner[owner_uid]
+    return {owner_uid: pods for owner_uid, pods in pods_by_owner.items() if len(pods) > 1}
+
+
+def colocated_replicas(cluster: ClusterState, owner_uid: str) -> ColocatedReplicas | None:
+    """Return the controller's replicas if they all serve from one node.
+
+    Returns None if they do not, or if the workload is being scaled or rolled out.
+    """
+    pods = cluster.once(pods_sharing_one_node).get(owner_uid)
+    if pods is None or not all(is_serving(cluster, pod) for pod in pods):
+        return None
+    workload = replicas_of(cluster, owner_uid)
+    is_steady = len(pods) == workload.size == workload.active == workload.ready
+    node = cluster.once(nodes_by_name).get(pods[0].node_name)
+    if not is_steady or node is None:
+        return None
+
+    def ready_since(pod: Pod) -> datetime:
+        return pod.ready_since or pod.started_at or cluster.snapshot.now
+
+    oldest_first = sorted(pods, key=lambda pod: (ready_since(pod), pod.key))
+    return ColocatedReplicas(tuple(oldest_first), node, ready_since(oldest_first[-1]))
+
+
+def is_staying(cluster: ClusterState, node: Node) -> bool:
+    """Return whether the node is Ready, and is not being removed or replaced."""
+    return node.ready == "True" and not StateNode(node, cluster.claim_of(node.name)).is_leaving
+
+
+def first_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
+    """Return up to ``limit`` workers that stay and run a pod behind a Service. DaemonSets do not count."""
+    workers: list[Node] = []
+    for node in cluster.snapshot.nodes:
+        if cluster.is_control_plane(node) or not is_staying(cluster, node):
+            continue
+        if any(is_serving(cluster, pod) for pod in cluster.pods_on.get(node.name, ())):
+            workers.append(node)
+            if len(workers) == limit:
+                break
+    return workers
+
+
+def has_two_serving_workers(cluster: ClusterState) -> bool:
+    """Return whether at least two workers run pods behind Services. A second one could double a small bill."""
+    return len(cluster.once(first_serving_workers, 2)) > 1
+
+
+def governing_pools(cluster: ClusterState, replicas: ColocatedReplicas) -> list[NodePool]:
+    """Return the NodePools whose annotations and disruption budgets apply to a move of these replicas.
+
+    That is the pool of their node. A fixed worker has none, so each pool counts whose taints the pods tolerate.
+    """
+    claim = cluster.claim_of(replicas.node.name)
+    if claim is None:
+        return [pool for pool in cluster.snapshot.pools if tolerates(replicas.youngest.tolerations, pool.taints)]
+    pool = cluster.pool_of(claim)
+    return [pool] if pool is not None else []
+
+
+def is_downtime_allowed(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
+    """Return whether the user has accepted an outage of these replicas, with the annotation allow-downtime."""
+    pools = governing_pools(cluster, replicas)
+    return bool(pools) and all(pool.allows_downtime for pool in pools)
+
+
+def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return a clause on why the pods or the settings rule out a hand-over, on whichever node; or ""."""
+    # A drain hands over only single replicas, which is what ``Cause.PRIMARY`` stands for.
+    for cause in single_replica_hand_over.obstacles(cluster, replicas.youngest):
+        if cause is not Cause.PRIMARY:
+            return _BLOCKER_BY_CAUSE.get(cause, cause.why)
+    if replicas.youngest.preferred_affinity:
+        return _BLOCKER_BY_CAUSE[Cause.AFFINITY]
+    default_pool = NodePool(Meta(""), ClassName(""))
+    # The ReplicaSet chooses which pod it deletes at the end, so each of them must be movable.
+    for pod in replicas.pods:
+        for cause, _ in causes_of(cluster, pod, default_pool, BUDGET_REASON):
+            return _BLOCKER_BY_CAUSE.get(cause, cause.why)
+    return ""
+
+
+def node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return a clause on why no replica may be moved from this node now, or ""."""
+    node = replicas.node
+    if cluster.is_control_plane(node):
+        return "that node belongs to the control plane"
+    if node.unschedulable or not is_staying(cluster, node):
+        return "that node is cordoned, not Ready or being removed"
+    pools = governing_pools(cluster, replicas)
+    if not pools:
+        return "no NodePool is meant for them"
+    for pool in pools:
+        # The rules take a candidate, so a fixed worker gets an empty NodeClaim.
+        claim = cluster.claim_of(node.name) or NodeClaim(Meta(node.name), pool.node_class)
+        candidate = as_candidate(cluster, claim, node, pool, only=replicas.youngest)
+        hold = held_by_annotation(cluster, candidate) or held_by_place_out_of_reach(cluster, candidate)
+        if hold is not None:
+            return hold.message
+        if budget_message := _exhausted_budget(cluster, pool, node):
+            return budget_message
+    return ""
+
+
+def _exhausted_budget(cluster: ClusterState, pool: NodePool, node: Node) -> str:
+    """Return a clause about the pool's disruption budget if it forbids a move from this node now, else ""."""
+    if cluster.claim_of(node.name) is not None:
+        allowed, message = cluster.once(BudgetUse).allowed(pool, BUDGET_REASON)
+    else:
+        # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving.
+        allowed, message = allowed_disruptions(pool, BUDGET_REASON, cluster.snapshot.now, total=1, going=0)
+    return "" if allowed else message
+
+
+def separation_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return a clause on why Joinery does not try to separate the replicas now, or "" if it may."""
+    if is_downtime_allowed(cluster, replicas):
+        return f"their NodePool is annotated {names.ALLOW_DOWNTIME}"
+    if blocker := workload_blocker(cluster, replicas):
+        return blocker
+    if not has_two_serving_workers(cluster):
+        return ONE_WORKER
+    if cluster.snapshot.configmap.paused:
+        return "it is paused"
+    return node_blocker(cluster, replicas)

@@ -1,0 +1,132 @@
+"""Where Joinery does not separate a Service's replicas, `joinery status` and `joinery workloads` note the fix."""
+
+import json
+import shlex
+
+import pytest
+from msgspec.structs import replace
+
+from agent.aws.bundled_instance_types import price_table
+from agent.core.decide import decide
+from agent.core.state.cluster import ClusterState
+from agent.model import names
+from agent.model.kubernetes import Taint, Workload
+from agent.model.plan import StateConfigMap
+from agent.model.scheduling_constraints import Requirement, TopologySpread
+from agent.report.problems.colocated_replicas import workload_notes
+from agent.report.status.document_builder import summary
+from agent.report.status.status_text import Screen, status
+from agent.report.status_document import needs_attention
+from tests.build import NOW, meta
+from tests.core.disruption.replica_separation_helpers import (
+    HAND_OVER,
+    HOME,
+    MINUTE,
+    POOL,
+    cluster,
+    full_other,
+    home,
+    other,
+    replica,
+)
+from tests.core.memory_usage.full_workers_helpers import Workers
+
+
+def fleet_of(snapshot):
+    return summary(snapshot, decide(snapshot), price_table("us-east-1"))
+
+
+def notes(snapshot):
+    return [trouble.message for trouble in fleet_of(snapshot).trouble if trouble.code == "ReplicasGathered"]
+
+
+def stateful_set(**fields):
+    pods = (replica(f"web-{number}", owner_kind="StatefulSet", owner_uid="set", **fields) for number in range(2))
+    workload = Workload(meta("web", namespace="default", uid="set"), "StatefulSet", replicas=2)
+    return cluster(home(*pods), other(), workloads={"set": workload})
+
+
+def after_one_decision(snapshot):
+    return replace(snapshot, configmap=StateConfigMap(stored=decide(snapshot).stored))
+
+
+def test_status_has_a_note_and_no_alarm():
+    fleet = fleet_of(cluster(home()))
+    assert not needs_attention(fleet)
+    assert f"note: all 2 replicas of Deployment default/web run on node {HOME}" in status(fleet, Screen())
+
+
+def test_status_shows_the_memory_taint():
+    text = status(fleet_of(Workers().fixed("attic", mib=5500, is_full=True).bought().snapshot()), Screen())
+    assert [line.split()[0] for line in text.splitlines() if f"tainted {names.MEMORY_TAINT}" in line] == ["attic"]
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "why", "command"),
+    [
+        (cluster(home()), "no second worker", "deployment"),
+        (cluster(settings=replace(HAND_OVER, hand_over=False)), "the setting handOver is off", "deployment"),
+        (stateful_set(), "only a Deployment", "statefulset"),
+    ],
+    ids=["one node", "handOver off", "StatefulSet"],
+)
+def test_both_commands_say_why_and_give_the_constraint(snapshot, why, command):
+    (note,) = notes(snapshot)
+    assert f"Joinery moves none because {why}" in note
+    assert f"`kubectl patch {command} web -n default -p " in note
+    assert "may add a node to the bill" in note
+    assert workload_notes(ClusterState.of(snapshot), has_all_namespaces=True) == [note]
+
+
+def test_one_namespace_does_not_show_that_the_cluster_has_one_worker():
+    assert workload_notes(ClusterState.of(cluster(home())), has_all_namespaces=False) == []
+
+
+def test_status_names_a_limit_and_an_attempt_that_has_failed():
+    (note,) = notes(after_one_decision(cluster(home(), full_other(), settings=replace(HAND_OVER, max_nodes=2))))
+    assert "none can be launched" in note
+    assert "maxNodes" in note
+
+    attempted = after_one_decision(cluster(home(has_move_taint=True), other()))
+    assert notes(attempted) == []
+    (note,) = notes(cluster(configmap=attempted.configmap, now=NOW + MINUTE))
+    assert "its last attempt has not kept them apart" in note
+
+
+@pytest.mark.parametrize(
+    "snapshot",
+    [
+        cluster(),
+        cluster(home(replica("web-0")), other(replica("web-1"))),
+        cluster(home(replica("web-0"), replica("web-1", ready_since=NOW))),
+        cluster(home(), pools=(replace(POOL, meta=replace(POOL.meta, annotations={names.ALLOW_DOWNTIME: "true"})),)),
+        cluster(home(labels={names.CONTROL_PLANE: ""}, taints=(Taint(names.CONTROL_PLANE, "NoSchedule"),))),
+    ],
+    ids=["about to be separated", "apart", "just started", "allow-downtime", "CoreDNS on the control plane"],
+)
+def test_there_is_no_note_if_nobody_has_to_act(snapshot):
+    assert notes(snapshot) == []
+
+
+def test_no_constraint_is_advised_for_replicas_with_data_on_their_node():
+    (note,) = notes(stateful_set(host_folder="/srv/data"))
+    assert "topology spread" not in note
+
+
+def test_the_advice_warns_of_data_that_the_restart_would_lose():
+    (note,) = notes(stateful_set(empty_dir="data"))
+    assert "restarts the pods and loses their data" in note
+
+
+def test_the_advised_constraint_gets_a_cluster_with_one_node_a_second():
+    (note,) = notes(cluster(home()))
+    patch = json.loads(shlex.split(note.split("`")[1])[-1])
+    (constraint,) = patch["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    assert constraint["labelSelector"] == {"matchLabels": {"app": "web"}}
+
+    selector = (Requirement("app", "In", ("web",)),)
+    spread = TopologySpread(
+        constraint["topologyKey"], constraint["maxSkew"], selector, min_domains=constraint["minDomains"]
+    )
+    pending = replace(replica("web-1", spread=(spread,)), ready=False)
+    assert len(decide(cluster(home(replica("web-0", spread=(spread,))), pods=[pending])).launches) == 1
