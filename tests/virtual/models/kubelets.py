@@ -23,11 +23,6 @@ SYSTEM_MIB = 612
 """What a node's own system uses, and the kubelet's threshold of 100 MiB."""
 PRESSURE = {"key": "node.kubernetes.io/memory-pressure", "effect": "NoSchedule"}
 PRESSURE_SECONDS = 5 * MINUTE
-SCORED_CPU_MILLI, SCORED_BYTES = 100, 200 * MIB
-"""What kube-scheduler's score assumes of a pod without requests."""
-NO_ZONE_SCORE = 2.7
-"""What a worker gains by lacking a zone label, as kubeadm's do. kube-scheduler's default spreading gives it 100 points
-against 33, with a weight of two. On real nodes, such a worker got eight of eight pods beside an empty node."""
 GROWS_IN_SECONDS = 20
 """How long a restarted container takes to use its memory again."""
 
@@ -61,7 +56,8 @@ class Kubelets:
         self._running = set[str]()
         self._pressed_until = dict[str, float]()
         self._api, self._cluster.answer = self._cluster.answer, self._answer
-        self._plugins, site.world.components.prefers = site.world.components.prefers, self._score
+        # kubeadm's workers have no zone label. On real nodes, such a worker got all eight pods beside an empty node.
+        site.world.components.scores.ignores_zone_of = lambda node: label(node, names.NODEPOOL) is None
         site.world.components.types = self._types
         self._cluster.watchers.append(self._changed)
         self._look_at_all()
@@ -171,16 +167,6 @@ class Kubelets:
             taints = [taint for taint in node["spec"].get("taints") or () if taint != PRESSURE]
             taints += [PRESSURE] if self._fibers.now < self._pressed_until[name] else []
             self._cluster.change(f"/{NODES}/{name}", {"spec": {"taints": taints}})
-
-    def _score(self, node: Json, pod: Json) -> float:
-        """Return the other plugins' score, less what kube-scheduler assumes of the node's pods without requests."""
-        size = amounts(node["status"]["allocatable"])
-        requests = [requests_of(one) for one in (pod, *self._site.controllers.pods_on(name_of(node)))]
-        cpu = SCORED_CPU_MILLI * sum(one.pods for one in requests if not one.cpu_milli)
-        memory = SCORED_BYTES * sum(one.pods for one in requests if not one.memory_bytes)
-        is_spread = _owner_kind(pod) in {"ReplicaSet", "StatefulSet"}
-        no_zone = NO_ZONE_SCORE * (is_spread and label(node, names.NODEPOOL) is None)
-        return self._plugins(node, pod) - cpu / size.cpu_milli - memory / size.memory_bytes + no_zone
 
     def _answer(self, method: str, url: str, body: bytes | None, bearer: str = "") -> tuple[int, bytes]:
         if not url.startswith(METRICS_API):
