@@ -347,15 +347,10 @@ def test_a_machine_that_fails_its_status_checks_goes_at_once_when_its_folder_is_
     with hung_beside_a_folder() as (team, node):
         team.cluster.put(IN_DEFAULT, {"metadata": {}})
         team.world.cloud.instances[node].impaired_at = team.now
-        daemon = team.world.processes[-1]
-        team.run(3 * MINUTE)
-        daemon.spawn(daemon.poll_ec2, "poll")
-        team.run(MINUTE)
+        team.run(4 * MINUTE)
         assert node in team.nodes()
 
         kubectl.run(team.cluster, f"kubectl annotate {where} {names.DISPOSABLE}=true")
-        team.run(10)
-        daemon.spawn(daemon.poll_ec2, "poll")
         team.run(5 * MINUTE)
         assert node not in team.nodes()
         assert team.nodes_of("db")

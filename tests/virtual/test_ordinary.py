@@ -349,8 +349,6 @@ def test_a_dead_machine_that_its_data_keeps_holds_up_only_the_pods_of_that_data(
         cluster.install(App("web", 1, 100, 128), App("cache", kind="StatefulSet"), loki)
         cluster.run(5 * MINUTE)
         [old], world = cluster.nodes(), cluster.world
-        daemon = world.processes[-1]
-        daemon.spawn(daemon.poll_ec2, "polling")
         world.components.silent.add(old)
         world.components.make_unready(old)
         since = {"type": "Ready", "status": "Unknown", "lastTransitionTime": stamp(world.cluster.now())}

@@ -112,8 +112,5 @@ def test_the_pod_keeps_no_machine_that_fails_its_status_checks():
         wiki = Wiki(s)
         s.world.cloud.instances[wiki.node].impaired_at = s.now
         failures.hang(s.world, wiki.node)
-        s.run(130)
-        daemon = s.world.processes[-1]
-        daemon.spawn(daemon.poll_ec2, "poll")
-        s.run(2 * MINUTE)
+        s.run(130 + 2 * MINUTE)
         assert wiki.node not in s.nodes()

@@ -61,6 +61,7 @@ def test_a_replica_set_deletes_a_pod_that_shares_its_node_before_a_younger_one(s
 
 def test_nodes_that_are_launched_together_become_ready_at_different_times() -> None:
     with World() as world:
+        world.pool(limits={"cpu": 12})
         world.start("one")
         world.components.deploy("scan", 3, cpu="3")
         world.run(120)

@@ -114,8 +114,6 @@ def test_a_dead_machine_does_not_keep_the_controller_and_with_it_the_volumes(how
         else:
             instance.impaired_at = db.world.fibers.now
             failures.hang(db.world, instance.id)
-            daemon = db.world.processes[-1]
-            daemon.spawn(daemon.poll_ec2, "poll")
         db.world.until(lambda: not instance.alive, 200)
         db.world.until(db.serves, 150)
 

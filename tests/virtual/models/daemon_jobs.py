@@ -18,9 +18,6 @@ NOT_PLAYED = {
     "certificate": "it reads the certificate of a TLS connection, and the model of the API server has none",
     "identity": "it renews a token file of the host that runs the tests",
     "market": "the model's catalog and prices are fixed, so that stories can name types and bills",
-    "facts": "the model of the API server has none of kubeadm's ConfigMaps",
-    "workers": "the model of EC2 cannot filter by instance ID",
-    "interruptions": "stories that need it start `Process.poll_ec2`",
 }
 """The jobs that do not run in virtual time, each with the reason."""
 
@@ -52,7 +49,8 @@ class VirtualJobs:
         retry_seconds = FIRST_RETRY_SECONDS
         while True:
             self._requested.discard(name)
-            has_failed = job() is False
+            is_needless = name == "interruptions" and not self._ec2_has_notices()
+            has_failed = not is_needless and job() is False
             if has_failed:
                 pause_seconds = min(retry_seconds, interval_seconds)
                 retry_seconds = min(2 * retry_seconds, LONGEST_RETRY_SECONDS)
@@ -64,6 +62,11 @@ class VirtualJobs:
                 self._process.sleep(pause_seconds)
                 del self._pausing[name]
 
+    def _ec2_has_notices(self) -> bool:
+        """Return whether polling EC2 could find anything. Its calls would otherwise be most of a long story."""
+        instances = self._process.world.cloud.alive()
+        return any(instance.impaired_at or instance.noticed_at or instance.last_stop_at for instance in instances)
+
     def _pause_after_success(self, name: str, interval_seconds: float) -> float:
         """Return the seconds until the job's next run, unless the daemon asks for it earlier."""
         process = self._process
@@ -71,6 +74,8 @@ class VirtualJobs:
         match name:
             case "classes":
                 return 2 * world.idle_seconds if process.classes.resolved() else interval_seconds
+            case "interruptions":
+                return interval_seconds
             case "rights":
                 return max(interval_seconds, world.idle_seconds)
             case "targets" if process.targets.view() or not process.synced:
@@ -85,11 +90,11 @@ class VirtualJobs:
                 shortest_seconds = 3600.0
             case "baking":
                 shortest_seconds = 20.0
-            case "buffers":
+            case "buffers" | "workers":
                 shortest_seconds = 60.0
-            case "disks":
+            case "disks" | "sts" | "roles":
                 shortest_seconds = 600.0
-            case "descheduler":
+            case "descheduler" | "facts":
                 shortest_seconds = 3600.0
             case _:
                 shortest_seconds = interval_seconds
