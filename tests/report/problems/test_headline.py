@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from agent.model import names
 from agent.model.ec2 import CapacityError
 from agent.model.kubernetes import Node
-from agent.model.plan import DecisionSettings, InProcessState, Snapshot
+from agent.model.plan import DecisionSettings, InProcessState, Snapshot, StateConfigMap
 from agent.report.serving.webhook import Webhook
 from agent.report.status import status_text
 from agent.report.status_document import Fleet, PendingPod, Running, needs_attention, verdict
-from tests.build import NOW, meta, pod, snapshot
+from tests.build import NOW, conditions, meta, pod, snapshot
 from tests.chat import Chat
 from tests.core.disruption.rules_disruption_helpers import own, running, world
 from tests.report.fleets import drawn
@@ -97,3 +97,19 @@ def test_a_spot_interruption_is_no_reason_why_an_on_demand_pool_gets_no_node() -
     cluster = snapshot(pods=(pod(),), memory=InProcessState(capacity_errors=(shortage, interruption)))
     [pending] = status(cluster).pending_pods
     assert pending.message.endswith("(InsufficientInstanceCapacity); they are tried again after 12:01:00 UTC")
+
+
+def test_the_short_wait_for_the_replacement_of_a_young_spot_node_is_not_in_the_headline_unless_it_recurs() -> None:
+    configmap = StateConfigMap()
+    headlines = []
+    for number in (1, 2):
+        now = NOW + number * MINUTE
+        spot = own(number, running("web"), labels={names.CAPACITY_TYPE: "spot"}, interruption=now - SECOND)
+        young = replace(spot.claim, conditions=conditions("Launched", "Registered", "Initialized", at=now - 9 * SECOND))
+        young = replace(young, meta=replace(young.meta, created_at=now - 40 * SECOND))
+        _, plan, fleet = drawn(world(spot._replace(claim=young), now=now, configmap=configmap))
+        assert [refusal.reasons[0][1].code for refusal in plan.refusals] == ["BackOff"]
+        headlines.append(verdict(fleet)[1])
+        configmap = StateConfigMap(stored=plan.stored)
+    assert headlines[0] == "All is well"
+    assert "pod default/web has no other place" in headlines[1]
