@@ -65,7 +65,7 @@ def bake(world, cluster):
     AdminClient(world.server.endpoint).delays(pending=0)
     baked = BakedImages(world.session, cluster, "uid")
     builder = world.launch(cluster, **{names.TAG_CLUSTER: cluster, names.TAG_BAKE: "a-b-c"})
-    image = baked.create(builder, "a-b-c", "ami-plain", {})
+    image = baked.create(builder, "a-b-c", "ami-plain", "v1.36.3", {})
     return {image, *(snapshot.id for snapshot in baked.snapshots())}
 
 

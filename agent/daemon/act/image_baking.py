@@ -73,7 +73,8 @@ def create_image(context: EffectContext, action: a.CreateImage) -> None:
     image_id = ""
     with suppress(aws.AlreadyExists):
         tags[names.TAG_CLASS] = action.node_class
-        image_id = context.bakery.images.create(action.name, action.bake, action.plain_image_id, tags)
+        version = context.bakery.kubernetes_version()
+        image_id = context.bakery.images.create(action.name, action.bake, action.plain_image_id, version, tags)
     context.bakery.created(BakedImage(image_id, action.bake, action.node_class, "pending", context.clock()))
 
 

@@ -17,6 +17,7 @@ from agent.sim.aws.query_protocol import Answer, Call, document, element, number
 _NAME: Final = re.compile(r"[A-Za-z0-9()\[\] ./'@_-]{3,128}")
 _TAGGABLE: Final = frozenset({"image", "snapshot"})
 _MOST_TAGS: Final = 50
+_LONGEST_DESCRIPTION: Final = 255
 
 
 class Images:
@@ -40,6 +41,8 @@ class Images:
         }
         if (refused := self._refusal(name, instance, tags)) is not None:
             return query_error(*refused)
+        if len(call.form.get("Description", "")) > _LONGEST_DESCRIPTION:
+            return query_error("InvalidParameterValue", "The description is longer than 255 characters")
         assert instance is not None
         image = backend.create_image(instance_id, name, call.form.get("Description", ""), [])
         plain = backend.amis.get(instance.image_id)
