@@ -129,6 +129,24 @@ def test_without_a_model_nothing_waits(old):
     assert is_opened(state(old, new), new)
 
 
+def interrupted(worker):
+    return worker._replace(claim=replace(worker.claim, interruption=NOW))
+
+
+def test_the_replacement_of_the_only_worker_is_uncordoned_after_a_spot_notice_although_dns_is_down():
+    old = interrupted(labelled(own(1)))
+    new = labelled(starting())
+    failing_tests = [probe_on(old, ready=False, ready_since=NOW), probe_on(new)]
+    assert is_opened(state(old, new, tests=failing_tests), new)
+
+
+def test_after_a_spot_notice_the_replacement_is_still_compared_with_another_worker():
+    old = interrupted(own(1, small("web")))
+    other = labelled(own(3))
+    new = labelled(starting(annotations={names.NODECLASS_HASH: "edited", names.PODS: f'["{old.pods[0].key}"]'}))
+    assert not is_opened(state(old, other, new, tests=[probe_on(other, ready=True), probe_on(new)]), new)
+
+
 @pytest.mark.parametrize("mark", [names.ADOPT, names.BOOKED_FOR, names.TRIAL])
 def test_an_adopted_a_booked_and_a_trial_node_are_not_tested(mark):
     assert not begun(state(own(1), starting(annotations={names.NODECLASS_HASH: "edited", mark: "x"})))
