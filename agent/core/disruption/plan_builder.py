@@ -269,7 +269,9 @@ def _work_clause(cluster: ClusterState, candidate: Candidate, reason: ReasonCode
         return next((f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})" for pod in stuck), "")
     first = min(pod.key for pod in candidate.work)
     seconds = candidate.claim.termination_grace_seconds
-    departure = Departure.of_claim(cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool)
+    departure = Departure.of_claim(
+        cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool, candidate.work
+    )
     if departure.is_hurried or departure.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR:
         return f"; this cannot wait for work that cannot be repeated, such as pod {first}"
     limit = f", for at most {duration(seconds)} (terminationGracePeriod)" if seconds is not None else ""

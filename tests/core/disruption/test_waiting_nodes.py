@@ -181,7 +181,13 @@ def test_a_deleted_pool_keeps_a_node_with_data_and_a_deleted_claim_does_not():
 
 
 def test_the_node_of_a_trial_does_not_wait_for_its_pod_to_finish():
-    assert evicted(world(draining(own(1, runner(), annotations={names.TRIAL: NOW.isoformat()})))) == ["runner"]
+    name = f"{own(1).claim.name}-pull"
+    test_pod = small(name, restart_policy="Never", started_at=NOW - timedelta(minutes=1))
+    assert evicted(world(draining(own(1, test_pod, annotations={names.TRIAL: NOW.isoformat()})))) == [name]
+
+
+def test_the_node_of_a_trial_waits_for_a_users_pod_to_finish():
+    assert evicted(world(draining(own(1, runner(), annotations={names.TRIAL: NOW.isoformat()})))) == []
 
 
 def test_a_static_pool_that_is_scaled_to_nothing_does_not_wait_for_replicas_that_have_no_place():
