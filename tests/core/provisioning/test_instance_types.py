@@ -7,7 +7,7 @@ import pytest
 from agent.aws.bundled_instance_types import shipped_catalog
 from agent.core.decide import decide
 from agent.core.provisioning.instance_types import Market, instance_types
-from agent.model.ec2 import InstanceType, KubeletSettings
+from agent.model.ec2 import Image, InstanceType, KubeletSettings
 from agent.model.names import ClassName, InstanceTypeName
 from agent.model.plan import Plan
 from agent.model.resources import Resources
@@ -93,3 +93,31 @@ def test_local_disks_are_the_ephemeral_storage_where_the_class_wants_them(name: 
     (kind,), (without,) = offered(local_disks=True, **about), offered(**about)
     assert kind.capacity.ephemeral_storage_bytes == round(gigabytes * 10**9)
     assert without.capacity.ephemeral_storage_bytes == 50 * 10**9
+
+
+@pytest.mark.parametrize(
+    ("images", "launched"),
+    [
+        ([Image("ami-1")], {"m5.large": "ami-1", "m5.xlarge": "ami-1"}),
+        ([Image("ami-1", supported_types=("*.xlarge",))], {"m5.xlarge": "ami-1"}),
+        ([Image("ami-1", supported_types=("m5.*",), unsupported_types=("m5.large",))], {"m5.xlarge": "ami-1"}),
+        ([Image("ami-1", supported_types=("t3.*",))], {}),
+        (
+            [Image("ami-1", unsupported_types=("m5.large",)), Image("ami-2")],
+            {"m5.large": "ami-2", "m5.xlarge": "ami-1"},
+        ),
+    ],
+)
+def test_a_launch_names_an_image_only_with_the_instance_types_that_it_allows(
+    images: list[Image], launched: dict[str, str]
+) -> None:
+    prices = {NAME: 100_000_000, InstanceTypeName("m5.xlarge"): 110_000_000}
+    market = Market(zones=dict.fromkeys(prices, (ZONE_A,)), on_demand=prices)
+    with_images = node_class(images=tuple(images))
+    types = instance_types(shipped_catalog().types, market, with_images)
+
+    plan = decide(snapshot(pods=(pod(),), classes=(with_images,), instance_types={ClassName("default"): types}))
+
+    candidates = [candidate for launch in plan.launches for candidate in launch.candidates]
+    assert {kind.name for kind in types} == set(launched)
+    assert {candidate.instance_type: candidate.image_id for candidate in candidates} == launched
