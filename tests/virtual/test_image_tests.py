@@ -14,9 +14,11 @@ from agent.report.status import status_text
 from tests.daemon.faults.playing import BOTH, HOUR, Wire, cluster, ours, running, settled
 from tests.virtual.baking import ON, ask, condition, edit_class, prepare, until
 from tests.virtual.baking_helpers import baking, new_node_image, restart
-from tests.virtual.models.api_server import CLASSES, EPOCH, PODS, POOLS
+from tests.virtual.models.api_server import CLASSES, EPOCH, NODES, PODS, POOLS
 from tests.virtual.models.components import Joining
+from tests.virtual.models.controllers import Controllers
 from tests.virtual.models.network import Mishap
+from tests.virtual.models.workloads import Deployment
 from tests.virtual.models.world import APPROVALS, CLASS, POOL, World
 
 DAY = 24 * HOUR
@@ -201,6 +203,108 @@ def test_an_image_that_breaks_after_its_test_is_tested_again_and_given_up(fault)
         fault(world)
         assert new_node_image(world) == "ami-1"
         until(world, "ImageRejected")
+
+
+@pytest.mark.parametrize("queue", [{}, {"interruptionQueue": "q"}], ids=["no queue", "queue"])
+@pytest.mark.parametrize("reason", ["Client.InvalidKMSKey.InvalidState", "Server.NotInTheReference"])
+def test_an_image_whose_instances_end_at_boot_is_withdrawn_whatever_the_reason(reason, queue):
+    with baking(**queue) as world:
+        until(world, "Baked")
+        world.cloud.stillborn = lambda instance: reason if instance.is_baked else ""
+        began = world.fibers.now
+        assert new_node_image(world) == "ami-1"
+        assert world.fibers.now - began < 120
+        until(world, "ImageRejected")
+        assert reason in condition(world)["message"]
+
+
+def test_an_image_whose_instance_fails_its_status_check_before_it_joins_is_withdrawn():
+    def joining(instance):
+        if instance.is_baked:
+            instance.impaired_at = world.fibers.now
+        return Joining(baked_boot_seconds=None)
+
+    with baking() as world:
+        until(world, "Baked")
+        world.components.joining = joining
+        assert new_node_image(world) == "ami-1"
+
+
+@pytest.mark.parametrize("reason", ["Server.SpotInstanceTermination", "Client.UserInitiatedShutdown"])
+def test_an_image_stays_in_use_if_its_booting_instance_is_reclaimed_or_terminated_by_a_user(reason):
+    with baking() as world:
+        until(world, "Baked")
+        [image] = world.images.own()
+        world.cloud.stillborn = lambda _: reason
+        world.components.deploy("web", 1, cpu="1500m")
+        world.until(
+            lambda: any(
+                instance.reason == reason
+                for instance in world.cloud.instances.values()
+                if instance.is_baked and not instance.is_test_node
+            )
+        )
+        world.cloud.stillborn = lambda _: ""
+        world.until(lambda: running(world, "web") == 1, HOUR)
+        assert (record(world).proven, record(world).failed_starts) == (image.id, 0)
+
+
+@pytest.mark.parametrize(
+    ("boot_seconds", "outcome"),
+    [((90, 15), "Baked"), ((90, 90), "ImageRejected")],
+    ids=["slow first boot", "always slow"],
+)
+def test_after_one_slow_boot_both_images_are_timed_again_once(boot_seconds, outcome):
+    def joining(instance):
+        is_first_boot = all(test is instance or not test.is_baked for test in world.images.test_nodes())
+        return Joining(baked_boot_seconds=boot_seconds[0 if is_first_boot else 1])
+
+    with cluster(**ON) as world:
+        prepare(world)
+        world.components.joining = joining
+        new_node_image(world)
+        until(world, outcome)
+        assert [test.is_baked for test in world.images.test_nodes()] == [True, False, True]
+
+
+TOLERATES_ALL = {"tolerations": [{"operator": "Exists"}]}
+
+
+def with_only_the_test_node_free(world):
+    """Run until a test node boots, with no other node that has 1500m of CPU free. Return its instance."""
+    for fixed_node in world.foreign[:2]:
+        world.cluster.change(f"/{NODES}/{fixed_node}", {"status": {"allocatable": {"cpu": "10m"}}})
+    prepare(world)
+    new_node_image(world)
+    return until_tested(world)
+
+
+def test_a_pod_that_tolerates_every_taint_finishes_its_work_on_the_test_node():
+    with cluster(**ON) as world:
+        test = with_only_the_test_node_free(world)
+        path = "/api/v1/namespaces/default/pods/job"
+        job = Deployment("job", cpu="1500m", owner="Job", extra=TOLERATES_ALL | {"restartPolicy": "Never"})
+        world.cluster.put(path, job.pod())
+        world.run(600)
+        assert (world.cluster.get(path)["spec"]["nodeName"], test.alive) == (test.id, True)
+        world.cluster.change(path, {"status": {"phase": "Succeeded"}})
+        world.until(lambda: not test.alive, 120)
+
+
+def test_a_test_node_that_is_retained_for_a_users_data_blocks_no_later_test():
+    with cluster(**ON) as world:
+        controllers = Controllers(world)
+        retained = with_only_the_test_node_free(world)
+        database = Deployment("db", 1, "1500m", owner="StatefulSet", extra=TOLERATES_ALL)
+        controllers.stateful["db"] = (database, "local-path")
+        world.components.soon()
+        until(world, "Baked")
+        ask(world)
+        until(world, "Baking")
+        until(world, "Baked")
+        assert controllers.pods_of("db")[0]["spec"]["nodeName"] == retained.id
+        assert record(world).proven == world.images.own()[-1].id != retained.image
+        assert (retained.alive, len(world.images.test_nodes())) == (True, 2)
 
 
 def test_an_image_is_used_again_after_a_failed_start_that_was_not_its_fault_but_not_for_ever():

@@ -1,4 +1,6 @@
-"""Which instance types a builder and a test node may have."""
+"""Which instance types a builder and a test node may have, and which images and vCPUs baking may use."""
+
+from datetime import timedelta
 
 import msgspec
 import pytest
@@ -8,12 +10,13 @@ from agent.core.decide import decide
 from agent.core.lifecycle.image_bakes import recipes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.actions import WriteBakedCondition
+from agent.model.actions import ContinueLaunch, WriteBakedCondition, WriteBakeRecords
 from agent.model.baking import PLAIN, BakedImage, BakeRecord, Baking, ClassBaking, Start
 from agent.model.ec2 import Image, InstanceType
+from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 from agent.report.plans.image_baking import builder_launches
-from tests.build import NOW, instance_type, meta, node_class, pod, pool, snapshot
+from tests.build import NOW, claim, instance_type, machine, meta, node_class, pod, pool, snapshot
 
 
 def small(name: str, hypervisor: str, price: float) -> InstanceType:
@@ -69,3 +72,78 @@ def test_each_architecture_has_its_own_test_node_and_its_own_image_in_use() -> N
 
     assert {(one.instance_type, one.image_id) for one in test.candidates} == {("t4g.small", "arm64")}
     assert {one.image_id for one in for_pod.candidates} == {"amd64", "ami-2"}
+
+
+def with_proven_image(age: timedelta, **fields):
+    """Return a snapshot in which the class's baked image has this age, and has passed its test."""
+    world = replace(asked(small("t3.small", "nitro", 0.02), **fields), classes=(node_class(),))
+    [recipe] = recipes(ClusterState.of(world), node_class(), "script").values()
+    image = BakedImage("ami-baked", f"{recipe.id}-1", "default", "available", NOW - age)
+    record = BakeRecord(image.bake, NOW - age, image=image.id, proven=image.id, starts=(Start(PLAIN, NOW - age, 60),))
+    annotations = {names.BAKES: msgspec.json.encode({"amd64": record}).decode()}
+    baked_class = node_class(meta=meta("default", annotations=annotations))
+    return replace(world, classes=(baked_class,), baking=replace(world.baking, images=(image,)))
+
+
+@pytest.mark.parametrize("fault", [None, Reason("ImagesUnreadable", "EC2 is down")])
+@pytest.mark.parametrize(
+    ("age", "image_id"),
+    [
+        (timedelta(days=9, hours=23), "ami-baked"),
+        # The request could still be sent again after the tenth day has ended.
+        (timedelta(days=10, minutes=-4), "ami-1"),
+        (timedelta(days=90), "ami-1"),
+    ],
+)
+def test_no_launch_names_a_baked_image_that_is_ten_days_old(age, image_id, fault) -> None:
+    unlaunched = claim(
+        "planned-earlier", meta=meta("planned-earlier", created_at=NOW, annotations={names.NODEPOOL_HASH: "1"})
+    )
+    world = with_proven_image(age)
+    world = replace(world, baking=replace(world.baking, fault=fault))
+
+    [for_pod] = decide(replace(world, pods=(pod(memory="1Gi"),))).launches
+    plan = decide(replace(world, claims=(unlaunched,)))
+
+    [retried] = (action for action in plan.actions if isinstance(action, ContinueLaunch))
+    [condition] = (action.condition for action in plan.actions if isinstance(action, WriteBakedCondition))
+    proven = [action.records["amd64"].proven for action in plan.actions if isinstance(action, WriteBakeRecords)]
+    for launch in (for_pod, retried):
+        assert {candidate.image_id for candidate in launch.candidates} == {image_id}
+    assert (condition.status, proven) == (("True", []) if image_id == "ami-baked" else ("False", [""]))
+
+
+def test_the_bake_that_replaces_an_expired_image_says_why() -> None:
+    world = with_proven_image(timedelta(days=11))
+    [written] = (action for action in decide(world).actions if isinstance(action, WriteBakeRecords))
+    annotations = {names.BAKES: msgspec.json.encode(written.records).decode()}
+
+    [launch] = builder_launches(
+        decide(replace(world, classes=(node_class(meta=meta("default", annotations=annotations)),)))
+    )
+
+    assert launch.reason.message.endswith("ami-baked is too old to be used")
+
+
+@pytest.mark.parametrize(
+    ("quota", "other_builder", "is_baked"),
+    [
+        (18, None, True),
+        (17, None, False),
+        (20, {}, True),
+        (19, {}, False),
+        (18, {"state": "stopped"}, True),
+        (18, {"instance_type": "g5.xlarge"}, True),
+    ],
+)
+def test_builders_leave_sixteen_vcpus_of_the_quota_to_pods(quota, other_builder, is_baked) -> None:
+    builders = ()
+    if other_builder is not None:
+        tags = machine().tags | {names.TAG_BAKE: "a-b-1", names.TAG_CLASS: "other"}
+        tags.pop(names.TAG_CLAIM_UID, None)
+        builders = (replace(machine(), **{"instance_type": "t3.small", "tags": tags} | other_builder),)
+    world = with_proven_image(timedelta(days=8), machines=builders)
+
+    plan = decide(replace(world, baking=replace(world.baking, quotas={"Standard/on-demand": quota})))
+
+    assert bool(builder_launches(plan)) == is_baked
