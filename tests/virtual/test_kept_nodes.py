@@ -286,16 +286,17 @@ def test_a_pod_that_was_made_smaller_in_place_is_moved_in_vain_only_once(world):
     assert len(started) == 2
 
 
-def test_an_upgrade_stops_when_the_first_new_node_is_as_old_as_the_others(world):
+@pytest.mark.parametrize(("installed", "wanted"), [("v1.35.1", "1.36"), ("v1.36.1", "1.36.3")])
+def test_an_upgrade_stops_when_the_first_new_node_is_as_old_as_the_others(world, installed, wanted):
     def with_old_kubelet(collection, _kind, node):
-        if collection == NODES and node["status"].get("nodeInfo", {}).get("kubeletVersion") != "v1.35.1":
-            old = {"status": {"nodeInfo": {"kubeletVersion": "v1.35.1"}}}
+        if collection == NODES and node["status"].get("nodeInfo", {}).get("kubeletVersion") != installed:
+            old = {"status": {"nodeInfo": {"kubeletVersion": installed}}}
             world.fibers.after(0.0, lambda: world.cluster.change(path_of(NODES, node), old))
 
     world.cluster.watchers.append(with_old_kubelet)
     story = Story(world)
     story.deploy("web", 3, cpu="3")
-    world.cluster.change(f"/{POOLS}/{POOL}", {"metadata": {"annotations": {names.KUBERNETES_VERSION: "1.36"}}})
+    world.cluster.change(f"/{POOLS}/{POOL}", {"metadata": {"annotations": {names.KUBERNETES_VERSION: wanted}}})
     world.run(2 * HOUR)
     assert sum(isinstance(one, Launched) and one.ours for one in world.record.history) == 4
-    assert "has kubelet v1.35.1" in story.warnings()["UpgradeFailed"]
+    assert f"has kubelet {installed}" in story.warnings()["UpgradeFailed"]

@@ -510,6 +510,33 @@ def test_nodes_of_an_older_kubernetes_go_when_the_pool_asks_for_a_newer_one() ->
     assert gone(old, pools=(msgspec.structs.replace(ANY, meta=about),)) == {"workers-1": "Drifted"}
 
 
+def upgrade_to(wanted: str, old_versions: list[str], new_versions: list[str]) -> tuple[list[str], list[str]]:
+    """Return the kubelet versions of the nodes that drift, and the warnings. New nodes were launched for ``wanted``."""
+    annotations = {names.KUBERNETES_VERSION: wanted}
+    nodes = []
+    for number, version in enumerate([*old_versions, *new_versions]):
+        claim_annotations = annotations if number >= len(old_versions) else {}
+        large_pod = running(f"a{number}", cpu="1900m", memory="6Gi")
+        nodes.append(own(number + 1, large_pod, kubelet_version=version, annotations=claim_annotations))
+    upgraded_pool = msgspec.structs.replace(ANY, meta=meta("workers", annotations=annotations))
+    plan = decide(world(*nodes, pools=(upgraded_pool,), join_version="v1.36.10"))
+    drifted = [entry.node.kubelet_version for entry in nodes if going(plan).get(entry.claim.name) == "Drifted"]
+    return drifted, [notice.reason.code for notice in plan.notices if notice.warning]
+
+
+def test_nodes_of_an_older_patch_release_drift() -> None:
+    assert upgrade_to("1.36.10", ["v1.36.9", "v1.36.10+vendor", "v1.36.11"], []) == (["v1.36.9"], [])
+
+
+def test_a_pool_that_names_only_a_minor_version_keeps_all_its_patch_releases() -> None:
+    assert upgrade_to("1.36", ["v1.36.0"], ["v1.36.1"]) == ([], [])
+
+
+def test_if_new_nodes_lack_the_patch_release_only_nodes_that_are_older_than_all_of_them_drift() -> None:
+    result = upgrade_to("1.36.10", ["v1.35.4", "v1.36.0", "v1.36.1"], ["v1.36.1", "v1.36.2", "v1.36.10"])
+    assert result == (["v1.35.4", "v1.36.0"], ["UpgradeFailed"])
+
+
 def test_names_of_replacements_are_new_each_time() -> None:
     plan = decide(world(*(own(n, running(f"a{n}", cpu="1500m", memory="2Gi")) for n in range(1, 5)), pods=(pod(),)))
     drafted = [ClaimName(launch.draft.name) for launch in plan.launches]
