@@ -1,9 +1,16 @@
 """An edit after which a class gives no working nodes is reported, and costs none of the nodes that work."""
 
+from collections import Counter
+
+import pytest
+
+from agent.model import names
+from agent.model.kubernetes import Condition
 from agent.report.serving.metrics import Metrics
 from agent.report.status_document import needs_attention
 from tests.daemon.faults.playing import HOUR, cluster, launched, ours
 from tests.virtual.baking import edit_class
+from tests.virtual.checks.history import Evicted
 from tests.virtual.models.components import Joining
 
 
@@ -49,3 +56,44 @@ def test_broken_user_data_is_a_problem_from_the_first_failed_join_until_it_is_fi
         edit_class(world, userData="#!/bin/bash\n")
         world.run(60)
         assert not problems(world)
+
+
+def leave_one_small_pod_on_each_of_three_nodes(world):
+    world.pool(disruption={"consolidationPolicy": "WhenEmpty", "consolidateAfter": "10m"})
+    for number in range(3):
+        world.components.deploy(f"app{number}", 1, cpu="500m", memory="256Mi")
+        world.components.deploy(f"burst{number}", 1, cpu="1200m", memory="256Mi")
+        world.run(120)
+    for number in range(3):
+        world.components.deploy(f"burst{number}", 0)
+    world.run(60)
+    assert len(ours(world)) == 3
+
+
+def evictions_by_workload(world):
+    evictions = (event for event in world.record.history if isinstance(event, Evicted))
+    return Counter(eviction.pod.rpartition("-")[0] for eviction in evictions)
+
+
+@pytest.mark.parametrize("mistake", ["instance profile", "nodeClassRef"])
+def test_no_pod_is_evicted_while_an_edit_leaves_the_pool_without_a_ready_class(mistake):
+    with cluster() as world:
+        leave_one_small_pod_on_each_of_three_nodes(world)
+        if mistake == "nodeClassRef":
+            world.template(nodeClassRef={"group": names.AWS_GROUP, "kind": "EC2NodeClass", "name": "typo"})
+        else:
+            world.resolver.fault = Condition("Ready", "False", "InstanceProfileNotFound", "there is no such profile")
+            edit_class(world, instanceProfile="misspelled")
+        world.run(HOUR / 4)
+        assert not evictions_by_workload(world)
+        assert problems(world) == {"NodeClassNotReady"}
+
+
+def test_a_correct_edit_replaces_all_nodes_and_evicts_each_pod_once():
+    with cluster() as world:
+        leave_one_small_pod_on_each_of_three_nodes(world)
+        old_instances = ours(world)
+        edit_class(world, tags={"team": "shop"})
+        world.run(HOUR / 2)
+        assert not any(instance.alive for instance in old_instances)
+        assert list(evictions_by_workload(world).values()) == [1, 1, 1]

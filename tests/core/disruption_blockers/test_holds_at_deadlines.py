@@ -19,7 +19,7 @@ from agent.model.plan import Backoff, Served, Snapshot, StateConfigMap, StoredSt
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 from agent.model.volumes import LonghornReplica, Volume, VolumeClaim
-from tests.build import NOW, amounts, conditions, meta
+from tests.build import NOW, amounts, conditions, meta, node_class
 from tests.core.disruption.rules_disruption_helpers import ANY, HASHED, OLD, READY, going, guard, own, small, world
 from tests.core.lifecycle import volume_drivers_helpers as volumes
 
@@ -161,6 +161,7 @@ TABLE = {
     blocking_rules.held_by_volume_driver: Row(without_driver(), "closing period"),
     blocking_rules.held_by_starting_successor: Row(after_a_move()),
     blocking_rules.held_by_replicas: Row(cluster(app(), beside=[replace(app("b"), ready=False)]), "period"),
+    blocking_rules.held_by_unready_class: Row(cluster(classes=(node_class(resolving=True),)), "period"),
 }
 MAY_OUTLAST_MAINTENANCE = {
     blocking_rules.HoldKind.DATA,

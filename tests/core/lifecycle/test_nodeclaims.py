@@ -8,6 +8,7 @@ import pytest
 
 from agent.core.decide import decide
 from agent.core.scheduling.pod_classification import pending
+from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.model import actions as a
 from agent.model import names
 from agent.model.ec2 import LaunchRequest, Machine, Override
@@ -379,7 +380,7 @@ def test_however_a_machine_ends_the_next_for_its_pods_waits_longer_each_time(end
         plan = decide(world)
         assert plan.launches == ()
         assert {r.code for refusal in plan.refusals for _, r in refusal.reasons} == {"BackOff"}
-        (held,) = plan.stored.backoffs.values()
+        (held,) = of_kind(plan.stored.backoffs, BackoffKind.LAUNCH).values()
         pauses.append((held.until - ended).total_seconds())
         configmap = StateConfigMap(stored=plan.stored)
         over = snapshot(now=held.until, pods=(web,), configmap=configmap)
