@@ -11,7 +11,6 @@ from agent.core.lifecycle import failing_pools
 from agent.core.state.backoffs import BackoffKind, of_kind
 from agent.kube.installation.object_kinds import uid_of_cluster
 from agent.kube.state_configmap import read_state_configmap
-from agent.manifests.kinds.nodepool_lint import ALLOW_REPAIRS, STOPS_REPAIRS
 from agent.model import names
 from agent.model.baking import BAKED, UNHELPFUL
 from agent.model.kubernetes import NodePool
@@ -142,8 +141,6 @@ def check_node_pools(site: Site) -> Iterator[Finding]:
     known = {manifest.meta.name for manifest in site.classes}
     for pool in site.pools:
         yield from _check_pool(pool, known, has_price_cap=site.settings.max_price_per_hour is not None)
-        if any(budget.is_zero and budget.reasons is None for budget in pool.budgets):
-            yield Finding("nodepool", "warn", f"{pool.name}: {STOPS_REPAIRS}", ALLOW_REPAIRS)
 
 
 def check_failed_joins(site: Site) -> Iterator[Finding]:

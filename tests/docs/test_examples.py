@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli import root
-from agent.core.disruption_blockers.nodepool_budgets import allowed_disruptions
+from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED, allowed_disruptions
 from agent.manifests import load_documents
 from agent.manifests.instance_type_catalog import parse_catalog
 from agent.settings import SettingsError, parse
@@ -85,7 +85,7 @@ def test_no_pool_buys_spot_without_saying_so() -> None:
         ("Move nothing during office hours", "Underutilized", "2027-01-08T17:59", 0),
         ("Move nothing during office hours", "Underutilized", "2027-01-08T18:00", 1),
         ("Move nothing during office hours", "Empty", "2027-01-04T12:00", 1),
-        ("Move nothing during office hours", "Unhealthy", "2027-01-04T12:00", 1),
+        ("Move nothing during office hours", "Unhealthy", "2027-01-04T12:00", UNLIMITED),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T01:59", 0),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T02:00", 1),
         ("Replace nodes only on Sunday night", "Drifted", "2027-01-10T05:59", 1),

@@ -53,11 +53,12 @@ def test_empty_nodes_do_not_leave_so_early_that_the_brake_stops_a_repair(team):
 @pytest.mark.parametrize(
     ("budget", "is_repaired"),
     [
-        ({"nodes": "0"}, False),
-        ({"nodes": "0%", "schedule": "20 6 * * *", "duration": "4h"}, False),
+        ({"nodes": "0", "reasons": ["Unhealthy"]}, False),
+        ({"nodes": "0%", "schedule": "20 6 * * *", "duration": "4h", "reasons": ["Unhealthy"]}, False),
         ({"nodes": "0", "reasons": ["Drifted"]}, True),
+        ({"nodes": "0"}, True),
     ],
-    ids=["always", "from before the repair", "other reasons"],
+    ids=["always", "from before the repair", "other reasons", "no reasons"],
 )
 def test_only_a_repair_that_the_budgets_allow_is_promised(team, budget, is_repaired):
     team.world.pool(disruption={"consolidateAfter": "10m", "budgets": [budget]})

@@ -50,7 +50,7 @@ class Budget(Written):
     duration: BudgetDuration | None = None
     """How long the window stays open each time, in hours and minutes."""
     reasons: Annotated[tuple[BudgetReason, ...], Field(max_length=50)] | None = None
-    """Reasons to which the budget applies. Unset: all, repairs (Unhealthy) included. An empty list: none."""
+    """Reasons to which the budget applies. Unset: all but repairs (Unhealthy). An empty list: none."""
 
     RULES = (
         Rule(

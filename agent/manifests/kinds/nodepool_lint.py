@@ -12,7 +12,6 @@ from agent.manifests.kinds.nodepool import NodePoolSpec
 from agent.manifests.kinds.requirements_and_taints import Requirement, canonical_label_key
 from agent.manifests.validation.did_you_mean import similar
 from agent.model import names
-from agent.model.kubernetes import Budget
 from agent.model.quantity import parse_amount
 from agent.model.resources import CPU, EPHEMERAL_STORAGE, MEMORY, PODS
 
@@ -40,8 +39,6 @@ _RESOURCE_OF_SIGNAL: Final = {
     **dict.fromkeys(("nodefs.available", "imagefs.available"), EPHEMERAL_STORAGE),
 }
 _DECIDE_ARCHITECTURE: Final = frozenset({names.INSTANCE_TYPE, f"{_AWS}family", f"{_AWS}cpu-manufacturer"})
-STOPS_REPAIRS = "a budget of zero without reasons also stops the repair of hung nodes, unlike in Karpenter 1.16"
-ALLOW_REPAIRS = "add reasons: [Empty, Underutilized, Drifted] to it, and also Unhealthy if repairs should wait"
 
 
 def pool_mistakes(spec: NodePoolSpec) -> Iterator[str]:
@@ -101,9 +98,6 @@ def pool_omissions(spec: NodePoolSpec) -> Iterator[str]:
             "spec.template.spec.requirements: no capacity type is named, so spot instances are bought, which EC2 can "
             f"take back at any time; add {{key: {names.CAPACITY_TYPE}, operator: In, values: [on-demand]}}, or spot"
         )
-    for number, budget in enumerate(spec.disruption.budgets):
-        if budget.reasons is None and Budget(budget.nodes).is_zero:
-            yield f"spec.disruption.budgets[{number}]: {STOPS_REPAIRS}; {ALLOW_REPAIRS}"
 
 
 def _resource_mistake(name: str) -> str:

@@ -3,6 +3,7 @@
 import msgspec
 
 from agent.core.decide import decide
+from agent.core.disruption_blockers.nodepool_budgets import UNLIMITED
 from agent.core.explanations.pods_and_nodepools import PodExplained, PoolExplained, explain_pod, explain_pool
 from agent.model import names
 from agent.model.kubernetes import Budget, Node, Pod, Taint
@@ -133,6 +134,6 @@ def test_the_budgets_of_a_pool_are_told_with_their_windows_and_what_they_allow()
         ("Empty", 0),
         ("Drifted", 1),
         ("Underutilized", 1),
-        ("Unhealthy", 1),
+        ("Unhealthy", UNLIMITED),
     ]
     assert [b.node for b in found.blocked] == [INSTANCE.id]

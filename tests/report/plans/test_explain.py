@@ -22,7 +22,7 @@ def test_a_time_zone_that_is_none_closes_the_pool_and_is_told() -> None:
     lost = meta("workers", annotations={names.TIME_ZONE: "Nowhere/City"})
     said = told(pool(meta=lost, budgets=(Budget("0", "0 9 * * *", 3600),)))
     assert "  0: nodes: 0: the schedule 0 9 * * * or the time zone Nowhere/City is not valid, so it allows none" in said
-    assert "Unhealthy: 0 (budget 0 of NodePool workers has an invalid schedule" in said
+    assert "Empty, Drifted, Underutilized: 0 (budget 0 of NodePool workers has an invalid schedule" in said
 
 
 def test_a_budget_that_never_closes_is_told_so() -> None:

@@ -123,8 +123,10 @@ def test_a_node_whose_pods_have_no_other_place_stays_and_people_are_told() -> No
 @pytest.mark.parametrize(
     ("budget", "repairs"),
     [
-        (Budget(), 2),
-        (Budget(nodes="0"), 0),
+        (Budget(), 3),
+        (Budget(nodes="0"), 3),
+        (Budget(reasons=("Unhealthy",)), 2),
+        (Budget(nodes="0", reasons=("Drifted", "Unhealthy")), 0),
         (Budget(nodes="1", reasons=("Unhealthy",)), 1),
         (Budget(nodes="0", reasons=("Empty", "Drifted", "Underutilized")), 3),
     ],
@@ -135,8 +137,14 @@ def test_budgets_limit_repairs_and_nodes_that_are_not_ready_do_not_use_them_up(b
     assert gone(*nodes, pools=(pool(budgets=(budget,)),)) == dict.fromkeys(longest_due_first[:repairs], "Unhealthy")
 
 
+def test_without_a_budget_for_repairs_an_outage_of_many_nodes_still_replaces_none() -> None:
+    nodes = (*(unready(number, 40) for number in range(1, 5)), *healthy(8))
+    assert gone(*nodes, pools=(pool(budgets=(Budget(),)),)) == {}
+
+
 def test_a_node_that_is_being_replaced_uses_the_budget_up() -> None:
-    plan = decide(world(marked(sick(1), deleted_at=NOW), sick(2), *healthy(8), pools=(pool(budgets=(Budget(),)),)))
+    pools = (pool(budgets=(Budget(reasons=("Unhealthy",)),)),)
+    plan = decide(world(marked(sick(1), deleted_at=NOW), sick(2), *healthy(8), pools=pools))
     assert (going(plan), warned(plan)) == ({}, [])
     assert kept(plan).endswith("lets 1 node go at a time, and 1 is already going")
 
@@ -225,7 +233,7 @@ def test_explain_says_until_when_a_problem_is_tolerated() -> None:
 
 def test_a_dead_machine_goes_without_waiting_whatever_budgets_and_the_brake_say() -> None:
     dead = sick(1, interruption=NOW, annotations={names.FAILED_CHECK: "system"})
-    plan = decide(world(dead, sick(2), sick(3), pools=(pool(budgets=(Budget(nodes="0"),)),)))
+    plan = decide(world(dead, sick(2), sick(3), pools=(pool(budgets=(Budget(nodes="0", reasons=("Unhealthy",)),)),)))
     (action,) = (a for a in plan.actions if isinstance(a, DisruptNode))
     assert (action.claim.name, action.waits_for, len(plan.launches)) == ("workers-1", (), 1)
     assert "has failed EC2's system status check" in action.reason.message
