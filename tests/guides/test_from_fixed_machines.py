@@ -61,7 +61,7 @@ class Team(Migration):
     def enter(self, line: str) -> str:
         """Carry out a line of the page, and return what it prints. Nobody sits at a terminal to answer questions."""
         match shlex.split(line, comments=True):
-            case [] | ["set" | "printf", *_] | ["{", "echo", *_]:
+            case [] | ["set" | "printf" | "cat", *_] | ["{", "echo", *_]:
                 pass
             case ["[", _, "=", uid, "]", "||"]:
                 assert uid == wire.uid(self.sandbox.api.get(api_paths.namespaces("kube-system")))
@@ -77,7 +77,7 @@ class Team(Migration):
                 run_aws_calls((self.repository / file).read_text(), self.client)
             case ["sh", file]:
                 script = (self.repository / file).read_text()
-                commands = re.findall(r"^kubectl apply -f - <<'END'$[\s\S]*?^END$|^.+", script, re.MULTILINE)
+                commands = re.findall(r"^[^\n]* <<'END'$[\s\S]*?^END$|^.+", script, re.MULTILINE)
                 return "".join(map(self.enter, commands))
             case ["kubectl", "apply", "-f", file]:
                 self.apply((self.repository / file).read_text())
@@ -112,7 +112,7 @@ class Team(Migration):
             case ["label", "--overwrite", "node", *nodes, label, "--field-manager=joinery"]:
                 for name in nodes:
                     api.merge_patch(api_paths.nodes(name), {"metadata": {"labels": dict([label.split("=")])}})
-            case ["patch", "deployment", name, "-n", "team", "--type", "strategic" | "merge", "-p", patch]:
+            case ["patch", "deployment", name, "-n", "team", "--type", "strategic" | "merge", "-p", patch, _]:
                 api.merge_patch(f"{DEPLOYMENTS}/{name}", json.loads(patch))
             case ["rollout", "status", "deployment", name, "-n", "team"]:
                 self.wait("the rollout", lambda: is_rolled_out(json.loads(api.get(f"{DEPLOYMENTS}/{name}"))))

@@ -5,12 +5,16 @@ import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.manifests.yaml_editor import NotEditable, edited
+from agent.manifests.yaml_editor import NotEditable, apply_edits, find_edits
 
 HEAD = "kind: NodePool\nmetadata:\n  name: web\n"
 POOL = ("NodePool", "web")
 SPOT = {POOL: {"spec": {"values": ["on-demand", "spot"]}}}
 CLOSED = {POOL: {"metadata": {"annotations": {"closed": "[{at: 20}]"}}}}
+
+
+def edited(text, patches, added=()):
+    return apply_edits(text, find_edits(text, patches, added))
 
 
 @pytest.mark.parametrize(
@@ -24,6 +28,7 @@ CLOSED = {POOL: {"metadata": {"annotations": {"closed": "[{at: 20}]"}}}}
             "spec:\n  values:\n  # 한글 🙂\n  - on-demand # a\n  - spot\n\n  # b\n  limit: 1\n",
         ),
         ("spec:\n  values:\n      -   on-demand", "spec:\n  values:\n      -   on-demand\n      - spot\n"),
+        ("spec:\n  values: [on-demand]", "spec:\n  values: [on-demand, spot]"),
         ("spec:\n  values:  # none yet\n", "spec:\n  values: [on-demand, spot]  # none yet\n"),
         (
             "spec:\n  script: |\n    # a\n    b\n# c\n",

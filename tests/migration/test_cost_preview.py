@@ -1,7 +1,10 @@
 """`joinery cost` for a cluster in which nothing is installed, and what it says is lost with a machine."""
 
 import json
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -518,8 +521,15 @@ def test_beside_the_folder_a_step_edits_the_file_and_repeats_what_a_trial_has_se
     assert f"|| kubectl apply -f {file}\n" in cost(tmp_path, *step, "first").stdout
     for kind, path in (("NodePool", api_paths.node_pools()), ("EC2NodeClass", api_paths.node_classes())):
         cluster.api.create(path, manifests(imported, kind)["workers"])
-    script = cost(tmp_path, *step, "close").stdout
-    assert (f"\nkubectl apply -f {file}\n" in script, "kubectl patch" in script) == (True, False)
+    script = cost(tmp_path, *step, "graviton").stdout
+    assert f"\npools={file}\n" in script
+    assert "\nkubectl patch nodepool workers " in script
+    assert "kubectl apply" not in script
+    where = ("--kubeconfig", str(tmp_path / "admin.conf"), "--settings", str(tmp_path / "none"))
+    close = [sys.executable, "-m", "agent", "cost", *where, *step, "close"]
+    in_utc = subprocess.run(close, env=os.environ | {"TZ": ":UTC"}, capture_output=True, text=True, check=False)
+    assert (in_utc.returncode, in_utc.stdout) == (1, "")
+    assert "set TZ to your time zone" in " ".join(in_utc.stderr.split())
 
     cluster.api.merge_patch(
         api_paths.status(api_paths.nodes("a")), {"status": {"nodeInfo": {"kernelVersion": "6.8.0"}}}

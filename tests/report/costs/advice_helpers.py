@@ -87,7 +87,8 @@ class Team:
                 tolerations[owner.meta.uid] = to_builtins(one.tolerations)
         facts = {"tolerations": tolerations} | facts
         advised = Advice(seen, Facts({node.name: price for node in self.nodes}, **facts), containers)
-        return advice_text.Report(seen, summary(seen, decide(seen), price_table("ap-northeast-2")), advised, None)
+        fleet = summary(seen, decide(seen), price_table("ap-northeast-2"))
+        return advice_text.Report(seen, fleet, advised, None, time_zone="Asia/Seoul")
 
 
 def screen_of(report, **options):

@@ -23,13 +23,13 @@ from agent.model.scheduling_constraints import Requirement
 from agent.report.costs import advice_json, advice_text, step_script
 from tests.build import ZONE_A, ZONE_C, amounts, meta, pool
 from tests.docs.pages import ROOT, Page
-from tests.report.costs.advice_helpers import FAMILY, LIKE_WORKERS, MEDIUM, Team, own_report, replica, screen_of, steps
+from tests.report.costs.advice_helpers import LIKE_WORKERS, MEDIUM, Team, own_report, replica, screen_of, steps
 
 
 def patches(report, name):
     """Return the patches among a step's commands, by the name of their object."""
     commands = [list(one.words) for one in step_script.commands(report, steps(report)[name]) if not one.stdin]
-    return {words[3]: json.loads(words[-1]) for words in commands if words[1] == "patch"}
+    return {words[3]: json.loads(words[words.index("-p") + 1]) for words in commands if words[1] == "patch"}
 
 
 def test_the_steps_that_gain_are_listed_the_largest_first_each_with_its_edit():
@@ -41,8 +41,8 @@ def test_the_steps_that_gain_are_listed_the_largest_first_each_with_its_edit():
     gains = [(step.name, round(step.saving / 1e6)) for step in report.advice.further]
 
     assert (report.advice.first.saving, gains) == (0, [("spot", 34), ("close", 33), ("graviton", 10), ("families", 5)])
-    [families, *_] = patches(report, "families")["workers"]["spec"]["template"]["spec"]["requirements"]
-    assert families == {"key": FAMILY, "operator": "In", "values": ["t3", "t3a"]}
+    *_, operation = patches(report, "families")["workers"]
+    assert operation == {"op": "replace", "path": "/spec/template/spec/requirements/0/values", "value": ["t3", "t3a"]}
     assert step_script.commands(report, steps(report)["families"])[-1].line == "joinery replace a"
     assert "Their savings overlap." in "\n".join(screen_of(report))
 
@@ -283,7 +283,7 @@ def charts(workers="a", apps=6, used_mib=700):
 def requests(report):
     """Return the request that the first step writes for each workload."""
     commands = (list(one.words) for one in step_script.commands(report, report.advice.first))
-    return {words[4]: words[-1].rpartition("=")[2] for words in commands if words[1] == "set"}
+    return {words[4]: words[-2].rpartition("=")[2] for words in commands if words[1] == "set"}
 
 
 def test_a_guess_is_called_an_estimate_and_never_written_as_a_request():

@@ -1,0 +1,114 @@
+"""Works out which fields of NodePools and EC2NodeClasses a step of `joinery cost` changes.
+
+The cluster and the user's pools.yaml may differ, through an overlay or a colleague's change. So a step is described by
+its own fields only, and never by whole objects or whole lists.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from agent.core.provisioning.nodepool_fit import may_run_in
+from agent.core.scheduling.pod_classification import is_reschedulable
+from agent.manifests.yaml_writer import dumped
+from agent.model.kubernetes import NodePool
+from agent.report.costs.advice import CLOSE, Step
+from agent.report.costs.advice_text import Report
+from agent.report.costs.closing_hours import closing_annotations, zone_of_hours
+
+ObjectKey = tuple[str, str]
+"""The kind and name of a NodePool or EC2NodeClass."""
+
+
+class WidenedRequirement(NamedTuple):
+    """A requirement with the operator In that gets further values."""
+
+    position: int
+    """Its index in the requirements of the cluster's NodePool."""
+    key: str
+    old_values: list[str]
+    new_values: list[str]
+
+
+class PoolChanges(NamedTuple):
+    """What a step does to NodePools and EC2NodeClasses. No object has more than one of these changes."""
+
+    added: Mapping[ObjectKey, dict[str, Any]]
+    """The manifests of new NodePools."""
+    patches: Mapping[ObjectKey, Mapping[str, Any]]
+    """Merge patches."""
+    requirements: Mapping[ObjectKey, Sequence[WidenedRequirement]]
+
+    @property
+    def objects(self) -> list[ObjectKey]:
+        """Every object that is added or changed."""
+        return [*self.added, *self.patches, *self.requirements]
+
+
+def pool_changes(report: Report, step: Step) -> PoolChanges:
+    """Return the step's changes. NodePools that neither have nodes nor get any are left as they are."""
+    patches: dict[ObjectKey, Mapping[str, Any]] = {}
+    for pool in closed_pools(report, step):
+        annotations = closing_annotations(pool, report.time_zone, report.snapshot.now)
+        patches["NodePool", pool.name] = {"metadata": {"annotations": annotations}}
+    for name, patch in step.edit.class_patches.items():
+        patches["EC2NodeClass", name] = patch
+
+    used_pools = _pools_with_nodes(report, step)
+    edited_pools = {pool.name: pool for pool in step.edit.snapshot.pools}
+    requirements: dict[ObjectKey, Sequence[WidenedRequirement]] = {}
+    for pool in report.snapshot.pools:
+        widened = _widened_requirements(pool, edited_pools[pool.name])
+        if widened and pool.name in used_pools:
+            requirements["NodePool", pool.name] = widened
+
+    added = {(manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in step.edit.manifests}
+    return PoolChanges(added, patches, requirements)
+
+
+def closed_pools(report: Report, step: Step) -> list[NodePool]:
+    """Return the NodePools that the step closes at night. Only the step `close` has any."""
+    if step.name != CLOSE:
+        return []
+    snapshot = step.edit.snapshot
+    nodes = {*step.found.nodes, *(node.name for node in snapshot.nodes if not node.is_fixed)}
+    pods = [pod for pod in snapshot.pods if pod.node_name in nodes and is_reschedulable(pod)]
+    used_pools = _pools_with_nodes(report, step)
+    # Any pool that could run these pods must close too, or they would move there at closing time.
+    return [pool for pool in snapshot.pools if pool.name in used_pools or any(may_run_in(pod, pool) for pod in pods)]
+
+
+def lacks_time_zone(report: Report, step: Step) -> bool:
+    """Return whether the step closes a NodePool at night, but it is not known when that night is."""
+    return any(not zone_of_hours(pool, report.time_zone) for pool in closed_pools(report, step))
+
+
+def edit_to_copy(changes: PoolChanges, objects: Collection[ObjectKey]) -> str:
+    """Return the changes of these objects as YAML documents, for a user to copy into their manifests."""
+    documents: list[str] = []
+    for key in objects:
+        kind, name = key
+        if key in changes.added:
+            documents.append(f"# Add this {kind}:\n{dumped(changes.added[key])}")
+        elif key in changes.patches:
+            documents.append(f"# In {kind} {name}, set:\n{dumped(changes.patches[key])}")
+        else:
+            entries = [
+                {"key": widened.key, "operator": "In", "values": widened.new_values}
+                for widened in changes.requirements[key]
+            ]
+            place = f"spec.template.spec.requirements of {kind} {name}"
+            documents.append(f"# In {place}, set these values and keep the rest:\n{dumped(entries)}")
+    return "---\n".join(documents)
+
+
+def _pools_with_nodes(report: Report, step: Step) -> set[str | None]:
+    """Return the names of the NodePools that have nodes now, or that launch some in this step."""
+    return {claim.pool for claim in report.snapshot.claims} | {launch.draft.pool for launch in step.found.launches}
+
+
+def _widened_requirements(pool: NodePool, edited_pool: NodePool) -> list[WidenedRequirement]:
+    widened: list[WidenedRequirement] = []
+    for position, (old, new) in enumerate(zip(pool.requirements, edited_pool.requirements, strict=True)):
+        if old.values != new.values:
+            widened.append(WidenedRequirement(position, old.key, list(old.values), list(new.values)))
+    return widened
