@@ -98,7 +98,7 @@ CHARTS: dict[tuple[str, str, str], dict[str, Chart]] = {
         "worker with a strict budget": Chart(port=None, has_probe=False, budget={"minAvailable": 1}),
         "server with files": Chart(empty_dir="/data"),
         "store without a probe": Chart(image="metabase", has_probe=False),
-        "store by its port": Chart(port={"port": 8086}),
+        "store by its port": Chart(port={"port": 7700}),
         "recreated store with files": Chart(strategy="Recreate", image="prometheus", empty_dir="/data"),
         "stateful server with files": replace(STATEFUL, empty_dir="/work"),
         "controller with files": Chart(port=None, empty_dir="/data"),
