@@ -6,14 +6,15 @@ dominated by it, so that no resource runs out long before the others. A few inst
 with the most value for its price is bought, several times over if there are many such pods.
 
 Pods that may use the fewest offerings go first, and others fill the gaps. If host rules (such as anti-affinity) force
-more nodes than resources would, every node gets an equal share.
+more nodes than resources would, every node gets an equal share. Such pods are also divided among the zones in which
+other pods need nodes anyway.
 """
 
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from math import inf
+from math import ceil, inf
 from operator import le, mul
 from typing import Final, NamedTuple
 
@@ -22,6 +23,7 @@ import msgspec
 from agent.core.provisioning.bin_packing.linear_programme import dual_prices, worth_of
 from agent.core.provisioning.bin_packing.offering_index import Vector
 from agent.core.provisioning.bin_packing.problem import NewNode, OpenNode, Packing
+from agent.core.scheduling.hostname_constraints import HostRule
 
 SLACK: Final = 0.03
 """A type is tried only if its price per value is within this fraction of the best type's."""
@@ -58,11 +60,52 @@ def fill_nodes(packing: Packing, *, every: bool = False, least: int = 0, firsts:
     turns += [by_offerings[mask] for mask in sorted(by_offerings, key=lambda mask: (mask.bit_count(), mask))]
     left = [demand.count for demand in demands]
     nodes = list[NewNode]()
-    for served in turns:
+    for turn, served in enumerate(turns):
         mask = demands[served[0]].offerings
+        reserved = _reserved_for_later_batches(packing, left, turns[turn:])
+        for number, units in reserved.items():
+            left[number] -= units
         sharing = [number for number, demand in enumerate(demands) if demand.offerings & mask and left[number]]
         nodes += _Filling(packing, left, sharing, frozenset(served), every, firsts).nodes(mask, least)
+        for number, units in reserved.items():
+            left[number] += units
     return nodes
+
+
+def _reserved_for_later_batches(packing: Packing, left: Sequence[int], batches: Sequence[list[int]]) -> dict[int, int]:
+    """Return how many units of each demand the first of the batches must leave for the later ones.
+
+    Suppose that 90 pods each need a node of their own in any zone, and that each of three zones has a batch of other
+    pods. If the first zone took all 90, the other zones would need further nodes. So each batch gets a share of such
+    pods, in proportion to its own. ``left`` has the unplaced units of each demand.
+    """
+    demands = packing.demands
+    # A pod that needs other pods on its node must be able to get any of them.
+    if any(left[number] and demands[number].host.needs for number in batches[0]):
+        return {}
+    masks = [demands[batch[0]].offerings for batch in batches]
+    sizes = [sum(left[number] for number in batch) for batch in batches]
+    reserved: dict[int, int] = {}
+    for later in range(1, len(batches)):
+        if not sizes[0] or not masks[0] & masks[later]:
+            continue
+        capped = [number for number in batches[later] if left[number] and _limits_own_pods(demands[number].host)]
+        if not capped:
+            continue
+        competing_units = sum(sizes[earlier] for earlier in range(later) if masks[earlier] & masks[later])
+        # Many demands have a single unit, so each one's rounding error is carried over to the next.
+        share = 0.0
+        for number in capped:
+            share += left[number] * sizes[0] / competing_units
+            usable = min(left[number], ceil(share))
+            share -= usable
+            reserved[number] = left[number] - usable
+    return reserved
+
+
+def _limits_own_pods(rule: HostRule) -> bool:
+    """Return whether the rule limits how many of its own pods share a node, as anti-affinity among replicas does."""
+    return any(selector in rule.matches for selector, _ in (*rule.caps, *rule.wishes))
 
 
 class _Type(NamedTuple):
@@ -98,6 +141,8 @@ class _Filling(msgspec.Struct):
     """The types that the linear programme last bought."""
     forced: bool = False
     """Whether host rules force more nodes than resources would."""
+    capped_guests: list[int] = []
+    """The demands of later batches whose host rule forces the number of nodes. Empty unless ``forced`` is set."""
     types: list[_Type] = []
     """The types worth trying, best first."""
     queues: list[list[int]] = []
@@ -164,6 +209,7 @@ class _Filling(msgspec.Struct):
             at = next((i for i, t in enumerate(types) if t.holds([a / by_rules for a in total])), len(types) - 1)
             self.types = types[max(0, at - 1) : at + 1]
         self.sharing.sort(key=lambda n: (n not in self.served, n not in apart, -self._unit_value(n), n))
+        self.capped_guests = [n for n in self.sharing if n in apart and n not in self.served] if self.forced else []
         self.queues = [[] for _ in total]
         for n in self.sharing:
             shares = list(map(mul, demands[n].amounts, self.scale))
@@ -235,6 +281,7 @@ class _Filling(msgspec.Struct):
         node, demands = OpenNode(self.packing, kind.offering, kind.free), self.packing.demands
         if not self._add_first_unit(node, first, frozenset()):
             return OpenNode(self.packing, kind.offering, kind.free)
+        self._add_capped_guest(node)
         # The amount of each resource that this node would use in the linear programme's solution.
         aim = [a * s * room for a, s, room in zip(total, self.scale, kind.free, strict=True)]
         part = [1.0 / a if a else 0.0 for a in aim]
@@ -253,6 +300,17 @@ class _Filling(msgspec.Struct):
             if not node.add(number, min(units, self.left[number] - node.content.get(number, 0))):
                 at[d] += 1
         return node
+
+    def _add_capped_guest(self, node: OpenNode) -> None:
+        """Add one unit of ``capped_guests`` to the node before other pods fill it, if one fits.
+
+        Each such unit that this batch leaves behind needs a further node later.
+        """
+        for number in self.capped_guests:
+            is_waiting = self.left[number] > node.content.get(number, 0)
+            if is_waiting and all(map(le, self.packing.demands[number].amounts, node.free)):
+                node.add(number, 1)
+                return
 
     def _add_first_unit(self, node: OpenNode, first: int, above: frozenset[int]) -> bool:
         """Add one unit of the demand ``first`` to the node, and return whether it fit.
