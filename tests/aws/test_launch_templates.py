@@ -71,7 +71,7 @@ def test_the_template_has_the_tags_of_its_class(world: World) -> None:
 
 @pytest.mark.parametrize(("size", "gib"), [("40Gi", 40), ("40G", 38), ("1Ti", 1024), ("1T", 932), ("1G", 1)])
 def test_disks_are_rounded_up_to_whole_gib(world: World, size: str, gib: int) -> None:
-    disk = {"deviceName": "/dev/sda1", "ebs": {"volumeSize": size}}
+    disk = {"deviceName": "/dev/sdb", "ebs": {"volumeSize": size}}
     data = launch_template_data(content(world, blockDeviceMappings=[disk]))
     assert data["BlockDeviceMappings"][0]["Ebs"] == {"VolumeSize": gib, "Encrypted": True, "DeleteOnTermination": True}
 

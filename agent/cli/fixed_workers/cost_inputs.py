@@ -9,6 +9,7 @@ import msgspec
 
 from agent.aws.ebs_and_ipv4_prices import Extras, extras
 from agent.aws.errors import AwsError
+from agent.aws.launch_templates import instance_disks
 from agent.aws.session import AwsSession
 from agent.cli.admin_kubeconfig import admin_kubeconfig
 from agent.cli.fixed_workers.cluster_and_aws_clients import NoRegion, opened
@@ -27,6 +28,7 @@ from agent.kube.errors import KubeError
 from agent.kube.installation.object_kinds import Manifest, items
 from agent.manifests import parse_node_class
 from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
+from agent.manifests.kinds.ec2nodeclass_disks import DEFAULT_DISK_GIB
 from agent.migration.autoscaled_workloads import read_autoscaled
 from agent.migration.containers_to_resize import pod_spec_of, read_first_containers, read_workloads
 from agent.migration.worker_import import data_of, own_disks
@@ -34,13 +36,13 @@ from agent.migration.worker_inventory import FixedMachine, described_by_nodes, r
 from agent.migration.worker_removal_warnings import own_traffic
 from agent.migration.workers_used_as_servers import AddressUses, read_address_uses
 from agent.model import names
+from agent.model.ec2 import Image
 from agent.model.plan import Snapshot
-from agent.model.quantity import parse_amount
 from agent.report.costs.deploying_tools import deployed_by
 from agent.settings import SettingsError
 
-_IMAGE_DISK: Final = {"Size": 8}
-"""The disk of a class that names none, which is that of the usual images."""
+_USUAL_SNAPSHOT_GIB: Final = 8
+"""The size that is assumed for a disk which takes its size from a snapshot that Joinery has not looked up."""
 
 
 class Known(msgspec.Struct, frozen=True):
@@ -100,7 +102,11 @@ def read_known(
         by_node[machine.worker.node] = extras(region, own_disks(machine).values(), _count_addresses(machine))
     is_public = any(map(_count_addresses, machines))
     specs = {manifest["metadata"]["name"]: parse_node_class(manifest).spec for manifest in classes}
-    by_class = {name: _class_extras(region, spec, is_public) for name, spec in specs.items() if spec is not None}
+    images_by_class = {node_class.name: node_class.images for node_class in snapshot.classes}
+    by_class: dict[str, Extras] = {}
+    for name, spec in specs.items():
+        if spec is not None:
+            by_class[name] = _class_extras(region, spec, images_by_class.get(name, ()), is_public)
     for claim in snapshot.claims:
         if claim.node_class not in by_class:
             return known
@@ -198,14 +204,14 @@ def _count_addresses(machine: FixedMachine) -> int:
     return len(addresses - {None, ""})
 
 
-def _class_extras(region: str, spec: EC2NodeClassSpec, is_public: bool) -> Extras:
+def _class_extras(region: str, spec: EC2NodeClassSpec, images: Sequence[Image], is_public: bool) -> Extras:
     """Return the extras of a class's nodes. If it leaves their address to the subnet, ``is_public`` decides."""
     volumes: list[dict[str, Any]] = []
-    for mapping in spec.block_device_mappings:
-        ebs = mapping.ebs
-        if ebs is None:
-            continue
-        gib = parse_amount(str(ebs.volume_size)) >> 30 if ebs.volume_size else _IMAGE_DISK["Size"]
-        volumes.append({"Size": gib, "VolumeType": ebs.volume_type, "Iops": ebs.iops, "Throughput": ebs.throughput})
+    for disk in instance_disks(spec, images):
+        gib = disk.size_gib or _USUAL_SNAPSHOT_GIB
+        volumes.append({"Size": gib, "VolumeType": disk.volume_type, "Iops": disk.iops, "Throughput": disk.throughput})
+    if not volumes:
+        # The class maps no disk, and the sizes of its images are unknown.
+        volumes.append({"Size": DEFAULT_DISK_GIB})
     has_address = is_public if spec.associate_public_ip_address is None else spec.associate_public_ip_address
-    return extras(region, volumes or [_IMAGE_DISK], has_address)
+    return extras(region, volumes, has_address)

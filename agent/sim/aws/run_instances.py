@@ -33,8 +33,8 @@ MAX_USER_DATA_BYTES: Final = 16_384
 OK = 200
 Refused = tuple[str, str]
 
-IMAGE_GIB: Final = 8
-"""The snapshot size of every simulated image."""
+_OWN_SNAPSHOT_GIB: Final = 8
+"""The size of a snapshot that a mapping names itself."""
 _DEFAULT_TYPE: Final = "gp2"
 """The volume type that EC2 uses if a mapping names none."""
 _SIZES: Final = {
@@ -298,7 +298,8 @@ def refusal(form: Form, image: Any) -> Refused | None:  # noqa: ANN401 - moto's 
         is_root = mapping.get("DeviceName") == image.root_device_name
         if "Ebs.VolumeInitializationRate" in mapping and not is_root and "Ebs.SnapshotId" not in mapping:
             return "InvalidParameterCombination", "VolumeInitializationRate is only for volumes made from snapshots"
-        refused = _size_error(mapping, is_root=is_root) or _performance_error(mapping) or _kms_key_error(mapping)
+        snapshot_gib = _snapshot_gib(image, mapping.get("DeviceName", ""))
+        refused = _size_error(mapping, snapshot_gib) or _performance_error(mapping) or _kms_key_error(mapping)
         if refused is not None:
             return refused
     return None
@@ -312,12 +313,20 @@ def with_root(form: Form, image: Any) -> Form:  # noqa: ANN401 - moto's own
     own = f"BlockDeviceMapping.{len(mappings) + 1}"
     return form | {
         f"{own}.DeviceName": image.root_device_name,
-        f"{own}.Ebs.VolumeSize": str(IMAGE_GIB),
+        f"{own}.Ebs.VolumeSize": str(_snapshot_gib(image, image.root_device_name)),
         f"{own}.Ebs.DeleteOnTermination": "true",
     }
 
 
-def _size_error(mapping: Form, *, is_root: bool) -> Refused | None:
+def _snapshot_gib(image: Any, device: str) -> int:  # noqa: ANN401 - moto's own
+    """Return the size that DescribeImages reports for this device of the image, or 0 if it has no such device."""
+    for mapping in image.block_device_mappings:
+        if mapping["DeviceName"] == device:
+            return int(mapping["Ebs"]["VolumeSize"])
+    return 0
+
+
+def _size_error(mapping: Form, snapshot_gib: int) -> Refused | None:
     """Return EC2's error code and message if a disk's size is missing or out of range, else None."""
     kind, stated = mapping.get("Ebs.VolumeType", _DEFAULT_TYPE), mapping.get("Ebs.VolumeSize")
     if stated is None:
@@ -325,8 +334,8 @@ def _size_error(mapping: Form, *, is_root: bool) -> Refused | None:
             return None
         return "MissingParameter", "The request must contain the parameter size or snapshotId"
     size, (least, most) = int(stated), _SIZES[kind]
-    if is_root and size < IMAGE_GIB:
-        message = f"Volume of size {size}GB is smaller than snapshot 'snap-0', expect size >= {IMAGE_GIB}GB"
+    if "Ebs.SnapshotId" not in mapping and size < snapshot_gib:
+        message = f"Volume of size {size}GB is smaller than snapshot 'snap-0', expect size >= {snapshot_gib}GB"
         return "InvalidBlockDeviceMapping", message
     if not least <= size <= most:
         return "InvalidParameterValue", f"Volume of {size}GiB is invalid; must be between {least}GiB and {most}GiB."
@@ -344,7 +353,7 @@ def _performance_error(mapping: Form) -> Refused | None:
         return "MissingParameter", f"The parameter iops must be specified for {kind} volumes."
     if iops:
         least, most, per_gib = _IOPS[kind]
-        most = min(most, max(least, per_gib * int(mapping.get("Ebs.VolumeSize", IMAGE_GIB))))
+        most = min(most, max(least, per_gib * int(mapping.get("Ebs.VolumeSize", _OWN_SNAPSHOT_GIB))))
         if not least <= iops <= most:
             return "InvalidParameterValue", f"Volume iops of {iops} is not between {least} and {most}."
     if throughput:
