@@ -17,6 +17,7 @@ from agent.cli.options import SETTINGS, STDIN
 from agent.cli.planning.input_and_result import say
 from agent.cli.planning.snapshot_input import read_files
 from agent.cli.printing import terminal_width
+from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.draining.memory_leaks import REMEDY, describe, leaks
 from agent.core.draining.workloads.pod_storage import Data
 from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
@@ -41,7 +42,6 @@ from agent.report.formatting.json_output import API_VERSION, Json, pretty
 from agent.report.plans import low_memory_requests as low_request_text
 from agent.report.plans import workloads_table
 from agent.report.plans.workloads_summary import Section, screen, short_screen
-from agent.report.problems.colocated_replicas import workload_notes
 from agent.snapshot.from_files.conversion import objects
 from agent.snapshot.from_files.duplicate_names import with_generated_names, without_repeats
 from agent.snapshot.from_files.hpa_and_keda import autoscaled

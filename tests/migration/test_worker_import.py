@@ -15,6 +15,7 @@ from agent.kube import api_paths
 from agent.kube.installation.object_kinds import CRD
 from agent.migration.worker_import import import_workers
 from agent.migration.worker_inventory import read_machines
+from agent.model import names
 from tests.migration.descheduler_helpers import OURS, install_descheduler, profiles
 from tests.migration.fixed_helpers import Json, add_worker, import_node, manifests
 from tests.migration.groups import group, template
@@ -387,9 +388,9 @@ def test_a_small_root_disk_grows_only_in_a_new_class(cluster: Cluster, tmp_path:
     assert apply(cluster, import_node(tmp_path)) == ["NodePool/queue"]
 
 
-def test_the_taint_of_a_full_worker_is_in_no_pool(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_soft_taints_of_joinery_are_in_no_pool(cluster: Cluster, tmp_path: Path) -> None:
     add_worker(cluster, "a")
-    add_worker(cluster, "full", taints=({"key": "joinery.sh/memory-full", "effect": "PreferNoSchedule"},))
+    add_worker(cluster, "full", taints=tuple({"key": key, "effect": "PreferNoSchedule"} for key in names.SOFT_TAINTS))
     [pool] = manifests(import_node(tmp_path), "NodePool").values()
     assert "taints" not in pool["spec"]["template"]["spec"]
 

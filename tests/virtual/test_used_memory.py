@@ -13,6 +13,7 @@ from tests.virtual.models.api_server import NODES, PODS, path_of, time_of
 from tests.virtual.models.controllers import label, name_of
 from tests.virtual.models.kubelets import Kubelets
 from tests.virtual.ordinary.charts import charts
+from tests.virtual.ordinary.edits import patched
 from tests.virtual.ordinary.site import HOUR, MINUTE, App, site
 from tests.virtual.ordinary.weeks import with_imported_pool
 
@@ -337,7 +338,9 @@ def test_beside_a_bought_node_the_taint_prevents_evictions_and_status_tells_how_
         cluster.run(10 * MINUTE)
         cluster.install(App("peak", 1, 1500, 2000, service=None))
         cluster.run(5 * MINUTE)
-        cluster.install(App("api"), App("web", 2, 50, 64))
+        # Without the annotation, Joinery would separate the replicas itself.
+        web = patched(App("web", 2, 50, 64), {"metadata": {"annotations": {names.HAND_OVER: "false"}}})
+        cluster.install(App("api"), web)
         cluster.run(10 * MINUTE)
         assert full not in cluster.nodes_of("api") + cluster.nodes_of("web")
         (note,) = notes()

@@ -1,4 +1,8 @@
-"""Keeps a move from gathering a Service's replicas on one node, whose failure would then take the Service down."""
+"""Keeps a move from gathering a Service's replicas on one node, whose failure would then take the Service down.
+
+There is one exception. During a burst, Joinery may have moved a replica off a cluster's only worker. That replica may
+go back when the burst is over, because the cluster would otherwise pay for a second node for ever.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain
@@ -8,13 +12,16 @@ from msgspec.structs import replace
 
 from agent.core.consolidation.savings import Replacement
 from agent.core.disruption_blockers.candidates import Candidate
+from agent.core.disruption_blockers.colocated_replicas import first_serving_workers, only_worker_subject
 from agent.core.draining.full_node_taints import tainted_during
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.untainted_full_workers import keys_that_part, prefers_untainted, spared_workers
 from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.memory_usage.full_nodes import full_nodes
-from agent.core.scheduling.node_fit import fits, unrequested_on
+from agent.core.scheduling.node_fit import fits, room_of, suits, unrequested_on
 from agent.core.scheduling.pod_classification import is_active
+from agent.core.state import backoffs
+from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
@@ -37,8 +44,28 @@ def nodes_to_avoid(cluster: ClusterState, candidates: Iterable[Candidate]) -> di
         for pods in _serving_by_workload(cluster, [candidate]):
             nodes = cluster.once(_nodes_of_workload, pods[0].owner_uid)
             if len(nodes) == 2 and candidate.node.name in nodes:  # noqa: PLR2004
-                avoided[pods[0].key] = next(node for name, node in nodes.items() if name != candidate.node.name)
+                other = next(node for name, node in nodes.items() if name != candidate.node.name)
+                if not _may_return_to_only_worker(cluster, pods[0], other, [candidate]):
+                    avoided[pods[0].key] = other
     return avoided
+
+
+def _may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, going: Sequence[Candidate]) -> bool:
+    """Return whether Joinery has moved this replica off the worker, which can be the only serving one again."""
+    subject = only_worker_subject(cluster, pod, worker)
+    if backoffs.active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
+        return False
+    # If a second worker went on serving, the replicas would be separated again at once.
+    accounted_for = {worker.name, *(candidate.node.name for candidate in going)}
+    if any(node.name not in accounted_for for node in cluster.once(first_serving_workers, len(accounted_for) + 1)):
+        return False
+    serving = _serving_pods(cluster, going)
+    has_capacity = Resources.total(moving.requests for moving in serving).fits_in(room_of(cluster, worker))
+    return has_capacity and all(suits(cluster, moving, worker) for moving in serving)
+
+
+def _serving_pods(cluster: ClusterState, candidates: Iterable[Candidate]) -> list[Pod]:
+    return [pod for candidate in candidates for pod in candidate.pods if is_serving(cluster, pod)]
 
 
 def kept_apart(cluster: ClusterState, going: Iterable[Candidate], pods: Iterable[Pod]) -> tuple[Pod, ...]:
@@ -94,6 +121,10 @@ def why_gathered(cluster: ClusterState, going: Sequence[Candidate], replacement:
         staying = [node for name, node in nodes.items() if name not in gone]
         if len(nodes) <= 1 or len(staying) > 1:
             continue
+        if staying and _may_return_to_only_worker(cluster, pods[0], staying[0], going):
+            targets = {places[pod.key].node for pod in _serving_pods(cluster, going) if pod.key in places}
+            if targets == {staying[0].name}:
+                continue
         # If none of their nodes stays, nothing says where the first successor lands. The nodes go one at a time then.
         planned = (places[pod.key] for pod in pods if staying and pod.key in places)
         if not any(_stays_apart(cluster, pods[0], place, replacement, staying[0], tainted) for place in planned):

@@ -27,8 +27,10 @@ from agent.core.disruption_blockers.colocated_replicas import (
     ColocatedReplicas,
     colocated_replicas,
     has_two_serving_workers,
+    only_worker_subject,
     pods_sharing_one_node,
     separation_blocker,
+    was_only_worker,
 )
 from agent.core.draining import single_replica_hand_over as hand_over
 from agent.core.draining.pod_destinations import Places
@@ -168,10 +170,21 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     step = Separation(placement, tainted_node=replicas.node, release=release, next_at=retries_end)
     if _is_being_released(cluster, replicas):
         return step
+    return replace(step, backoffs=_records_of_attempt(cluster, replicas, reason))
+
+
+def _records_of_attempt(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
+    """Return the back-offs that start when a pod is released."""
+    pod = replicas.youngest
     # The back-off starts before the outcome is known, so it also slows down moves that something else keeps undoing.
     last_attempt = backoffs.last(cluster.snapshot, BackoffKind.SEPARATION, pod.owner_uid)
     attempt = backoffs.after_failure(cluster, BackoffKind.SEPARATION, last_attempt, reason)
-    return replace(step, backoffs=backoffs.keyed(BackoffKind.SEPARATION, {pod.owner_uid: attempt}))
+    records = backoffs.keyed(BackoffKind.SEPARATION, {pod.owner_uid: attempt})
+    if was_only_worker(cluster, replicas):
+        # Without this record, the moved replica would keep the node of a burst for ever (``replica_spread``).
+        key = BackoffKind.ONLY_WORKER.key(only_worker_subject(cluster, pod, replicas.node))
+        records[key] = backoffs.after_failure(cluster, BackoffKind.ONLY_WORKER, None, reason)
+    return records
 
 
 def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: SchedulingResult) -> Separation:

@@ -5,6 +5,7 @@ of each workload that has no blocker. Reports name the blockers of the others.
 """
 
 from datetime import datetime, timedelta
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -15,7 +16,7 @@ from agent.core.disruption_blockers.nodepool_budgets import BudgetUse, allowed_d
 from agent.core.draining import single_replica_hand_over
 from agent.core.draining.single_replica_blockers import is_serving
 from agent.core.draining.workloads.downtime_causes import BY_BUDGETS, Cause
-from agent.core.draining.workloads.workload_replicas import replicas_of
+from agent.core.draining.workloads.workload_replicas import replicas_of, workload_of
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.scheduling.taints import tolerates
 from agent.core.state.cluster import ClusterState, StateNode, nodes_by_name
@@ -117,22 +118,35 @@ def is_staying(cluster: ClusterState, node: Node) -> bool:
     return node.ready == "True" and not StateNode(node, cluster.claim_of(node.name)).is_leaving
 
 
+def _is_serving_worker(cluster: ClusterState, node: Node) -> bool:
+    if cluster.is_control_plane(node) or not is_staying(cluster, node):
+        return False
+    return any(is_serving(cluster, pod) for pod in cluster.pods_on.get(node.name, ()))
+
+
 def first_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
     """Return up to ``limit`` workers that stay and run a pod behind a Service. DaemonSets do not count."""
-    workers: list[Node] = []
-    for node in cluster.snapshot.nodes:
-        if cluster.is_control_plane(node) or not is_staying(cluster, node):
-            continue
-        if any(is_serving(cluster, pod) for pod in cluster.pods_on.get(node.name, ())):
-            workers.append(node)
-            if len(workers) == limit:
-                break
-    return workers
+    workers = (node for node in cluster.snapshot.nodes if _is_serving_worker(cluster, node))
+    return list(islice(workers, limit))
 
 
 def has_two_serving_workers(cluster: ClusterState) -> bool:
     """Return whether at least two workers run pods behind Services. A second one could double a small bill."""
     return len(cluster.once(first_serving_workers, 2)) > 1
+
+
+def was_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
+    """Return whether all other serving workers have joined since the replicas settled, as they do in a burst."""
+    for node in cluster.snapshot.nodes:
+        is_older = node.meta.created_at is None or node.meta.created_at <= replicas.due_at
+        if is_older and node.name != replicas.node.name and _is_serving_worker(cluster, node):
+            return False
+    return True
+
+
+def only_worker_subject(cluster: ClusterState, pod: Pod, node: Node) -> str:
+    """Return the subject of the record that the pod's replicas shared this node when it was the only worker."""
+    return f"{node.name}/{workload_of(cluster, pod.owner_uid)}"
 
 
 def governing_pools(cluster: ClusterState, replicas: ColocatedReplicas) -> list[NodePool]:

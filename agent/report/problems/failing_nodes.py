@@ -16,7 +16,6 @@ from agent.model.reasons import count
 from agent.model.scheduling_constraints import named_value
 from agent.model.user_messages import quoted, shell
 from agent.report.formatting.money_and_units import clock
-from agent.report.problems import colocated_replicas
 from agent.report.problems.out_of_memory import out_of_memory
 from agent.report.problems.pods_not_starting import and_others, daemonset_name, node_trouble
 from agent.report.problems.unready_nodes import unready_nodes
@@ -32,7 +31,8 @@ def node_troubles(cluster: ClusterState, plan: Plan) -> Iterator[Trouble]:
     """Yield the troubles of nodes that are not ready, of full ones and of DaemonSets without room."""
     yield from unready_nodes(cluster, plan)
     yield from out_of_memory(cluster, plan)
-    yield from colocated_replicas.status_notes(cluster)
+    for note in plan.colocation_notes:
+        yield Trouble("Service", note.service, "ReplicasGathered", note.message, note.title, handled=True)
     yield from _disk_evictions(cluster, plan)
     yield from _daemonsets_without_room(cluster)
 

@@ -32,7 +32,7 @@ from tests.core.disruption.replica_separation_helpers import (
     replica,
     with_deployments,
 )
-from tests.core.disruption.rules_disruption_helpers import ANY, going, guard, own, small
+from tests.core.disruption.rules_disruption_helpers import ANY, OLD, going, guard, own, small
 
 WEB = (Requirement("app", "In", ("web",)),)
 PROTECTED = {names.DO_NOT_DISRUPT: "true"}
@@ -296,6 +296,32 @@ def test_consolidation_leaves_both_nodes_alone_during_the_hand_over():
     plan = decide(snapshot)
     assert going(plan) == {}
     assert {blocked.node for blocked in plan.blocked if "is being handed over" in blocked.message} == {HOME, OTHER}
+
+
+# After a burst.
+
+
+def after_burst(*staying, joined_at):
+    """Return the cluster an hour after a move to the second node, from which all pods but the ``staying`` have gone."""
+    second = other()
+    second = second._replace(node=replace(second.node, meta=replace(second.node.meta, created_at=joined_at)))
+    plan = decide(as_fixed(cluster(home(has_move_taint=True), second)))
+    nodes = home(replica("web-0")), own(2, replica("web-2"), *staying)
+    return later(as_fixed(cluster(*nodes, pools=(ANY,))), 60 * MINUTE, plan)
+
+
+def test_a_replica_that_was_moved_off_the_only_worker_in_a_burst_does_not_keep_the_second_node():
+    assert going(decide(after_burst(joined_at=NOW - 2 * MINUTE))) == {"workers-2": "Underutilized"}
+
+
+def test_replicas_stay_apart_if_the_cluster_had_two_workers_anyway():
+    assert not any(placement.node == HOME for placement in decide(after_burst(joined_at=OLD)).placements)
+
+
+def test_replicas_stay_apart_while_the_burst_needs_a_second_worker():
+    bursting = after_burst(replica("api-0", cpu="850m"), replica("api-1", cpu="850m"), joined_at=NOW - 2 * MINUTE)
+    plan = decide(with_deployments(bursting, api=2))
+    assert not any((placement.pod, placement.node) == ("default/web-2", HOME) for placement in plan.placements)
 
 
 # What users are told.

@@ -374,10 +374,11 @@ def test_force_lifts_the_cordons_of_joinery_and_no_others(server: InstallServer,
     assert [node["spec"].get("unschedulable") for node in nodes] == [None, None, True]
 
 
-def test_no_fixed_worker_keeps_the_taint_of_full_nodes(server: InstallServer, api: KubeApi) -> None:
+@pytest.mark.parametrize("key", ["joinery.sh/memory-full", "joinery.sh/moving-replica"])
+def test_no_fixed_worker_keeps_a_soft_taint(server: InstallServer, api: KubeApi, key: str) -> None:
     install(api, all_objects())
     own = {"key": "domain", "effect": "NoSchedule"}
-    taints = [own, {"key": "joinery.sh/memory-full", "effect": "PreferNoSchedule"}]
+    taints = [own, {"key": key, "effect": "PreferNoSchedule"}]
     server.store("/api/v1/nodes/worker", {"metadata": {"name": "worker"}, "spec": {"taints": taints}})
 
     assert uninstall(api)[0] == "node/worker untainted"

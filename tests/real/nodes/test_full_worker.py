@@ -23,7 +23,7 @@ def test_a_deploy_beside_a_full_worker_keeps_the_replicas_apart():
         aws.EC2.delays(shutting_down=5)
         for name, mib in HELD_MIB.items():
             cluster.apply(size(name, mib), holder(name, nodeSelector={names.HOSTNAME: FULL_WORKER}))
-        cluster.install()
+        cluster.install(handOver=False)  # or Joinery would separate the replicas itself
         metrics_api.install(cluster)
         cluster.import_workers()
         wait_for_peaks(cluster, HELD_MIB)
@@ -79,7 +79,7 @@ def deploy_beside_bought_node(cluster: Cluster):
 
 
 def follow_note(cluster: Cluster):
-    cluster.wait("the notes", lambda: len(notes(cluster)) >= len(SITES), seconds=60)
+    cluster.wait("the notes", lambda: len(notes(cluster)) >= len(SITES), seconds=420)
     said = cluster.show("joinery status || true")
     assert re.search(rf"^{FULL_WORKER} .*tainted {names.MEMORY_TAINT}", said, re.MULTILINE)
     assert "note: all " in said

@@ -21,20 +21,20 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.local_volumes import has_lasting_folder
 from agent.model import names
 from agent.model.kubernetes import Pod, Service, Workload
+from agent.model.plan import ColocationNote
 from agent.model.user_messages import shell
-from agent.report.status_document import Trouble
 
-MOST_EXAMINED: Final = 200
+MOST_EXAMINED: Final = 50
 """Bounds the work, and the size of the status, in a large cluster."""
 
 
-def status_notes(cluster: ClusterState) -> Iterator[Trouble]:
-    """Yield a note for each workload whose replicas share a node, unless Joinery is about to separate them."""
+def status_notes(cluster: ClusterState) -> tuple[ColocationNote, ...]:
+    """Return a note for each workload whose replicas share a node, unless Joinery is about to separate them."""
 
     def why_not_separated(replicas: ColocatedReplicas) -> str:
         return colocation.separation_blocker(cluster, replicas) or why_delayed(cluster, replicas)
 
-    return _notes(cluster, why_not_separated)
+    return tuple(_notes(cluster, why_not_separated))
 
 
 def workload_notes(cluster: ClusterState, *, has_all_namespaces: bool) -> list[str]:
@@ -50,10 +50,11 @@ def workload_notes(cluster: ClusterState, *, has_all_namespaces: bool) -> list[s
     return [note.message for note in _notes(cluster, why_not_separated)]
 
 
-def _notes(cluster: ClusterState, why_not_separated: Callable[[ColocatedReplicas], str]) -> Iterator[Trouble]:
+def _notes(cluster: ClusterState, why_not_separated: Callable[[ColocatedReplicas], str]) -> Iterator[ColocationNote]:
     pods_by_owner = cluster.once(colocation.pods_sharing_one_node)
-    owner_uids = sorted(pods_by_owner, key=lambda uid: pods_by_owner[uid][0].key)
-    for owner_uid in owner_uids[:MOST_EXAMINED]:
+    # The pods of Jobs often share a node, and must not use up the bound.
+    server_uids = [uid for uid, pods in pods_by_owner.items() if pods[0].restart_policy == "Always"]
+    for owner_uid in sorted(server_uids)[:MOST_EXAMINED]:
         replicas = colocation.colocated_replicas(cluster, owner_uid)
         if replicas is None or not _is_worth_a_note(cluster, replicas):
             continue
@@ -79,14 +80,14 @@ def _common_service(cluster: ClusterState, replicas: ColocatedReplicas) -> Servi
     return None
 
 
-def _note(cluster: ClusterState, replicas: ColocatedReplicas, service: Service, why: str) -> Trouble:
+def _note(cluster: ClusterState, replicas: ColocatedReplicas, service: Service, why: str) -> ColocationNote:
     service_name = f"{service.meta.namespace}/{service.meta.name}"
     title = describe(cluster, replicas)
     clauses = [f"{title}, so Service {service_name} is down if that node fails", f"Joinery moves none because {why}"]
     # A spread constraint would leave a replica Pending, or take it away from its data.
     if not any(_is_tied_to_node(cluster, pod) for pod in replicas.pods):
         clauses.append(_spread_advice(cluster, replicas, service))
-    return Trouble("Service", service_name, "ReplicasGathered", "; ".join(clauses), title, handled=True)
+    return ColocationNote(service_name, title, "; ".join(clauses))
 
 
 def _is_tied_to_node(cluster: ClusterState, pod: Pod) -> bool:

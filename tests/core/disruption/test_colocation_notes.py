@@ -8,12 +8,12 @@ from msgspec.structs import replace
 
 from agent.aws.bundled_instance_types import price_table
 from agent.core.decide import decide
+from agent.core.disruption.colocation_notes import workload_notes
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Taint, Workload
 from agent.model.plan import StateConfigMap
 from agent.model.scheduling_constraints import Requirement, TopologySpread
-from agent.report.problems.colocated_replicas import workload_notes
 from agent.report.status.document_builder import summary
 from agent.report.status.status_text import Screen, status
 from agent.report.status_document import needs_attention
