@@ -25,6 +25,8 @@ from agent.migration.userdata.secret_redaction import Redaction
 
 _JINJA: Final = "## template: jinja\n"
 _IGNITION: Final = "Ignition"
+_PUBLIC_BINARY_FILES: Final = (".gpg", ".crt", ".cer")
+"""The keys of package repositories, and certificates."""
 _IDLE_KEYS: Final = frozenset({"merge_how", "merge_type", "output"})
 _JOINING_SETTINGS: Final = frozenset(
     {
@@ -213,7 +215,14 @@ def _changed_file_entry(entry: Any, changes: _Changes) -> Any:  # noqa: ANN401 -
     is_encoded = isinstance(content, bytes) or entry.get("encoding", "text/plain") != "text/plain"
     content = base64.b64encode(content).decode() if isinstance(content, bytes) else str(content)
     old = cloud_init.decoded(content) if is_encoded and content.isascii() else content
-    if old is None or (new := changes.text(Source(path, old, head=path))) == old:
+    if old is None:
+        # A binary file cannot be searched, and may be a key store or a keytab.
+        if path.endswith(_PUBLIC_BINARY_FILES):
+            return entry
+        new = REMOVED_SECRET
+    else:
+        new = changes.text(Source(path, old, head=path))
+    if new == old:
         return entry
     return {key: value for key, value in entry.items() if key != "encoding"} | {"content": new}
 
