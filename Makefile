@@ -128,7 +128,7 @@ nodes: $(STAMP)  ## Start a kubeadm cluster with real containers and Joinery, un
 test-nodes: $(STAMP)  ## Play the README's way on such a cluster (about eight minutes)
 	$(NODES) --laptop $(PYTEST) -s $(patsubst %,tests/real/nodes/test_%.py,isolation readme)
 
-STORIES ?= memory full_worker moves deploys spot spot_baked trouble maintenance updates data deleted_pool network overlap recovery upgrade install_over_ssh
+STORIES ?= memory full_worker replicas broken_userdata moves deploys spot spot_baked trouble maintenance updates data deleted_pool network overlap recovery upgrade install_over_ssh
 test-nodes-long: $(STAMP)  ## Count failed requests there during moves, deploys, spot notices, upgrades and reboots (two hours; STORIES=moves: only those)
 	$(NODES) --upgrade --flannel --metrics-server --laptop --cloud-image $(PYTEST) -s -v $(STORIES:%=tests/real/nodes/test_%.py)
 
