@@ -170,10 +170,10 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     step = Separation(placement, tainted_node=replicas.node, release=release, next_at=retries_end)
     if _is_being_released(cluster, replicas):
         return step
-    return replace(step, backoffs=_records_of_attempt(cluster, replicas, reason))
+    return replace(step, backoffs=records_of_attempt(cluster, replicas, reason))
 
 
-def _records_of_attempt(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
+def records_of_attempt(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
     """Return the back-offs that start when a pod is released."""
     pod = replicas.youngest
     # The back-off starts before the outcome is known, so it also slows down moves that something else keeps undoing.

@@ -36,16 +36,21 @@ def existing_second_node(
 
     Nodes on which ``scheduled`` places pending pods are left out, because their free capacity may be taken.
     """
-    pod = replicas.youngest
     pending_pods = {pending.key for pending in cluster.unbound}
     receiving = {placement.node for placement in scheduled.placements if placement.pod in pending_pods}
-    for node in cluster.once(_possible_targets):
-        if node.name == replicas.node.name or node.name in receiving:
-            continue
-        has_capacity = pod.requests.fits_in(room_of(cluster, node))
-        if has_capacity and may_choose(cluster, pod, node) and _is_lasting_target(cluster, pod, node):
+    for node in possible_second_nodes(cluster, replicas):
+        if node.name not in receiving:
             return node
     return None
+
+
+def possible_second_nodes(cluster: ClusterState, replicas: ColocatedReplicas) -> Iterator[Node]:
+    """Yield each other node that could take one of the replicas now."""
+    pod = replicas.youngest
+    for node in cluster.once(_possible_targets):
+        has_capacity = node.name != replicas.node.name and pod.requests.fits_in(room_of(cluster, node))
+        if has_capacity and may_choose(cluster, pod, node) and _is_lasting_target(cluster, pod, node):
+            yield node
 
 
 def _possible_targets(cluster: ClusterState) -> list[Node]:

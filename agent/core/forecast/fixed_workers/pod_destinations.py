@@ -74,6 +74,12 @@ class Outlook(msgspec.Struct, frozen=True):
     """A clause that names the pools with a closing time into which pods would move; empty if there are none."""
     machines: tuple[str, ...] = ()
     """A clause for each move that may end on a spot instance, or on a burstable one with a drawback."""
+    replica_launches: tuple[Launch, ...] = ()
+    """The nodes that Joinery would launch afterwards to separate replicas. Only `joinery cost` computes them."""
+
+    @property
+    def all_launches(self) -> tuple[Launch, ...]:
+        return (*self.launches, *self.replica_launches)
 
     @property
     def afterwards(self) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agent.core.disruption_blockers.recently_moved_pods import ONGOING
 from agent.core.forecast.history_replay.replayed_node import MOVED
+from agent.core.state.backoffs import Backoffs
 from agent.model import names
 from agent.model.kubernetes import Meta, Pod, Service, Workload
 from agent.model.plan import Snapshot, StateConfigMap, StoredState
@@ -23,7 +24,7 @@ def recorded_owner(pod: Pod, *, has_moved: bool) -> str:
     return recorded_workload(pod) + (MOVED if has_moved else "")
 
 
-def with_recorded_workloads(snapshot: Snapshot, began: datetime) -> Snapshot:
+def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backoffs) -> Snapshot:
     """Return the snapshot with the Services and workloads of its pods. Each wants the replicas that it has."""
     by_workload = dict[str, list[Pod]]()
     for pod in filter(recorded_workload, snapshot.pods):
@@ -38,5 +39,5 @@ def with_recorded_workloads(snapshot: Snapshot, began: datetime) -> Snapshot:
         for uid, replicas in Counter(pod.owner_uid for pod in pods).items():
             workloads[uid] = Workload(replace(meta, uid=uid), "ReplicaSet", (), replicas, meta.uid)
     moved = {uid: (began, ONGOING) for uid in (MOVED, *workloads) if uid.endswith(MOVED)}
-    configmap = StateConfigMap(stored=StoredState(moved=moved))
+    configmap = StateConfigMap(stored=StoredState(moved=moved, backoffs=backoffs))
     return replace(snapshot, services=tuple(services), workloads=workloads, configmap=configmap)

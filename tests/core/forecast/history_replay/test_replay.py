@@ -13,6 +13,7 @@ from agent.model.plan import DecisionSettings, Snapshot, StateConfigMap
 from agent.model.pod_wait_times import ESTIMATED_SECONDS
 from agent.model.scheduling_constraints import HostPort, PreferredTerm, Requirement
 from tests.build import NOW, amounts, pod, pool, snapshot
+from tests.core.forecast.fixed_workers.removable_workers_helpers import fixed
 
 HOUR = timedelta(hours=1)
 SHAPE = pod("", cpu="1500m", memory="2Gi")
@@ -207,3 +208,32 @@ def test_a_frequent_job_beside_a_server_does_not_restart_consolidate_after() -> 
     alone, with_jobs = (replay(cluster, stays, NOW, NOW + 6 * HOUR) for stays in (servers, servers + jobs))
     assert alone.moved == 1
     assert dollars(with_jobs) == pytest.approx(dollars(alone), rel=0.05)
+
+
+def server(workload, cpu):
+    return pod("", cpu=cpu, memory="256Mi", meta=Meta("", "default", labels={names.RECORDED_WORKLOAD: workload}))
+
+
+def replay_two_replicas_on_a_worker(other_stay, *, hand_over=True):
+    """Replay a fixed worker that runs both replicas of one Service, and has no capacity for the other pod."""
+    worker = fixed("worker", **{names.HOSTNAME: "worker"})
+    cluster = world(consolidation_policy="WhenEmptyOrUnderutilized")
+    cluster = msgspec.structs.replace(cluster, nodes=(worker,), settings=DecisionSettings(hand_over=hand_over))
+    stays = [Stay(server("web", "700m"), NOW, NOW), Stay(server("web", "700m"), NOW, NOW), other_stay]
+    return replay(cluster, stays, NOW, NOW + 6 * HOUR)
+
+
+def test_a_replay_pays_once_for_the_node_that_separates_replicas():
+    api = Stay(server("api", "1500m"), NOW + HOUR, NOW + HOUR)
+    together = replay_two_replicas_on_a_worker(api, hand_over=False)
+    separated = replay_two_replicas_on_a_worker(api)
+    assert (together.bought, together.moved) == (1, 0)
+    assert (separated.bought, separated.moved) == (2, 1)
+    assert separated.prices[-1][1] > together.prices[-1][1]
+
+
+def test_a_replay_returns_a_separated_replica_to_the_only_worker_after_a_burst():
+    burst = Stay(server("api", "1500m"), NOW + HOUR, NOW + HOUR, NOW + 3 * HOUR)
+    played = replay_two_replicas_on_a_worker(burst)
+    assert played.moved == 2
+    assert played.prices[-1][1] == 0
