@@ -77,6 +77,9 @@ class Objects:
             raise not_found(NAMESPACE, target.namespace)
         self._default_and_validate(resource, obj, request)
         defaults_and_validation.prepare_new_object(resource, obj, user)
+        if resource.schema is not None:
+            # The real API server also fills in defaults when it reads an object, so the dropped status gets its own.
+            obj |= schemas.with_defaults(obj, resource.schema)
         if self._store.get(resource.store, key_of(obj)) is not None:
             raise already_exists(resource, meta["name"])
         meta["uid"] = str(uuid.UUID(int=self._random.getrandbits(128), version=4))
