@@ -77,15 +77,15 @@ class Objects:
             raise not_found(NAMESPACE, target.namespace)
         self._default_and_validate(resource, obj, request)
         defaults_and_validation.prepare_new_object(resource, obj, user)
-        if resource.schema is not None:
-            # The real API server also fills in defaults when it reads an object, so the dropped status gets its own.
-            obj |= schemas.with_defaults(obj, resource.schema)
         if self._store.get(resource.store, key_of(obj)) is not None:
             raise already_exists(resource, meta["name"])
         meta["uid"] = str(uuid.UUID(int=self._random.getrandbits(128), version=4))
         meta["creationTimestamp"] = rfc3339(self._clock())
         if resource.generation:
             meta["generation"] = 1
+        if resource.schema is not None:
+            # The real API server also fills in defaults when it reads an object, so the dropped status gets its own.
+            obj |= schemas.with_defaults(obj, resource.schema)
         return self._save(resource, obj, user, request)
 
     def update(self, target: Target, obj: Object, user: User, request: Request) -> Stored:
