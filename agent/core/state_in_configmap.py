@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.core.draining.workloads.lost_data import with_lost_data
+from agent.core.draining.workloads.read_directories import with_missing_directories
 from agent.core.lifecycle import launch_backoff
 from agent.core.lifecycle.failed_joins import with_failed_joins
 from agent.core.lifecycle.failing_pools import with_failing_pools
@@ -42,6 +43,7 @@ def with_backoffs(cluster: ClusterState) -> ClusterState:
     current = with_early_ends(cluster, current)
     current = with_unforeseen_daemonsets(cluster, current)
     current = with_lost_data(cluster, current)
+    current = with_missing_directories(cluster, current)
     snapshot = backoffs.with_backoffs(cluster.snapshot, current)
     refused = {backoff.pod for backoff in backoffs.of_kind(current, backoffs.BackoffKind.SCHEDULER_REFUSES).values()}
     if not refused:

@@ -7,9 +7,9 @@ import pytest
 
 from agent.model import names
 from agent.report.status_document import messages, needs_attention
-from tests.virtual.models.api_server import NODES
+from tests.virtual.models.api_server import CLASSES, NODES
 from tests.virtual.models.websites import APPS, Website
-from tests.virtual.ordinary.site import MINUTE, App, site
+from tests.virtual.ordinary.site import CLASS, MINUTE, App, site
 
 
 def reading(app, path):
@@ -64,3 +64,22 @@ def test_folders_of_the_system_and_of_daemon_sets_keep_no_worker(path, agents_pa
         assert cluster.controllers.pods_of("agent")
         assert is_drained(cluster, worker)
         assert not cluster.chat.lines
+
+
+def test_further_replicas_wait_until_user_data_creates_the_directory():
+    with site() as cluster:
+        worker = cluster.add_fixed_worker("m5.large")
+        website = Website(cluster.world, "www", 1, {}, template=reading(App("www", 1, 1200, 256), "/srv/www"))
+        cluster.world.components.soon()
+        cluster.run(2 * MINUTE)
+        website.scale(3)
+        cluster.run(10 * MINUTE)
+        assert not cluster.nodes()
+        [problem] = needs_attention(cluster.world.processes[-1].status())
+        assert f"reads /srv/www on fixed worker {worker}" in problem.message
+
+        user_data = "#!/bin/bash\naws s3 sync s3://site /srv/www\n"
+        cluster.cluster.change(f"/{CLASSES}/{CLASS}", {"spec": {"userData": user_data}})
+        cluster.run(10 * MINUTE)
+        assert len(set(cluster.nodes_of("www")) & set(cluster.nodes())) == len(cluster.nodes()) > 0
+        assert not needs_attention(cluster.world.processes[-1].status())

@@ -77,6 +77,8 @@ class SchedulingInput(msgspec.Struct, frozen=True):
     """As in ``Snapshot``."""
     undeleted: frozenset[str] = frozenset()
     """As in ``ClusterState``. They count against their pools' limits until their deletion is stored."""
+    excluded_pools: dict[PodKey, dict[str, Reason]] = {}
+    """For pods whose ``volume_terms`` Joinery has restricted to certain pools: why each other pool is ruled out."""
 
     @property
     def counted(self) -> tuple[NodeClaim, ...]:
