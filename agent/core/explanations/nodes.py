@@ -10,6 +10,7 @@ import msgspec
 
 from agent.core.disruption.disrupt import METHODS
 from agent.core.disruption.effects_on_pods import UPGRADE, WorkloadName, effect_of_move, workload_name
+from agent.core.disruption.replica_separation import separated_pods
 from agent.core.disruption_blockers.candidates import Candidate, candidates
 from agent.core.disruption_blockers.unmovable_pods import stranded_pod
 from agent.core.draining.workloads.pod_storage import give_up_commands, has_data_to_lose, sign_of_data
@@ -213,9 +214,14 @@ def _non_candidate_state(
     """
     if refusal := cluster.launch_error(claim.name):
         return "Starting", f"EC2 has refused to launch it: {refusal}"
+    arriving = [p for p in plan.placements if p.claim == claim.name or (node is not None and p.node == node.name)]
+    if separated := separated_pods(cluster, arriving):
+        pod = separated[0]
+        why = f"pod {pod.key} is moving here, because all replicas of its Deployment run on node {pod.node_name}"
+        return "Stays" if claim.is_true("Initialized") else "Starting", why
     if not claim.is_true("Initialized"):
         return "Starting", "it has not taken pods yet"
-    wanted = [p.pod for p in plan.placements if p.claim == claim.name or (node is not None and p.node == node.name)]
+    wanted = [placement.pod for placement in arriving]
     if wanted and (request := claim.meta.annotations.get(names.BOOKED_FOR)):
         return "Stays", f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
     if wanted and (candidate is None or len(wanted) > len(candidate.headroom)):

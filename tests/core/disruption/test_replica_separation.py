@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agent.core.decide import decide
 from agent.core.disruption import replica_separation
+from agent.core.explanations.nodes import explain_node
 from agent.core.explanations.pods_and_nodepools import explain_pod
 from agent.core.forecast.future_cycles import forecast
 from agent.core.state.backoffs import BackoffKind, of_kind
@@ -332,6 +333,8 @@ def test_plan_and_explain_give_the_reason():
     plan = decide(snapshot)
     assert f"all replicas of its Deployment run on node {HOME}" in render(snapshot, plan)
     assert "all replicas of its Deployment run there" in explain_pod(snapshot, plan, "default/web-1").sentence
+
+    assert f"all replicas of its Deployment run on node {HOME}" in explain_node(snapshot, plan, OTHER).message
 
     snapshot = handing_over()
     assert "all its replicas ran on this one" in explain_pod(snapshot, decide(snapshot), "default/web-1").sentence

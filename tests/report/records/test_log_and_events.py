@@ -18,6 +18,7 @@ from agent.model.reasons import Blocked, Reason, Refusal
 from agent.report.records.log_and_events import Journal
 from agent.report.status.pending_pods import refused_because
 from tests.build import meta, pod, pool, snapshot
+from tests.core.disruption import replica_separation_helpers as separation
 from tests.report.fleets import joined
 
 NOW = datetime(2026, 11, 20, 12, tzinfo=UTC)
@@ -73,6 +74,14 @@ def test_a_notice_is_not_told_again_after_a_cycle_in_which_its_claim_was_busy() 
 
     assert [told(waiting), told(silent, claim.name), told(waiting)] == [1, 0, 0]
     assert [told(silent, "another"), told(waiting)] == [0, 1]
+
+
+def test_a_running_pod_is_told_why_a_node_is_launched_for_it() -> None:
+    journal = Journal(Events())  # type: ignore[arg-type]
+    seen = separation.cluster(separation.home(), separation.full_other())
+    [event] = (event for event in publish(journal, seen) if event["code"] == "Nominated")
+    assert (event["on"], event["uid"]) == ("Pod/web-1", seen.pods[1].meta.uid)
+    assert "all 2 replicas of Deployment default/web run on node" in event["message"]
 
 
 def test_a_pod_is_nominated_once_on_its_own_uid_as_karpenter_says_it() -> None:
