@@ -30,6 +30,11 @@ def measured(use, **more):
         assert not cluster.failures()
 
 
+def never_separated(app):
+    """Return the application with an annotation that keeps Joinery from separating its replicas."""
+    return patched(app, {"metadata": {"annotations": {names.HAND_OVER: "false"}}})
+
+
 def types(cluster):
     return sorted(cluster.nodes().values())
 
@@ -166,7 +171,8 @@ def test_a_chart_that_is_installed_on_full_nodes_gets_one_new_node(workers, is_s
         kubelets.is_sudden = lambda pod: is_sudden and label(pod, "app") == "prometheus"
         for _ in range(workers):
             cluster.add_fixed_worker("t3.large")
-        cluster.install(App("web", 3, 500, 2250) if workers else App("web", 4, 1100, 2400))
+        # A launch that separates the replicas would hide how many nodes the chart has got.
+        cluster.install(never_separated(App("web", 3, 500, 2250)) if workers else App("web", 4, 1100, 2400))
         cluster.run(15 * MINUTE)
         before = launches(cluster)
         cluster.install(PROMETHEUS)
@@ -338,9 +344,7 @@ def test_beside_a_bought_node_the_taint_prevents_evictions_and_status_tells_how_
         cluster.run(10 * MINUTE)
         cluster.install(App("peak", 1, 1500, 2000, service=None))
         cluster.run(5 * MINUTE)
-        # Without the annotation, Joinery would separate the replicas itself.
-        web = patched(App("web", 2, 50, 64), {"metadata": {"annotations": {names.HAND_OVER: "false"}}})
-        cluster.install(App("api"), web)
+        cluster.install(App("api"), never_separated(App("web", 2, 50, 64)))
         cluster.run(10 * MINUTE)
         assert full not in cluster.nodes_of("api") + cluster.nodes_of("web")
         (note,) = notes()
