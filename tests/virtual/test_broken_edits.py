@@ -89,6 +89,22 @@ def test_no_pod_is_evicted_while_an_edit_leaves_the_pool_without_a_ready_class(m
         assert problems(world) == {"NodeClassNotReady"}
 
 
+def test_no_pod_is_evicted_while_new_nodes_fail_to_join_and_drift_goes_on_once_they_do():
+    with cluster() as world:
+        leave_one_small_pod_on_each_of_three_nodes(world)
+        old_instances = ours(world)
+        working_join = world.components.joining
+        break_user_data(world)
+        world.run(HOUR / 4)
+        assert not evictions_by_workload(world)
+        assert problems(world) == {"JoinFailed"}
+
+        # As after the outage of a package mirror, nobody edits the class again.
+        world.components.joining = working_join
+        world.until(lambda: not any(instance.alive for instance in old_instances), 3 * HOUR)
+        assert not problems(world)
+
+
 def test_a_correct_edit_replaces_all_nodes_and_evicts_each_pod_once():
     with cluster() as world:
         leave_one_small_pod_on_each_of_three_nodes(world)

@@ -1,5 +1,6 @@
 """An edit of userData stops all new nodes from joining, while no pod is pending."""
 
+import re
 import time
 
 import pytest
@@ -28,7 +29,8 @@ def test_a_misspelled_package_is_reported_without_a_pending_pod_and_no_node_is_d
         set_user_data(cluster, "apt-get install -y nfs-comon")
         cluster.wait("a problem in the status", lambda: not is_well(cluster), seconds=300)
         say(f"the status reported a problem {time.monotonic() - edited_at:.0f} s after the edit")
-        assert "nfs-comon" in cluster.show(STATUS)
+        [logs_command] = re.findall(r"joinery logs i-\w+", cluster.show(STATUS))
+        assert "nfs-comon" in cluster.show(f"{logs_command} || true")
         cluster.run("systemctl restart joinery")
         watch_until = time.monotonic() + WATCH_SECONDS
         while time.monotonic() < watch_until:

@@ -77,6 +77,11 @@ class Method(ABC):
         """
         return first_hold(cluster, candidate, self.reason)
 
+    def excluded_targets(self, cluster: ClusterState, affected: Sequence[Candidate]) -> set[str]:
+        """Return the names of the ``affected`` nodes that get no pods from the others, even if nothing else can."""
+        del cluster, affected
+        return set()
+
     def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
         """Add to ``planning`` the disruption of each node that can go now for this reason.
 
@@ -91,12 +96,13 @@ class Method(ABC):
                 planning.hold(candidate.node.name, hold, self.reason)
         free = [c for c in affected if holds[c.claim.name] is None and c.claim.name not in planning.gone]
         # Pods are not sent to nodes that are disrupted next, unless no node can be launched for them.
+        excluded = self.excluded_targets(planning.cluster, affected)
         later = set[str]()
         if len(planning.budgets.within(free, self.reason)) < len(free):
             later = {c.node.name for c in free}
-        going, simulation, stuck = self._replaceable(planning, free, later)
+        going, simulation, stuck = self._replaceable(planning, free, later | excluded)
         if later and stuck and not going:
-            going, simulation, stuck = self._replaceable(planning, free)
+            going, simulation, stuck = self._replaceable(planning, free, excluded)
         planning.disrupt(going, self.reason, sentences, simulation)
         for candidate in going:
             planning.budgets.take(candidate.pool)
