@@ -7,9 +7,9 @@ import pytest
 
 from agent.join.terraform_userdata import base_worker
 from agent.join.userdata import Host, RenderOptions, render, render_host
+from tests.join.certificate_helpers import ID, ApiServer, Site, api, metadata, store
 from tests.join.classes import FACTS, node_class
 from tests.join.machine import Machine
-from tests.join.test_certificate import ID, ApiServer, Site, api, metadata, store
 
 __all__ = ["api", "metadata", "store"]
 
