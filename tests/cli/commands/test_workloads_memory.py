@@ -49,7 +49,9 @@ def test_only_requests_below_the_use_get_advice_and_it_fits_the_limit_and_the_no
     assert 3500 <= int(cache[1].removesuffix("Mi")) < 4096
     result = shop.joinery("workloads")
     assert re.search(r"shop/unrequested +500Mi +none +640Mi\n +shop/limited +230Mi +64Mi +256Mi\n", result.stdout)
-    assert max(map(len, result.stdout.splitlines())) <= 80
+    # A command stays on one line, so that it can be pasted.
+    too_long = [line.strip() for line in result.stdout.splitlines() if len(line) > 80]
+    assert too_long == ["kubectl annotate deployment -n shop queue joinery.sh/disposable=true --field-manager=joinery"]
     assert "at a busy hour" in " ".join(result.stderr.split())
     assert shop.writes() == []
 
