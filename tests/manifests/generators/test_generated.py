@@ -107,7 +107,11 @@ def test_defaults_are_karpenters() -> None:
         ".spec.disruption.budgets",
         ".spec.disruption.budgets[].nodes",
         ".status.nodes",
+        ".status",
+        ".status.observedGeneration",
     }
+    # Karpenter lacks this default. Without it, Flux would take a new NodePool for healthy before it has a status.
+    assert pool[".status.observedGeneration"] == -1
 
 
 def test_a_pool_can_be_scaled() -> None:
