@@ -310,6 +310,10 @@ def test_pods_that_twice_leave_their_replacement_empty_are_not_moved_a_third_tim
     assert [int(one.at // 3600) for one in evicted] == [0, 0, 1, 1]
 
 
+DEAD_INSTANCE = "i-00000000000000007"
+"""The instance that dies in ``dead_node_without_repair``."""
+
+
 def dead_node_without_repair(*more):
     steps = [*more, step(0, "repair", value=False), step(420, "web", replicas=3, cpu="1500m"), step(464, "ebs_volume")]
     return History(1700036, 5000, [*steps, step(1135, "instance_dies", how="impaired")])
@@ -319,20 +323,20 @@ def test_status_names_a_dead_node_that_is_not_repaired():
     daemons = []
     assert play(dead_node_without_repair(), until="kept-nodes-are-named", prepare=daemons.append).violations == []
     stuck, trouble = daemons[-1].world.processes[-1].status().trouble
-    assert stuck.title == "pods are stuck on i-00000000000000006"
+    assert stuck.title == f"pods are stuck on {DEAD_INSTANCE}"
     assert stuck.topic != trouble.topic  # whoever counts on the repair must hear that it does not come
     assert trouble.code == "NodeRepairBlocked"
-    assert "node i-00000000000000006 is not ready, and the settings turn repair off" in trouble.message
+    assert f"node {DEAD_INSTANCE} is not ready, and the settings turn repair off" in trouble.message
 
 
 def test_a_dead_node_that_expires_at_the_price_cap_goes_first():
     history = dead_node_without_repair(step(0, "maxPricePerHour", value=0.16), step(0, "expiry", after="1h"))
-    assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == ["i-00000000000000006"]
+    assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == [DEAD_INSTANCE]
 
 
 def test_a_dead_node_that_is_not_repaired_goes_when_its_claim_is_deleted():
     history = dead_node_without_repair(step(3200, "deleted_by_hand", what="nodeclaim"))
-    assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == ["i-00000000000000006"]
+    assert [one.instance for one in records_of(Terminated, history, "nodes-go")] == [DEAD_INSTANCE]
 
 
 @pytest.mark.parametrize("repair", [True, False])
