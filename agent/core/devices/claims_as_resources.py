@@ -1,71 +1,79 @@
-"""Expresses ResourceClaims as resource requests, and a node's devices (its inventory) as amounts of those resources.
+"""Expresses ResourceClaims as resource requests, and a node's devices (its *inventory*) as amounts of those resources.
+
+Joinery's bin packing only adds up numbers, but a ResourceClaim selects devices with CEL expressions and constraints.
+So this module invents *virtual resources*, whose sums give the right answer. For example, a claim for two GPUs of at
+least 40 GiB requests 2 of ``devices.joinery.sh/gpu.nvidia.com``, and 1 of a resource that stands for this very claim.
+A node with eight such GPUs provides 8 and 4. A node with eight small GPUs provides 8 and 0.
+
+The virtual resources are:
 
 * ``devices.joinery.sh/DRIVER`` counts the devices of a driver, or their shares. All claims compete for it.
 * ``claims.joinery.sh/DIGEST`` counts how many times one set of claims can be allocated. This captures the claims'
   selectors and constraints. It is left out where counting devices gives the same result.
 * ``claims.joinery.sh/all-DRIVER`` keeps other new claims for a driver off a node where one claim takes all devices.
 * ``claims.joinery.sh/capacity-NAME`` counts a capacity of shared devices, such as their memory.
-* ``claims.joinery.sh/counter-NAME`` counts a counter of partitioned devices, for which all their partitions compete.
-* ``claims.joinery.sh/paused-DIGEST`` marks the claims for which a NodePool has stopped buying. All devices provide it.
-* An extended resource that a DeviceClass serves counts the devices of that class.
+* ``claims.joinery.sh/counter-NAME`` counts a counter for which the partitions of a device compete, as with MIG.
+* ``claims.joinery.sh/paused-DIGEST`` identifies claims for which a NodePool has paused its launches, because a node
+  did not get the expected devices. Every inventory provides it; only that NodePool lists it as missing.
+* An extended resource that a DeviceClass serves, such as ``nvidia.com/gpu``, counts the devices of that class.
+
+In this module, "claim" always means ResourceClaim.
 """
 
 import hashlib
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
 import msgspec
 
 from agent.core.devices.allocation import (
-    MOST_DEVICES,
-    MOST_TIMES,
+    MAX_ALLOCATIONS,
+    MAX_DEVICES_PER_CLAIM,
     Inventory,
     Matcher,
     Variant,
+    claim_variants,
     consumption,
     count_allocations,
     is_selected,
-    variants,
 )
 from agent.core.devices.inventories import Inventories
-from agent.core.devices.unschedulable_reasons import why_no_type
+from agent.core.devices.unschedulable_reasons import explain_no_instance_type
 from agent.core.scheduling.taints import tolerates
 from agent.model.devices import CLASS_RESOURCE, ClaimSpec, Device, DeviceClass, DeviceRequest, qualified
 from agent.model.names import NodeName
 from agent.model.resources import ALLOCATIONS, DEVICES, TOO_MANY_DEVICES, ZERO, Resources
 
-_WHOLE_NODE: Final = 1 << 10
-"""More than a node has pods."""
-_CAPACITY: Final = f"{ALLOCATIONS}capacity-"
-_COUNTER: Final = f"{ALLOCATIONS}counter-"
-_PAUSED: Final = f"{ALLOCATIONS}paused-"
+_MORE_THAN_MAX_PODS: Final = 1 << 10
+"""A node with this amount of a resource never runs out if each pod requests 1. A pod that requests it all is alone."""
+_CAPACITY_PREFIX: Final = f"{ALLOCATIONS}capacity-"
+_COUNTER_PREFIX: Final = f"{ALLOCATIONS}counter-"
+_PAUSED_PREFIX: Final = f"{ALLOCATIONS}paused-"
 
 
 class Demand(msgspec.Struct, frozen=True):
-    """The resource requests that stand for a set of ResourceClaims."""
+    """The resource requests that stand for a set of claims."""
 
     requests: Resources = ZERO
-    refusal: str = ""
-    """Why no new node can satisfy the claims. An existing one still may."""
-    alternatives: tuple[Variant, ...] = ()
+    unschedulable_reason: str = ""
+    """Why no new node can satisfy the claims, or "" if one can. An existing node may still do."""
+    variants: tuple[Variant, ...] = ()
+    """The ways to satisfy the claims that result in exactly these requests."""
 
 
-def impossible(why: str) -> Demand:
-    """Return a demand that no node can satisfy, with ``why`` as its refusal. It requests a made-up resource."""
-    return Demand(Resources.of({_digest_resource(why): 1}), why)
-
-
-def _digest_resource(content: object, prefix: str = ALLOCATIONS) -> str:
-    return prefix + hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()[:12]
+def unsatisfiable_demand(reason: str) -> Demand:
+    """Return a demand that no node can satisfy, because it requests a resource that nothing provides."""
+    return Demand(Resources.of({_digest_resource(reason): 1}), reason)
 
 
 class Amounts:
-    """Converts ResourceClaims into resource requests (``demand``), and a node's devices into capacity (``supply``).
+    """Converts claims into resource requests (``demand``), and a node's devices into capacity (``supply``).
 
-    Call ``demand`` for all pods before calling ``supply``, because ``demand`` can define new resources.
+    Call ``demand`` for all pods, and set ``paused_resources``, before the first call of ``supply``. Both can define
+    new resources, and ``supply`` caches its results.
     """
 
     def __init__(
@@ -74,275 +82,431 @@ class Amounts:
         inventories: Inventories,
         matches: Matcher,
         *,
-        requested: Collection[str],
+        extended_resources: Collection[str],
         specs: Iterable[ClaimSpec],
     ) -> None:
-        """Index the DeviceClasses and the devices, and find the class that serves each extended resource.
+        """Index the DeviceClasses and the devices.
 
-        ``requested`` names the extended resources that pods ask for. ``specs`` are all ResourceClaims in the cluster.
+        Args:
+            classes: All DeviceClasses.
+            inventories: The devices of all nodes and instance types.
+            matches: Evaluates CEL selectors.
+            extended_resources: The extended resources that pods request.
+            specs: The specs of all ResourceClaims and ResourceClaimTemplates.
         """
-        self._classes = {one.meta.name: one for one in classes}
-        self._inventories, self._matches = inventories, matches
-        self._everywhere = inventories.everywhere()
-        self._demands: dict[tuple[ClaimSpec, ...], Demand] = {}
-        self._nodes: dict[tuple[DeviceRequest, ...], tuple[NodeName, ...]] = {}
-        self._drivers: dict[str, str] = {}
-        self._counted: dict[str, tuple[Variant, ...]] = {}
-        self._supplies: dict[Inventory, dict[str, int]] = {}
-        self.served = {
-            name: one
-            for one in sorted(sorted(classes, key=lambda one: one.meta.name, reverse=True), key=_creation)
-            for name in (CLASS_RESOURCE + one.meta.name, one.extended_resource)
-            if name in requested
-        }
-        """The class behind each requested extended resource. Of several, the newest wins, then the first by name."""
-        for name, one in self.served.items():
-            self._counted[name] = (Variant((DeviceRequest("", one.meta.name, one.selectors),)),)
-        requests = {
-            r for spec in specs for request in spec.requests for r in request if r.device_class in self._classes
-        }
-        requests |= {DeviceRequest("", one.meta.name) for one in self.served.values()}
-        self._tolerations = {request.tolerations for request in requests}
-        partitioned = (one.free for one in self._everywhere if any(device.counters for device in one.free))
-        self._beside_partitions = {device for free in partitioned for device in free}
-        """The free devices of all nodes and types that have partitions."""
-        self._counters = Counter[str]()
-        """The largest request for each resource that stands for a counter."""
-        self._taken_whole = {self._driver(r.device_class) for r in requests if r.count is None} - {""}
-        self._shareable = {device for inventory in self._everywhere for device in inventory.free if device.is_shareable}
-        self._shared = {(d.driver, capacity.name) for d in self._shareable for capacity in d.capacities}
-        """The driver and the name of each capacity of shared devices."""
-        self._defaulted = {
-            name
-            for driver, name in self._shared
-            for r in requests
-            if self._driver(r.device_class) == driver and all(qualified(own, driver) != name for own, _ in r.capacity)
-        }
-        """The capacities of shared devices for which some claim names no amount."""
-        self._sizes = defaultdict[str, set[int]](set)
-        """The amounts that requests consume of each capacity of shared devices."""
-        self._pausable: dict[str, tuple[ClaimSpec, ...]] = {}
-        self.paused: frozenset[str] = frozenset()
-        """The resources for which a NodePool has stopped buying."""
+        self._classes = {device_class.meta.name: device_class for device_class in classes}
+        self._inventories = inventories
+        self._all_inventories = inventories.all_distinct()
+        self._matches = matches
 
-    def drivers(self) -> dict[str, str]:
-        """Return the driver behind each resource that counts requested devices."""
-        served = {name: self._driver(one.meta.name) for name, one in self.served.items()}
-        requested = (name for demand in self._demands.values() for name, _ in demand.requests.extended)
-        counted = {name: name.removeprefix(DEVICES) for name in requested if name.startswith(DEVICES)}
-        return {name: driver for name, driver in sorted((served | counted).items()) if driver}
+        self._demand_cache: dict[tuple[ClaimSpec, ...], Demand] = {}
+        self._supply_cache: dict[Inventory, dict[str, int]] = {}
+        self._nodes_cache: dict[tuple[DeviceRequest, ...], tuple[NodeName, ...]] = {}
+        self._driver_cache: dict[str, str] = {}
 
-    def pause_resource(self, specs: tuple[ClaimSpec, ...]) -> str:
-        """Return the name of the resource by which a NodePool can stop buying for exactly these claims."""
-        name = _pause_resource(specs)
-        self._pausable[name] = specs
-        return name
+        self.class_by_extended_resource = _classes_serving(extended_resources, classes)
+        """The DeviceClass that serves each requested extended resource, if any does."""
+        self.paused_resources: frozenset[str] = frozenset()
+        """The resources for which some NodePool has paused its launches. The caller sets this."""
+        self._specs_by_pause_resource: dict[str, tuple[ClaimSpec, ...]] = {}
 
-    def is_offered(self, resource: str, devices: Sequence[Device]) -> bool:
-        """Return whether a node with these devices, all of them free, has any of the resource."""
-        if resource.startswith(DEVICES):
-            return any(DEVICES + device.driver == resource and self._is_usable(device) for device in devices)
-        specs = self._pausable.get(resource)
-        alternatives = self._counted.get(resource, ()) if specs is None else self.demand(specs).alternatives
-        return self._fits(alternatives, [Inventory(tuple(devices))])
+        # `demand` adds to the next three, which tell `supply` which resources to report.
+        self._variants_by_resource: dict[str, tuple[Variant, ...]] = {}
+        """The resources whose amount on a node is the number of times that these variants can be allocated there."""
+        self._request_sizes_by_capacity: dict[str, set[int]] = defaultdict(set)
+        """The different amounts that requests consume of each capacity of shared devices."""
+        self._largest_counter_requests: Counter[str] = Counter()
+        """The largest request for each ``counter-NAME`` resource."""
+        for resource, device_class in self.class_by_extended_resource.items():
+            one_device = DeviceRequest("", device_class.meta.name, device_class.selectors)
+            self._variants_by_resource[resource] = (Variant((one_device,)),)
 
-    def nodes_with(self, requests: tuple[DeviceRequest, ...]) -> tuple[NodeName, ...]:
-        """Return the nodes that have published devices for each of the requests, whether or not they are allocated."""
-        if any(request.device_class not in self._classes for request in requests):
-            return ()
-        if requests not in self._nodes:
-            each = [tuple(variants((ClaimSpec(((request,),)),), self._classes)) for request in requests]
-            nodes = ((node, [Inventory(devices)]) for node, devices in sorted(self._inventories.published.items()))
-            self._nodes[requests] = tuple(node for node, there in nodes if all(self._fits(one, there) for one in each))
-        return self._nodes[requests]
+        self._shared_devices: set[Device] = set()
+        self._devices_on_partitioned_nodes: set[Device] = set()
+        """All free devices, partitions or not, of the nodes and instance types that have partitions."""
+        for inventory in self._all_inventories:
+            self._shared_devices.update(device for device in inventory.free if device.is_shareable)
+            if any(device.counters for device in inventory.free):
+                self._devices_on_partitioned_nodes.update(inventory.free)
+        self._shared_capacities: set[tuple[str, str]] = set()
+        """The (driver, name) of each capacity of a shared device."""
+        for device in self._shared_devices:
+            self._shared_capacities.update((device.driver, capacity.name) for capacity in device.capacities)
+
+        requests = self._distinct_requests(specs)
+        self._toleration_sets = {request.tolerations for request in requests}
+        self._defaulted_capacities = self._capacities_omitted_by(requests)
+        """The capacities of shared devices for which some request names no amount, and so consumes the default."""
+        self._drivers_claimed_whole = {self._driver_of(r.device_class) for r in requests if r.count is None} - {""}
+        """The drivers whose devices some request takes with ``allocationMode: All``."""
+
+    def _distinct_requests(self, specs: Iterable[ClaimSpec]) -> set[DeviceRequest]:
+        """Return the requests of all claims whose DeviceClass exists, plus one for each served extended resource."""
+        requests: set[DeviceRequest] = set()
+        for spec in specs:
+            for alternatives in spec.requests:
+                requests.update(request for request in alternatives if request.device_class in self._classes)
+        for device_class in self.class_by_extended_resource.values():
+            requests.add(DeviceRequest("", device_class.meta.name))
+        return requests
+
+    def _capacities_omitted_by(self, requests: Collection[DeviceRequest]) -> set[str]:
+        """Return the capacities of shared devices for which some request for their driver names no amount."""
+        omitted = set()
+        for driver, capacity_name in self._shared_capacities:
+            for request in requests:
+                if self._driver_of(request.device_class) != driver:
+                    continue
+                if all(qualified(name, driver) != capacity_name for name, _ in request.capacity):
+                    omitted.add(capacity_name)
+        return omitted
+
+    # Demand: from claims to resource requests
 
     def demand(self, specs: tuple[ClaimSpec, ...]) -> Demand:
         """Return the resource requests that stand for these claims together. The result is cached."""
-        if specs not in self._demands:
-            why = next((why for spec in specs for why in self._unsupported(spec)), "")
-            self._demands[specs] = impossible(why) if why else self._compute_demand(specs)
-        return self._demands[specs]
-
-    def supply(self, inventory: Inventory) -> Mapping[str, int]:
-        """Return the resource amounts that a node's free devices provide. Resources with amount 0 are left out."""
-        if inventory not in self._supplies:
-            amounts = self._device_counts(inventory)
-            amounts.update({_CAPACITY + name: self._capacity_left(inventory, name) for name in self._sizes})
-            amounts.update(self._counters_left(inventory))
-            amounts.update({name: _WHOLE_NODE for name in self.paused if name.startswith(_PAUSED)})
-            amounts.update(
-                {
-                    _all_devices_resource(driver): _WHOLE_NODE
-                    for driver in self._taken_whole
-                    if amounts[DEVICES + driver]
-                }
-            )
-            amounts.update(
-                {name: count_allocations(each, inventory, self._matches) for name, each in self._counted.items()}
-            )
-            self._supplies[inventory] = +amounts
-        return self._supplies[inventory]
-
-    def _is_usable(self, device: Device) -> bool:
-        """Return whether the device has no taints, or some claim tolerates them."""
-        return not device.taints or any(tolerates(tolerations, device.taints) for tolerations in self._tolerations)
-
-    def _device_counts(self, inventory: Inventory) -> Counter[str]:
-        """Return the number of free devices of each driver, by resource. A shared device counts once for each share.
-
-        If some claim names no amount of a capacity, a share is at least the capacity's default.
-        """
-        counts, consumed = Counter[str](), dict(inventory.consumed)
-        for number, device in enumerate(inventory.free):
-            shares = [MOST_TIMES if device.is_shareable else 1]
-            for one in device.capacities if device.is_shareable else ():
-                default = one.total if one.default is None else one.default
-                if size := (default if one.name in self._defaulted else one.least):
-                    shares.append(max(0, one.total - consumed.get((number, one.name), 0)) // size)
-            counts[DEVICES + device.driver] += min(shares) if self._is_usable(device) else 0
-        return counts
-
-    def _capacity_left(self, inventory: Inventory, name: str) -> int:
-        """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
-
-        This can be less than the free total, because one request cannot be split across devices. A device that cannot
-        be shared counts as serving one request of the largest size.
-        """
-        consumed, sizes = dict(inventory.consumed), self._sizes[name]
-        unit, largest = math.gcd(*sizes), max(sizes)
-        left = [
-            max(0, one.total - consumed.get((number, name), 0)) // unit * unit
-            for number, device in enumerate(inventory.free)
-            for one in device.capacities
-            if one.name == name and device.is_shareable and self._is_usable(device)
-        ]
-        unshared = (device for device in inventory.free if not device.is_shareable and self._is_usable(device))
-        whole = largest * sum((device.driver, name) in self._shared for device in unshared)
-        return whole + max(sum(left) - max(0, len(left) - 1) * (largest - unit), max(left, default=0))
-
-    def _least_consumption(self, request: DeviceRequest) -> dict[str, int]:
-        """Return what the request consumes of each capacity on every shared device that suits it."""
-        selected = (device for device in self._shareable if is_selected(request.selectors, device, self._matches))
-        return _least([consumed for device in selected if (consumed := consumption(request, device)) is not None])
-
-    def _least_counters(self, request: DeviceRequest) -> dict[str, int]:
-        """Return what the request consumes of each counter on every device that suits it, on nodes with partitions."""
-        selected = (d for d in self._beside_partitions if is_selected(request.selectors, d, self._matches))
-        suitable = (device for device in selected if consumption(request, device) is not None)
-        return _least([{} if d.is_shareable else {c.name: c.amount for c in d.counters} for d in suitable])
-
-    def _counters_left(self, inventory: Inventory) -> Counter[str]:
-        """Return how much of each requested counter is left on the node, by resource. Without partitions, plenty."""
-        totals = {(c.counter_set, c.name): c.total for device in inventory.free for c in device.counters}
-        if not totals:
-            return Counter({name: _WHOLE_NODE * amount for name, amount in self._counters.items() if inventory.free})
-        left, consumed = Counter[str](), dict(inventory.consumed)
-        for (counter_set, name), total in totals.items():
-            if _COUNTER + name in self._counters:
-                left[_COUNTER + name] += max(0, total - consumed.get((counter_set, name), 0))
-        return left
-
-    def _unsupported(self, spec: ClaimSpec) -> Iterator[str]:
-        """Yield each reason why Joinery cannot launch a node for the claim."""
-        if sum(min(r.count or 1 for r in request) for request in spec.requests) > MOST_DEVICES:
-            yield f"it claims more than {MOST_DEVICES} devices in one claim, which Kubernetes never allocates"
-        if spec.has_derived_attributes:
-            yield "its claim has derivedAttributes, which Joinery does not evaluate"
-        for name in (r.device_class for request in spec.requests for r in request):
-            if (known := self._classes.get(name)) is None:
-                yield f"its DeviceClass {name} does not exist; install the driver, or correct the claim"
-            elif any(is_selected(known.selectors, device, self._matches) for device in self._inventories.unattached):
-                yield f"the devices of its DeviceClass {name} are not tied to one node, so a new node would not help"
+        if specs not in self._demand_cache:
+            self._demand_cache[specs] = self._compute_demand(specs)
+        return self._demand_cache[specs]
 
     def _compute_demand(self, specs: Sequence[ClaimSpec]) -> Demand:
-        """Convert ResourceClaims into ordinary resource requests.
-
-        If no instance type can satisfy the claims, the result also says why.
-
-        Some claims need more than a number of devices, for example devices with certain attributes. For such claims
-        this defines a new virtual resource, which ``supply`` reports from then on.
-        """
-        every = tuple(variants(specs, self._classes))
-        if not every[0].requests:
+        """Convert the claims into resource requests, and record the resources that ``supply`` must then report."""
+        for spec in specs:
+            if reason := self._why_unsupported(spec):
+                return unsatisfiable_demand(reason)
+        all_variants = tuple(claim_variants(specs, self._classes))
+        if not all_variants[0].requests:
             return Demand()
-        # A pod has one set of requests, so of alternatives with different counts the first that can be had is planned.
-        places = (self._inventories.on_sale, self._everywhere)
-        first = next((v for inventories in places for v in every if self._fits((v,), inventories)), every[0])
-        requests = self._requests(first)
-        alike = tuple(variant for variant in every if self._requests(variant) == requests)
-        for name, amount in (entry for r in first.requests for entry in self._least_consumption(r).items()):
-            self._sizes[name].add(amount)
-        self._counters |= Counter({name: amount for name, amount in requests.extended if name.startswith(_COUNTER)})
-        has_type = self._fits(alike, self._inventories.of_type.values())
-        refusal = "" if has_type else why_no_type(first, self._classes, self._inventories, self._matches)
-        if refusal or not all(self._is_implied(alike, requests, inventory) for inventory in self._everywhere):
-            name = _digest_resource(alike, TOO_MANY_DEVICES if self._is_too_many(first) else ALLOCATIONS)
-            self._counted[name] = alike
-            requests += Resources.of({name: 1})
-        return Demand(requests, refusal, alike)
 
-    def _fits(self, alternatives: tuple[Variant, ...], inventories: Iterable[Inventory]) -> bool:
-        return any(count_allocations(alternatives, inventory, self._matches) for inventory in inventories)
+        # A pod has only one set of resource requests. So plan for one variant, and for those with equal requests.
+        preferred = self._preferred_variant(all_variants)
+        requests = self._resource_requests(preferred)
+        variants = tuple(variant for variant in all_variants if self._resource_requests(variant) == requests)
+        self._record_request_sizes(preferred, requests)
 
-    def _is_too_many(self, variant: Variant) -> bool:
-        """Return whether a type on sale suits the variant, except that one claim would get too many of its devices."""
-        unlimited = msgspec.structs.replace(variant, claims_for_all=())
-        return unlimited != variant and any(
-            self._fits((unlimited,), [inventory]) and not self._fits((variant,), [inventory])
-            for inventory in self._inventories.on_sale
+        reason = ""
+        if not self._fits_any(variants, self._inventories.by_instance_type.values()):
+            reason = explain_no_instance_type(preferred, self._classes, self._inventories, self._matches)
+
+        needs_own_resource = bool(reason) or not all(
+            self._is_device_count_exact(variants, requests, inventory) for inventory in self._all_inventories
         )
+        if needs_own_resource:
+            prefix = TOO_MANY_DEVICES if self._exceeds_device_limit_somewhere(preferred) else ALLOCATIONS
+            resource = _digest_resource(variants, prefix)
+            self._variants_by_resource[resource] = variants
+            requests += Resources.of({resource: 1})
+        return Demand(requests, reason, variants)
 
-    def _is_implied(self, alternatives: tuple[Variant, ...], requests: Resources, inventory: Inventory) -> bool:
+    def _why_unsupported(self, spec: ClaimSpec) -> str:
+        """Return why Joinery cannot launch a node for the claim, whatever the instance type, or "" if it may."""
+        fewest_devices = 0
+        for alternatives in spec.requests:
+            fewest_devices += min(request.count or 1 for request in alternatives)
+        if fewest_devices > MAX_DEVICES_PER_CLAIM:
+            return f"it claims more than {MAX_DEVICES_PER_CLAIM} devices in one claim, which Kubernetes never allocates"
+        if spec.has_derived_attributes:
+            return "its claim has derivedAttributes, which Joinery does not evaluate"
+
+        for alternatives in spec.requests:
+            for request in alternatives:
+                if reason := self._why_class_unsupported(request.device_class):
+                    return reason
+        return ""
+
+    def _why_class_unsupported(self, class_name: str) -> str:
+        device_class = self._classes.get(class_name)
+        if device_class is None:
+            return f"its DeviceClass {class_name} does not exist; install the driver, or correct the claim"
+        if any(is_selected(device_class.selectors, device, self._matches) for device in self._inventories.unattached):
+            return f"the devices of its DeviceClass {class_name} are not tied to one node, so a new node would not help"
+        return ""
+
+    def _preferred_variant(self, variants: Sequence[Variant]) -> Variant:
+        """Return the first variant that fits a type that a NodePool allows, else any node or type, else the first."""
+        for inventories in (self._inventories.launchable, self._all_inventories):
+            for variant in variants:
+                if self._fits_any((variant,), inventories):
+                    return variant
+        return variants[0]
+
+    def _resource_requests(self, variant: Variant) -> Resources:
+        """Return the resource requests for one allocation of the variant, except for its ``DIGEST`` resource."""
+        amounts: Counter[str] = Counter()
+        for request in variant.requests:
+            wants_all = not request.count
+            device_count = request.count or 1
+
+            # The claim competes with pods that request the same devices as an extended resource.
+            for resource, device_class in self.class_by_extended_resource.items():
+                if device_class.meta.name == request.device_class:
+                    amounts[resource] += device_count
+            for name, amount in self._min_capacity_consumption(request).items():
+                amounts[_CAPACITY_PREFIX + name] += amount * device_count
+            for name, amount in self._min_counter_consumption(request).items():
+                amounts[_COUNTER_PREFIX + name] += amount * device_count
+
+            driver = self._driver_of(request.device_class)
+            if driver:
+                amounts[DEVICES + driver] += device_count
+            if driver in self._drivers_claimed_whole:
+                # This works like a read-write lock: ordinary claims take 1, and a claim for all devices takes it all.
+                lock = _all_devices_resource(driver)
+                amounts[lock] = max(amounts[lock], _MORE_THAN_MAX_PODS if wants_all else 1)
+        return Resources.of(amounts)
+
+    def _min_capacity_consumption(self, request: DeviceRequest) -> dict[str, int]:
+        """Return the least that the request consumes of each capacity, whichever shared device it gets."""
+        per_device = []
+        for device in self._shared_devices:
+            if is_selected(request.selectors, device, self._matches):
+                consumed = consumption(request, device)
+                if consumed is not None:
+                    per_device.append(consumed)
+        return _common_minimum(per_device)
+
+    def _min_counter_consumption(self, request: DeviceRequest) -> dict[str, int]:
+        """Return the least that the request consumes of each counter, whichever device it gets on partitioned nodes."""
+        per_device: list[dict[str, int]] = []
+        for device in self._devices_on_partitioned_nodes:
+            if is_selected(request.selectors, device, self._matches) and consumption(request, device) is not None:
+                # Only the first allocation of a shared partition consumes counters, so this one may consume none.
+                per_device.append({} if device.is_shareable else {use.name: use.amount for use in device.counters})
+        return _common_minimum(per_device)
+
+    def _record_request_sizes(self, variant: Variant, requests: Resources) -> None:
+        """Record how much of capacities and counters the variant requests, because ``supply`` depends on that."""
+        for request in variant.requests:
+            for name, amount in self._min_capacity_consumption(request).items():
+                self._request_sizes_by_capacity[name].add(amount)
+        counters = {resource: amount for resource, amount in requests.extended if resource.startswith(_COUNTER_PREFIX)}
+        self._largest_counter_requests |= Counter(counters)  # keeps the larger of the two amounts
+
+    def _is_device_count_exact(self, variants: tuple[Variant, ...], requests: Resources, inventory: Inventory) -> bool:
         """Return whether simply counting the inventory's devices gives the right number of times that the claims fit.
 
         It does not if selectors or constraints rule out some of the devices.
         """
-        there = self._device_counts(inventory)
-        counts = [there[name] // amount for name, amount in requests.extended if name.startswith(DEVICES)]
-        return bool(counts) and min(counts) == count_allocations(alternatives, inventory, self._matches)
+        device_counts = self._device_counts(inventory)
+        fits_per_driver = [
+            device_counts[resource] // amount for resource, amount in requests.extended if resource.startswith(DEVICES)
+        ]
+        if not fits_per_driver:
+            return False
+        return min(fits_per_driver) == count_allocations(variants, inventory, self._matches)
 
-    def _requests(self, variant: Variant) -> Resources:
-        """Return the resource requests for one allocation of the variant: device counts and extended resources."""
-        amounts = Counter[str]()
-        for request in variant.requests:
-            served = (name for name, one in self.served.items() if one.meta.name == request.device_class)
-            amounts.update(dict.fromkeys(served, request.count or 1))
-            consumed = self._least_consumption(request).items()
-            amounts.update({_CAPACITY + name: amount * (request.count or 1) for name, amount in consumed})
-            counters = self._least_counters(request).items()
-            amounts.update({_COUNTER + name: amount * (request.count or 1) for name, amount in counters})
-            if driver := self._driver(request.device_class):
-                amounts[DEVICES + driver] += request.count or 1
-                if driver in self._taken_whole:
-                    amounts[_all_devices_resource(driver)] = max(
-                        amounts[_all_devices_resource(driver)], 1 if request.count else _WHOLE_NODE
-                    )
-        return Resources.of(amounts)
+    def _exceeds_device_limit_somewhere(self, variant: Variant) -> bool:
+        """Return whether an allowed instance type fails only because ``allocationMode: All`` takes too many devices."""
+        if not variant.claims_for_all:
+            return False
+        without_limit = msgspec.structs.replace(variant, claims_for_all=())
+        return any(
+            self._fits_any((without_limit,), [inventory]) and not self._fits_any((variant,), [inventory])
+            for inventory in self._inventories.launchable
+        )
 
-    def _driver(self, device_class: str) -> str:
+    # Supply: from devices to capacity
+
+    def supply(self, inventory: Inventory) -> Mapping[str, int]:
+        """Return the resource amounts that a node's free devices provide. Resources with amount 0 are left out."""
+        if inventory not in self._supply_cache:
+            self._supply_cache[inventory] = self._compute_supply(inventory)
+        return self._supply_cache[inventory]
+
+    def _compute_supply(self, inventory: Inventory) -> dict[str, int]:
+        amounts = self._device_counts(inventory)
+        for name in self._request_sizes_by_capacity:
+            amounts[_CAPACITY_PREFIX + name] += self._guaranteed_capacity(inventory, name)
+        amounts.update(self._remaining_counters(inventory))
+        for resource in self.paused_resources:
+            if resource.startswith(_PAUSED_PREFIX):
+                amounts[resource] += _MORE_THAN_MAX_PODS
+        for driver in self._drivers_claimed_whole:
+            if amounts[DEVICES + driver]:
+                amounts[_all_devices_resource(driver)] += _MORE_THAN_MAX_PODS
+        for resource, variants in self._variants_by_resource.items():
+            amounts[resource] += count_allocations(variants, inventory, self._matches)
+        return {resource: amount for resource, amount in amounts.items() if amount > 0}
+
+    def _device_counts(self, inventory: Inventory) -> Counter[str]:
+        """Return the amount of each ``devices.joinery.sh/DRIVER``. A shared device counts once for each free share."""
+        consumed = dict(inventory.consumed)
+        counts: Counter[str] = Counter()
+        for device_index, device in enumerate(inventory.free):
+            if not device.is_shareable:
+                shares = 1
+            else:
+                shares = MAX_ALLOCATIONS
+                for capacity in device.capacities:
+                    # If some request names no amount, every share is planned with the size that such a request gets.
+                    default_size = capacity.total if capacity.default is None else capacity.default
+                    share_size = default_size if capacity.name in self._defaulted_capacities else capacity.least
+                    if share_size:
+                        remaining = max(0, capacity.total - consumed.get((device_index, capacity.name), 0))
+                        shares = min(shares, remaining // share_size)
+            counts[DEVICES + device.driver] += shares if self._is_usable(device) else 0
+        return counts
+
+    def _guaranteed_capacity(self, inventory: Inventory, name: str) -> int:
+        """Return how much of a capacity the node's devices are sure to provide, in whichever order pods arrive.
+
+        This can be less than the free total, because one request cannot be split across devices.
+        """
+        request_sizes = self._request_sizes_by_capacity[name]
+        unit = math.gcd(*request_sizes)  # any mix of requests consumes a multiple of this
+        largest_request = max(request_sizes)
+        consumed = dict(inventory.consumed)
+
+        remaining_per_device = []
+        unshared_device_count = 0
+        for device_index, device in enumerate(inventory.free):
+            if not self._is_usable(device):
+                continue
+            if device.is_shareable:
+                for capacity in device.capacities:
+                    if capacity.name == name:
+                        remaining = max(0, capacity.total - consumed.get((device_index, name), 0))
+                        remaining_per_device.append(remaining // unit * unit)
+            elif (device.driver, name) in self._shared_capacities:
+                unshared_device_count += 1
+
+        # At worst, all shared devices but one are left with a remainder that is just too small for the largest request.
+        stranded = max(0, len(remaining_per_device) - 1) * (largest_request - unit)
+        on_emptiest_device = max(remaining_per_device, default=0)
+        on_shared_devices = max(sum(remaining_per_device) - stranded, on_emptiest_device)
+        # A device that is not shared counts as serving one request of the largest size.
+        return on_shared_devices + unshared_device_count * largest_request
+
+    def _remaining_counters(self, inventory: Inventory) -> Counter[str]:
+        """Return the amount of each requested ``counter-NAME`` resource, summed over the node's physical devices."""
+        totals = {}
+        for device in inventory.free:
+            for use in device.counters:
+                totals[use.counter_set, use.name] = use.total
+
+        remaining: Counter[str] = Counter()
+        if inventory.free and not totals:
+            # Counters must not limit a node without partitions: a claim for a whole GPU may still use it.
+            for resource, largest_request in self._largest_counter_requests.items():
+                remaining[resource] = _MORE_THAN_MAX_PODS * largest_request
+            return remaining
+
+        consumed = dict(inventory.consumed)
+        for (counter_set, name), total in totals.items():
+            resource = _COUNTER_PREFIX + name
+            if resource in self._largest_counter_requests:
+                remaining[resource] += max(0, total - consumed.get((counter_set, name), 0))
+        return remaining
+
+    def _is_usable(self, device: Device) -> bool:
+        """Return whether the device has no taints, or some request tolerates them."""
+        return not device.taints or any(tolerates(tolerations, device.taints) for tolerations in self._toleration_sets)
+
+    # Lookups
+
+    def drivers_by_resource(self) -> dict[str, str]:
+        """Return the driver behind each resource that counts requested devices, sorted by resource."""
+        drivers = {}
+        for resource, device_class in self.class_by_extended_resource.items():
+            drivers[resource] = self._driver_of(device_class.meta.name)
+        for demand in self._demand_cache.values():
+            for resource, _ in demand.requests.extended:
+                if resource.startswith(DEVICES):
+                    drivers[resource] = resource.removeprefix(DEVICES)
+        return {resource: driver for resource, driver in sorted(drivers.items()) if driver}
+
+    def register_pause_resource(self, specs: tuple[ClaimSpec, ...]) -> str:
+        """Return the ``paused-DIGEST`` resource of exactly these claims, and make it known to ``is_offered``."""
+        resource = _pause_resource_name(specs)
+        self._specs_by_pause_resource[resource] = specs
+        return resource
+
+    def is_offered(self, resource: str, devices: Sequence[Device]) -> bool:
+        """Return whether a node with these devices, all of them free, has any of the resource.
+
+        For a ``paused-DIGEST`` resource, return whether the devices satisfy the claims that it stands for.
+        """
+        if resource.startswith(DEVICES):
+            return any(DEVICES + device.driver == resource and self._is_usable(device) for device in devices)
+        if resource in self._specs_by_pause_resource:
+            variants = self.demand(self._specs_by_pause_resource[resource]).variants
+        else:
+            variants = self._variants_by_resource.get(resource, ())
+        return self._fits_any(variants, [Inventory(tuple(devices))])
+
+    def nodes_with_devices(self, requests: tuple[DeviceRequest, ...]) -> tuple[NodeName, ...]:
+        """Return the nodes that have published devices for each of the requests, whether or not they are allocated."""
+        if any(request.device_class not in self._classes for request in requests):
+            return ()
+        if requests in self._nodes_cache:
+            return self._nodes_cache[requests]
+
+        variants_per_request = []
+        for request in requests:
+            spec = ClaimSpec(requests=((request,),))
+            variants_per_request.append(tuple(claim_variants((spec,), self._classes)))
+        node_names = []
+        for node_name, devices in sorted(self._inventories.published.items()):
+            inventory = Inventory(free=devices)
+            if all(self._fits_any(variants, [inventory]) for variants in variants_per_request):
+                node_names.append(node_name)
+        self._nodes_cache[requests] = tuple(node_names)
+        return self._nodes_cache[requests]
+
+    def _fits_any(self, variants: tuple[Variant, ...], inventories: Iterable[Inventory]) -> bool:
+        """Return whether one of the variants can be allocated from one of the inventories."""
+        return any(count_allocations(variants, inventory, self._matches) for inventory in inventories)
+
+    def _driver_of(self, class_name: str) -> str:
         """Return the name of the driver whose devices the DeviceClass selects, or "" unless there is exactly one."""
-        if device_class not in self._drivers:
-            selectors, drivers = self._classes[device_class].selectors, set[str]()
-            for device in (d for inventory in self._everywhere for d in (*inventory.free, *inventory.taken)):
-                if device.driver not in drivers and is_selected(selectors, device, self._matches):
-                    drivers.add(device.driver)
-            self._drivers[device_class] = drivers.pop() if len(drivers) == 1 else ""
-        return self._drivers[device_class]
+        if class_name not in self._driver_cache:
+            selectors = self._classes[class_name].selectors
+            drivers: set[str] = set()
+            for inventory in self._all_inventories:
+                for device in (*inventory.free, *inventory.taken):
+                    if device.driver not in drivers and is_selected(selectors, device, self._matches):
+                        drivers.add(device.driver)
+            self._driver_cache[class_name] = drivers.pop() if len(drivers) == 1 else ""
+        return self._driver_cache[class_name]
 
 
-def _creation(device_class: DeviceClass) -> float:
-    return device_class.meta.created_at.timestamp() if device_class.meta.created_at else math.inf
+def _classes_serving(extended_resources: Collection[str], classes: Sequence[DeviceClass]) -> dict[str, DeviceClass]:
+    """Return the DeviceClass that serves each of the resources. Of several, the newest wins, then the first by name."""
+    by_name_descending = sorted(classes, key=lambda device_class: device_class.meta.name, reverse=True)
+    winner_last = sorted(by_name_descending, key=_creation_timestamp)
+    class_by_resource = {}
+    for device_class in winner_last:
+        for resource in (CLASS_RESOURCE + device_class.meta.name, device_class.extended_resource):
+            if resource in extended_resources:
+                class_by_resource[resource] = device_class
+    return class_by_resource
 
 
-def _least(each: Sequence[Mapping[str, int]]) -> dict[str, int]:
+def _creation_timestamp(device_class: DeviceClass) -> float:
+    """Return when the DeviceClass was created. One without a creation time counts as the newest."""
+    created_at = device_class.meta.created_at
+    return created_at.timestamp() if created_at else math.inf
+
+
+def _common_minimum(amounts_per_device: Sequence[Mapping[str, int]]) -> dict[str, int]:
     """Return the smallest amount of each name that is positive in all the mappings."""
-    least = {name: min(amounts.get(name, 0) for amounts in each) for name in set[str]().union(*each)}
-    return {name: amount for name, amount in least.items() if amount}
+    all_names: set[str] = set()
+    all_names.update(*amounts_per_device)
+    minimums = {}
+    for name in all_names:
+        if smallest := min(amounts.get(name, 0) for amounts in amounts_per_device):
+            minimums[name] = smallest
+    return minimums
+
+
+def _digest_resource(content: object, prefix: str = ALLOCATIONS) -> str:
+    """Return a resource name that is the same for equal content, also in another process."""
+    return prefix + hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()[:12]
 
 
 @lru_cache(maxsize=1024)
-def _pause_resource(specs: tuple[ClaimSpec, ...]) -> str:
-    return _digest_resource(specs, _PAUSED)
+def _pause_resource_name(specs: tuple[ClaimSpec, ...]) -> str:
+    return _digest_resource(specs, _PAUSED_PREFIX)
 
 
 def _all_devices_resource(driver: str) -> str:

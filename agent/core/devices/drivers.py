@@ -1,12 +1,20 @@
-"""The devices that each driver will publish on a node of an instance type.
+"""Predicts the devices that DRA drivers will publish on a new node of an instance type.
+
+A driver publishes its ResourceSlices only once the node runs, but Joinery has to choose the instance type before that.
+So this module describes the devices of three drivers: NVIDIA GPUs, AWS Neuron accelerators, and Elastic Fabric
+Adapters (EFA). Users describe other devices, or correct these, in a NodeOverlay. Start with ``expected_devices``.
 
 The figures are those that Karpenter 1.15 collected from real nodes, and those of AWS's Neuron documentation.
 
-Of a GPU family that is not listed, only the number of GPUs and the attribute ``type`` are known. It is never known
-which nodes share an NVLink domain or a Neuron UltraServer.
+Only a running node knows some attributes, such as a UUID or a PCIe root. These have the kind ``unknown``, and a number
+as a placeholder: devices with equal placeholders will have equal values, which is all that a constraint needs to know.
 
-The huge pages that EFA's installer reserves are not known either. If pods request them, a NodeOverlay must declare
-them, as in ``capacity: {hugepages-2Mi: 10256Mi}``.
+What cannot be predicted:
+
+* Of a GPU family that is not listed here, only the number of GPUs and the attribute ``type`` are known.
+* It is never known which nodes share an NVLink domain or a Neuron UltraServer.
+* The huge pages that EFA's installer reserves are not known. If pods request them, a NodeOverlay must declare them, as
+  in ``capacity: {hugepages-2Mi: 10256Mi}``.
 """
 
 import re
@@ -25,57 +33,66 @@ from agent.model.node_overlays import NodeOverlay
 from agent.model.quantity import parse_cpu_milli
 from agent.model.resources import DEVICES
 
+# The drivers' names, as in a ResourceSlice's `spec.driver`.
 NVIDIA: Final = "gpu.nvidia.com"
 NEURON: Final = "neuron.aws.com"
 EFA: Final = names.EFA_DRIVER
-SHARING: Final = "karpenter.k8s.aws/nvidia-consumable-capacity"
-"""The annotation of an EC2NodeClass that repeats the setting ``consumableShares`` of NVIDIA's driver."""
-SHARING_MODES: Final = re.compile("memory|unlimited|[1-9][0-9]{0,8}")
-"""The values of that annotation with which GPUs are shared."""
-_MOST_OF_A_DRIVER: Final = 256
-"""An overlay may count more devices, but no more are planned with: allocating them takes quadratic time."""
-_PCIE_ROOT: Final = "resource.kubernetes.io/pcieRoot"
-_EFA_DEVICE: Final = "Elastic Fabric Adapter (EFA)"
+_COMPUTE_DOMAIN: Final = "compute-domain.nvidia.com"
 
-_DOMAINS: Final = "compute-domain.nvidia.com"
+SHARING: Final = "karpenter.k8s.aws/nvidia-consumable-capacity"
+"""The EC2NodeClass annotation into which users copy the setting ``consumableShares`` of NVIDIA's driver."""
+SHARING_MODES: Final = re.compile("memory|unlimited|[1-9][0-9]{0,8}")
+"""The values of that annotation that share a GPU: by its memory, without limit, or as a fixed number of shares."""
 CHANNEL_CLASS: Final = "compute-domain-default-channel.nvidia.com"
 """The DeviceClass in the ResourceClaimTemplate that NVIDIA's driver creates for a ComputeDomain."""
 
+_MAX_DEVICES_PER_DRIVER: Final = 256
+"""Devices that a NodeOverlay declares beyond this number are ignored, because allocating takes quadratic time."""
+_PCIE_ROOT: Final = "resource.kubernetes.io/pcieRoot"
+_EFA_PCI_DEVICE: Final = "Elastic Fabric Adapter (EFA)"
 
-def _of_type(driver: str, kind: str) -> str:
-    return f"device.driver == '{driver}' && device.attributes['{driver}'].type == '{kind}'"
+
+def _type_selector(driver: str, device_type: str) -> str:
+    """Return a CEL selector for the driver's devices with this value of the attribute ``type``."""
+    return f"device.driver == '{driver}' && device.attributes['{driver}'].type == '{device_type}'"
 
 
 USUAL_CLASSES: Final = (
-    DeviceClass(Meta(NVIDIA), (_of_type(NVIDIA, "gpu"),)),
-    DeviceClass(Meta("mig.nvidia.com"), (_of_type(NVIDIA, "mig"),)),
-    DeviceClass(Meta(f"vfio.{NVIDIA}"), (_of_type(NVIDIA, "vfio"),)),
-    DeviceClass(Meta(CHANNEL_CLASS), (_of_type(_DOMAINS, "channel"), f"device.attributes['{_DOMAINS}'].id == 0")),
+    DeviceClass(Meta(NVIDIA), (_type_selector(NVIDIA, "gpu"),)),
+    DeviceClass(Meta("mig.nvidia.com"), (_type_selector(NVIDIA, "mig"),)),
+    DeviceClass(Meta(f"vfio.{NVIDIA}"), (_type_selector(NVIDIA, "vfio"),)),
+    DeviceClass(
+        Meta(CHANNEL_CLASS),
+        (_type_selector(_COMPUTE_DOMAIN, "channel"), f"device.attributes['{_COMPUTE_DOMAIN}'].id == 0"),
+    ),
     DeviceClass(Meta(NEURON), (f"device.driver == '{NEURON}'",)),
     DeviceClass(
         Meta("efa.networking.k8s.aws"),
-        (f"device.driver == '{EFA}' && device.attributes['{EFA}'].pciDevice == '{_EFA_DEVICE}'",),
+        (f"device.driver == '{EFA}' && device.attributes['{EFA}'].pciDevice == '{_EFA_PCI_DEVICE}'",),
     ),
 )
-"""The DeviceClasses that come with the drivers."""
+"""The DeviceClasses that are installed with the drivers."""
 
 
 class _Gpu(NamedTuple):
+    """What NVIDIA's driver publishes about one model of GPU."""
+
     product: str
     architecture: str
-    capability: str
+    compute_capability: str
     memory: str
-    per_root: int = 1
-    """GPUs under one PCIe root."""
+    gpus_per_root: int = 1
+    """How many GPUs share one PCIe root."""
     brand: str = "Nvidia"
 
 
-_ONE_ROOT: Final = 8
+_ALL_GPUS: Final = 8
+"""The number of GPUs of the largest listed instance types. As ``gpus_per_root``, it puts them all under one root."""
 _L4: Final = _Gpu("NVIDIA L4", "Ada Lovelace", "8.9.0", "23034Mi")
 _GPUS: Final = {
-    "g4dn": _Gpu("Tesla T4", "Turing", "7.5.0", "15Gi", _ONE_ROOT),
-    "g5": _Gpu("NVIDIA A10G", "Ampere", "8.6.0", "23028Mi", _ONE_ROOT),
-    "g5g": _Gpu("NVIDIA T4G", "Turing", "7.5.0", "15Gi", _ONE_ROOT),
+    "g4dn": _Gpu("Tesla T4", "Turing", "7.5.0", "15Gi", gpus_per_root=_ALL_GPUS),
+    "g5": _Gpu("NVIDIA A10G", "Ampere", "8.6.0", "23028Mi", gpus_per_root=_ALL_GPUS),
+    "g5g": _Gpu("NVIDIA T4G", "Turing", "7.5.0", "15Gi", gpus_per_root=_ALL_GPUS),
     "g6": _L4,
     "gr6": _L4,
     "g6e": _Gpu("NVIDIA L40S", "Ada Lovelace", "8.9.0", "46068Mi"),
@@ -83,155 +100,213 @@ _GPUS: Final = {
     "g6f.xlarge": _Gpu("NVIDIA L4-3Q", "Ada Lovelace", "8.9.0", "3Gi", brand="NvidiaVWS"),
     "g6f.2xlarge": _Gpu("NVIDIA L4-6Q", "Ada Lovelace", "8.9.0", "6Gi", brand="NvidiaVWS"),
     "g6f.4xlarge": _Gpu("NVIDIA L4-12Q", "Ada Lovelace", "8.9.0", "12Gi", brand="NvidiaVWS"),
-    "p3dn": _Gpu("Tesla V100-SXM2-32GB", "Volta", "7.0.0", "32Gi", _ONE_ROOT, "Tesla"),
-    "p4d": _Gpu("NVIDIA A100-SXM4-40GB", "Ampere", "8.0.0", "40320Mi", 2),
-    "p4de": _Gpu("NVIDIA A100-SXM4-80GB", "Ampere", "8.0.0", "80Gi", 2),
+    "p3dn": _Gpu("Tesla V100-SXM2-32GB", "Volta", "7.0.0", "32Gi", gpus_per_root=_ALL_GPUS, brand="Tesla"),
+    "p4d": _Gpu("NVIDIA A100-SXM4-40GB", "Ampere", "8.0.0", "40320Mi", gpus_per_root=2),
+    "p4de": _Gpu("NVIDIA A100-SXM4-80GB", "Ampere", "8.0.0", "80Gi", gpus_per_root=2),
     "p5": _Gpu("NVIDIA H100 80GB HBM3", "Hopper", "9.0.0", "81152Mi"),
     "p5e": _Gpu("NVIDIA H200", "Hopper", "9.0.0", "140Gi"),
-    "p5en": _Gpu("NVIDIA H200", "Hopper", "9.0.0", "140Gi", 2),
-    "p6-b200": _Gpu("NVIDIA B200", "Blackwell", "10.0.0", "182784Mi", 2),
+    "p5en": _Gpu("NVIDIA H200", "Hopper", "9.0.0", "140Gi", gpus_per_root=2),
+    "p6-b200": _Gpu("NVIDIA B200", "Blackwell", "10.0.0", "182784Mi", gpus_per_root=2),
     "p6-b300": _Gpu("NVIDIA B300 SXM6 AC", "Blackwell", "10.3.0", "268Gi"),
 }
-"""By instance type, else by family."""
-_ADAPTERS_PER_GPU: Final = {"p5.48xlarge": 4, "p5e.48xlarge": 4}
-"""Types whose adapters are known to share PCIe roots with their eight GPUs."""
-_NEURON_GROUPS: Final = (1, 4, 8, 16)
-"""Sizes of the groups of connected devices on Trainium types that have 16."""
+"""Keyed by instance type or by family. An entry for the instance type takes precedence."""
+_EFA_ADAPTERS_PER_GPU: Final = {"p5.48xlarge": 4, "p5e.48xlarge": 4}
+"""The instance types whose adapters are known to share PCIe roots with their eight GPUs."""
+_NEURON_GROUP_SIZES: Final = (1, 4, 8, 16)
+"""The sizes of the groups of connected devices on a full-size Trainium instance."""
+_FULL_NEURON_COUNT: Final = 16
+"""The number of Neuron devices of a full-size Trainium instance. Smaller instances have no groups."""
 
 
-def expected_devices(kind: InstanceType, overlays: Sequence[NodeOverlay], sharing: str) -> tuple[Device, ...]:
+def expected_devices(
+    instance_type: InstanceType, overlays: Sequence[NodeOverlay], sharing_mode: str
+) -> tuple[Device, ...]:
     """Return the devices that drivers will publish on a new node of this instance type.
 
-    If a NodeOverlay counts a driver's devices, they replace the built-in knowledge about that driver.
+    If a NodeOverlay sets the capacity ``devices.joinery.sh/DRIVER``, it replaces that driver's built-in devices.
 
     Args:
-        kind: The instance type, with NodeOverlays already applied to its capacity.
+        instance_type: The instance type, with NodeOverlays already applied to its capacity.
         overlays: The NodeOverlays that describe a device, highest weight first.
-        sharing: The value of the EC2NodeClass's annotation ``SHARING``, or "".
+        sharing_mode: The value of the EC2NodeClass's annotation ``SHARING``, or "".
     """
-    if not kind.capacity.extended and kind.name not in _GPUS:
+    capacity = instance_type.capacity
+    # A g6f has a GPU although EC2 reports none, so it is recognized by its name.
+    if not capacity.extended and instance_type.name not in _GPUS:
         return ()
-    amount = kind.capacity.amount
-    known = _known_devices(
-        kind.name, amount("nvidia.com/gpu"), amount(names.EFA), amount("aws.amazon.com/neuron"), sharing
+
+    devices = _built_in_devices(
+        instance_type.name,
+        gpu_count=capacity.amount("nvidia.com/gpu"),
+        adapter_count=capacity.amount(names.EFA),
+        neuron_count=capacity.amount("aws.amazon.com/neuron"),
+        sharing_mode=sharing_mode,
     )
-    for name, count in kind.capacity.extended:
-        if name.startswith(DEVICES):
-            driver = name.removeprefix(DEVICES)
-            usual = [next((device for device in known if device.driver == driver), Device(driver))]
-            described = (o.devices for o in overlays if o.devices[0].driver == driver and _selects(o, kind))
-            one = next(described, None)
-            added = _repeated(one, count) if one else usual * min(count, _MOST_OF_A_DRIVER)
-            known = (*(device for device in known if device.driver != driver), *added)
-    return known
+    for resource, count in capacity.extended:
+        if resource.startswith(DEVICES):
+            driver = resource.removeprefix(DEVICES)
+            of_other_drivers = [device for device in devices if device.driver != driver]
+            devices = (*of_other_drivers, *_overlay_devices(instance_type, overlays, driver, count, devices))
+    return devices
 
 
-def expected_names(devices: Iterable[Device]) -> Iterator[tuple[DeviceId, Device]]:
-    """Yield each of a new node's devices with its ID, as far as that is known: never the pool, and only GPUs' names."""
-    gpus = 0
-    for device in devices:
-        is_gpu = Attribute(f"{NVIDIA}/type", "string", "gpu") in device.attributes
-        yield (device.driver, "?", f"gpu-{gpus}" if is_gpu else "?"), device
-        gpus += is_gpu
+def with_expected_ids(devices: Iterable[Device]) -> Iterator[tuple[DeviceId, Device]]:
+    """Yield each of a new node's devices with its ID (driver, pool, name), for matching DeviceTaintRules.
 
-
-@lru_cache(maxsize=1024)
-def _repeated(devices: tuple[Device, ...], count: int) -> tuple[Device, ...]:
-    """Return what a driver publishes for ``count`` physical devices, given the ``devices`` that it publishes for one.
-
-    Each physical device has counters of its own, and its own values of the attributes that only a running node knows.
+    "?" stands for a part that cannot be predicted: always the pool, and the name of anything but a GPU.
     """
-    return tuple(
-        replace(
-            device,
-            attributes=tuple(replace(a, value=number) if a.kind == "unknown" else a for a in device.attributes),
-            counters=tuple(replace(c, counter_set=f"{c.counter_set}/{number}") for c in device.counters),
-        )
-        for number in range(min(count, _MOST_OF_A_DRIVER // len(devices)))
-        for device in devices
-    )
+    gpu_index = 0
+    for device in devices:
+        name = "?"
+        if Attribute(f"{NVIDIA}/type", "string", "gpu") in device.attributes:
+            name = f"gpu-{gpu_index}"
+            gpu_index += 1
+        yield (device.driver, "?", name), device
 
 
-def _selects(overlay: NodeOverlay, kind: InstanceType) -> bool:
-    labels = type_labels(kind.requirements) & Requirements.from_labels({names.INSTANCE_TYPE: str(kind.name)})
+def _overlay_devices(
+    instance_type: InstanceType, overlays: Sequence[NodeOverlay], driver: str, count: int, built_in: Sequence[Device]
+) -> Sequence[Device]:
+    """Return what the driver publishes for the ``count`` physical devices that a NodeOverlay declares."""
+    for overlay in overlays:
+        if overlay.devices[0].driver == driver and _applies_to(overlay, instance_type):
+            return _repeat_physical_device(overlay.devices, count)
+
+    # No overlay describes the device. So copy the driver's first built-in one, or else use one without attributes.
+    template = next((device for device in built_in if device.driver == driver), Device(driver))
+    return [template] * min(count, _MAX_DEVICES_PER_DRIVER)
+
+
+def _applies_to(overlay: NodeOverlay, instance_type: InstanceType) -> bool:
+    name_label = Requirements.from_labels({names.INSTANCE_TYPE: str(instance_type.name)})
+    labels = type_labels(instance_type.requirements) & name_label
     return labels.overlaps(Requirements.of(overlay.requirements))
 
 
 @lru_cache(maxsize=1024)
-def _known_devices(kind: str, gpus: int, adapters: int, neurons: int, sharing: str) -> tuple[Device, ...]:
-    shared = (_shared(gpu, sharing) if SHARING_MODES.fullmatch(sharing) else gpu for gpu in _gpus(kind, gpus))
-    return (*shared, *_adapters(kind, adapters), *_neurons(kind, neurons))
+def _repeat_physical_device(devices: tuple[Device, ...], count: int) -> tuple[Device, ...]:
+    """Return what a driver publishes for ``count`` physical devices, given the ``devices`` that it publishes for one.
+
+    Each physical device gets its own counter sets, and its own placeholders for unknown attributes.
+    """
+    repeated = []
+    for index in range(min(count, _MAX_DEVICES_PER_DRIVER // len(devices))):
+        for device in devices:
+            attributes = tuple(
+                replace(attribute, value=index) if attribute.kind == "unknown" else attribute
+                for attribute in device.attributes
+            )
+            counters = tuple(replace(use, counter_set=f"{use.counter_set}/{index}") for use in device.counters)
+            repeated.append(replace(device, attributes=attributes, counters=counters))
+    return tuple(repeated)
 
 
-def _gpus(kind: str, count: int) -> Iterator[Device]:
+@lru_cache(maxsize=1024)
+def _built_in_devices(
+    type_name: str, *, gpu_count: int, adapter_count: int, neuron_count: int, sharing_mode: str
+) -> tuple[Device, ...]:
+    gpus = list(_nvidia_gpus(type_name, gpu_count))
+    if SHARING_MODES.fullmatch(sharing_mode):
+        gpus = [_as_shared(gpu, sharing_mode) for gpu in gpus]
+    return (*gpus, *_efa_adapters(type_name, adapter_count), *_neuron_devices(type_name, neuron_count))
+
+
+def _nvidia_gpus(type_name: str, count: int) -> Iterator[Device]:
     """Yield the devices that NVIDIA's driver publishes for an instance type with ``count`` GPUs."""
-    gpu = _GPUS.get(kind) or _GPUS.get(kind.partition(".")[0])
-    # EC2 counts the part of a GPU that a g6f has as none.
-    for number in range(count or int(kind.startswith("g6f."))):
+    family = type_name.partition(".")[0]
+    model = _GPUS.get(type_name) or _GPUS.get(family)
+    gpus_per_root = model.gpus_per_root if model else 1
+    if count == 0 and type_name.startswith("g6f."):
+        count = 1  # EC2 reports the fractional GPU of a g6f as 0 GPUs
+
+    for index in range(count):
         attributes = [
             Attribute(f"{NVIDIA}/type", "string", "gpu"),
-            Attribute(f"{NVIDIA}/uuid", "unknown", number),
+            Attribute(f"{NVIDIA}/uuid", "unknown", index),
             Attribute(f"{NVIDIA}/driverVersion", "unknown", 0),
             Attribute(f"{NVIDIA}/cudaDriverVersion", "unknown", 0),
-            Attribute("resource.kubernetes.io/pciBusID", "unknown", number),
-            Attribute(_PCIE_ROOT, "unknown", number // (gpu.per_root if gpu else 1)),
+            Attribute("resource.kubernetes.io/pciBusID", "unknown", index),
+            Attribute(_PCIE_ROOT, "unknown", index // gpus_per_root),
         ]
-        if gpu is not None:
+        capacities = []
+        if model is not None:
             attributes += [
-                Attribute(f"{NVIDIA}/productName", "string", gpu.product),
-                Attribute(f"{NVIDIA}/brand", "string", gpu.brand),
-                Attribute(f"{NVIDIA}/architecture", "string", gpu.architecture),
-                Attribute(f"{NVIDIA}/cudaComputeCapability", "version", gpu.capability),
+                Attribute(f"{NVIDIA}/productName", "string", model.product),
+                Attribute(f"{NVIDIA}/brand", "string", model.brand),
+                Attribute(f"{NVIDIA}/architecture", "string", model.architecture),
+                Attribute(f"{NVIDIA}/cudaComputeCapability", "version", model.compute_capability),
             ]
-        memory = (Capacity(f"{NVIDIA}/memory", parse_cpu_milli(gpu.memory)),) if gpu else ()
-        yield Device(NVIDIA, tuple(attributes), capacities=memory)
+            capacities.append(Capacity(f"{NVIDIA}/memory", _capacity_amount(model.memory)))
+        yield Device(NVIDIA, tuple(attributes), capacities=tuple(capacities))
 
 
-def _shared(gpu: Device, mode: str) -> Device:
+def _as_shared(gpu: Device, sharing_mode: str) -> Device:
     """Return the GPU as NVIDIA's driver publishes it with this value of ``consumableShares``."""
-    if mode == "memory" and not gpu.capacities:
-        return gpu  # its memory is not known
-    mib, one = parse_cpu_milli("1Mi"), parse_cpu_milli("1")
-    capacities = [
-        replace(memory, least=mib, step=mib) if mode == "memory" else replace(memory, default=0, step=mib)
-        for memory in gpu.capacities
-    ]
-    if mode.isdigit():
-        capacities.append(Capacity(f"{NVIDIA}/shares", int(mode) * one, default=one, least=one, step=one))
+    mib = _capacity_amount("1Mi")
+    if sharing_mode == "memory":
+        if not gpu.capacities:
+            return gpu  # its memory is not known, so it is planned as a whole
+        # Without a default, a claim that names no amount consumes all the memory.
+        capacities = [replace(memory, least=mib, step=mib) for memory in gpu.capacities]
+    else:
+        capacities = [replace(memory, default=0, step=mib) for memory in gpu.capacities]
+
+    if sharing_mode.isdigit():
+        share = _capacity_amount("1")
+        total = int(sharing_mode) * share
+        capacities.append(Capacity(f"{NVIDIA}/shares", total, default=share, least=share, step=share))
     return replace(gpu, is_shareable=True, capacities=tuple(capacities))
 
 
-def _adapters(kind: str, count: int) -> Iterator[Device]:
-    """Yield ``count`` EFA adapters for the instance type, as the EFA driver would publish them.
+def _capacity_amount(quantity: str) -> int:
+    """Parse a Kubernetes quantity into thousandths. Device capacities use that unit, as CPU does."""
+    return parse_cpu_milli(quantity)
 
-    Topology attributes, such as the PCIe root, are set only if they can be predicted. That requires a known layout,
-    with all adapters attached.
-    """
-    common = (
-        Attribute(f"{EFA}/pciDevice", "string", _EFA_DEVICE),
+
+def _efa_adapters(type_name: str, count: int) -> Iterator[Device]:
+    """Yield the devices that the EFA driver publishes for an instance type with ``count`` adapters."""
+    if type_name == "g4dn.metal":
+        return  # its adapter cannot be used
+    common_attributes = (
+        Attribute(f"{EFA}/pciDevice", "string", _EFA_PCI_DEVICE),
         Attribute(f"{EFA}/pciVendor", "string", "Amazon.com, Inc."),
         Attribute(f"{EFA}/pciSubsystem", "string", "efa1"),
         Attribute(f"{EFA}/rdma", "bool", value=True),
     )
-    per_gpu = _ADAPTERS_PER_GPU.get(kind, 0)
-    for number in range(0 if kind == "g4dn.metal" else count):  # its adapter cannot be used
-        root = [Attribute(_PCIE_ROOT, "unknown", number // per_gpu)] if count == per_gpu * 8 else []
-        groups = _neuron_groups(number) if kind == "trn2.48xlarge" and count == _NEURON_GROUPS[-1] else []
-        yield Device(EFA, (*common, *root, *groups))
+    # The topology can be predicted only for a known layout, and only if all adapters are attached.
+    adapters_per_gpu = _EFA_ADAPTERS_PER_GPU.get(type_name, 0)
+    has_known_roots = count == adapters_per_gpu * _ALL_GPUS
+    has_neuron_groups = type_name == "trn2.48xlarge" and count == _FULL_NEURON_COUNT
+
+    for index in range(count):
+        attributes = list(common_attributes)
+        if has_known_roots:
+            attributes.append(Attribute(_PCIE_ROOT, "unknown", index // adapters_per_gpu))
+        if has_neuron_groups:
+            attributes += _neuron_group_attributes(index)
+        yield Device(EFA, tuple(attributes))
 
 
-def _neurons(kind: str, count: int) -> Iterator[Device]:
-    """Yield the type's Neuron devices; none unless the driver is documented for it (Trainium and Inferentia2)."""
-    common = (
-        Attribute(f"{NEURON}/instanceType", "string", kind),
+def _neuron_devices(type_name: str, count: int) -> Iterator[Device]:
+    """Yield the devices that the Neuron driver publishes for an instance type with ``count`` accelerators."""
+    if not type_name.startswith(("trn", "inf2")):
+        return  # the driver is documented only for Trainium and Inferentia2
+    common_attributes = (
+        Attribute(f"{NEURON}/instanceType", "string", type_name),
         Attribute(f"{NEURON}/resourceType", "string", "neuron_device"),
         Attribute(f"{NEURON}/neuronDriverVersion", "unknown", 0),
     )
-    for number in range(count if kind.startswith(("trn", "inf2")) else 0):
-        groups = _neuron_groups(number) if kind.startswith(("trn1", "trn2.")) and count == _NEURON_GROUPS[-1] else []
-        yield Device(NEURON, (*common, Attribute(f"{NEURON}/deviceId", "int", number), *groups))
+    has_groups = type_name.startswith(("trn1", "trn2.")) and count == _FULL_NEURON_COUNT
+
+    for index in range(count):
+        attributes = [*common_attributes, Attribute(f"{NEURON}/deviceId", "int", index)]
+        if has_groups:
+            attributes += _neuron_group_attributes(index)
+        yield Device(NEURON, tuple(attributes))
 
 
-def _neuron_groups(number: int) -> list[Attribute]:
-    """Return the attributes that name the groups of the Neuron device, or EFA adapter, with this number."""
-    return [Attribute(f"resource.aws.com/devicegroup{size}_id", "unknown", number // size) for size in _NEURON_GROUPS]
+def _neuron_group_attributes(index: int) -> list[Attribute]:
+    """Return the attributes that name the groups of the Neuron device, or EFA adapter, with this index."""
+    return [
+        Attribute(f"resource.aws.com/devicegroup{size}_id", "unknown", index // size) for size in _NEURON_GROUP_SIZES
+    ]

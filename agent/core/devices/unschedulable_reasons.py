@@ -1,68 +1,125 @@
-"""Explains why no instance type has the devices that a pod claims."""
+"""Explains why no instance type has the DRA devices that a pod claims.
+
+A failed allocation does not tell the user what to change. So this module starts with the devices of all instance types,
+and applies the conditions of a request one by one: its DeviceClass, its own selectors, its capacity, its tolerations
+and its count. The first condition that leaves too few devices is reported.
+
+The results are parts of a message about a pod, in which "it" is the pod.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from agent.core.devices.allocation import MOST_DEVICES, Matcher, Variant, consumption
+from agent.core.devices.allocation import MAX_DEVICES_PER_CLAIM, Matcher, Variant, consumption
 from agent.core.devices.inventories import Inventories
 from agent.core.scheduling.taints import describe, tolerates, untolerated
-from agent.model.devices import Device, DeviceClass, DeviceTaintRule, Undecided
+from agent.model.devices import Device, DeviceClass, DeviceRequest, DeviceTaintRule, Undecided
 from agent.model.kubernetes import Taint
 from agent.model.reasons import count
 
-_ALL: Final = (
+_ALLOCATION_MODE_ADVICE: Final = (
     "allocationMode All takes every matching device of a node, whatever else is claimed or constrained, and a claim "
-    f"gets at most {MOST_DEVICES}; use count"
+    f"gets at most {MAX_DEVICES_PER_CLAIM}; use count"
 )
-_OVERLAY: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
+_OVERLAY_ADVICE: Final = "a NodeOverlay can describe more devices (docs/nodes/gpu.md)"
 
 
-def why_no_type(
+def explain_no_instance_type(
     variant: Variant, classes: Mapping[str, DeviceClass], inventories: Inventories, matches: Matcher
 ) -> str:
-    """Return why no instance type has the devices that the variant asks for."""
-    of_types = list(dict.fromkeys(inventories.of_type.values()))
+    """Return why no instance type has the devices for the variant. The caller has already found that none has.
+
+    A variant holds the requests of a pod's ResourceClaims, with one ``firstAvailable`` alternative chosen for each.
+    """
     for request in variant.requests:
-        devices = list(dict.fromkeys(device for inventory in of_types for device in inventory.free))
-        of_class = len(classes[request.device_class].selectors)
-        for number, selector in enumerate(request.selectors):
-            if not (selected := [device for device in devices if matches(selector, device) is True]):
-                unknown = f"no instance type is known to have devices of DeviceClass {request.device_class}"
-                return _why_no_match(selector, devices, matches) if number >= of_class else f"{unknown}; {_OVERLAY}"
-            devices = selected
-        if not (devices := [device for device in devices if consumption(request, device) is not None]):
-            asked = " and ".join(name for name, _ in request.capacity)
-            return f"no instance type is known to have a device with as much {asked} as its capacity.requests ask"
-        usable = {device for device in devices if tolerates(request.tolerations, device.taints)}
-        if not usable and (taint := untolerated(request.tolerations, devices[0].taints)) is not None:
-            advice = "remove the taint, or tolerate it in the claim without tolerationSeconds"
-            return f"{who_taints(taint, devices[0].driver, inventories.taint_rules)}; {advice}"
-        most = max((sum(device in usable for device in inventory.free) for inventory in of_types), default=0)
-        if most < (request.count or 1):
-            wanted = count(request.count or 1, "device")
-            which = " whose taints it tolerates" if len(usable) < len(devices) else ""
-            return f"it claims {wanted} of DeviceClass {request.device_class}, and no type has more than {most}{which}"
+        if reason := _why_request_fails(request, classes[request.device_class], inventories, matches):
+            return reason
+
+    # Each request can be met on its own, so the problem is their combination.
     attributes = " and ".join(dict.fromkeys(constraint.attribute for constraint, _ in variant.constraints))
-    together = f"with its constraint on {attributes}" if attributes else "together"
-    advice = f"; {_ALL}" if variant.claims_for_all else ""
-    return f"no instance type is known to have all the devices that it claims {together}{advice}"
+    condition = f"with its constraint on {attributes}" if attributes else "together"
+    advice = f"; {_ALLOCATION_MODE_ADVICE}" if variant.claims_for_all else ""
+    return f"no instance type is known to have all the devices that it claims {condition}{advice}"
 
 
-def who_taints(taint: Taint, driver: str, rules: Iterable[DeviceTaintRule]) -> str:
-    """Return a sentence that names the source of a taint on this driver's devices on new nodes."""
-    for_all_pools = {(driver, ""), ("", "")}
-    named = (f"DeviceTaintRule {r.meta.name}" for r in rules if r.taint == taint and r.selector[:2] in for_all_pools)
-    return f"{next(named, 'a NodeOverlay')} taints the devices of new nodes with {describe(taint)}"
+def _why_request_fails(
+    request: DeviceRequest, device_class: DeviceClass, inventories: Inventories, matches: Matcher
+) -> str:
+    """Return why no instance type can meet this request on its own, or "" if one can."""
+    type_inventories = list(dict.fromkeys(inventories.by_instance_type.values()))
+    all_devices: list[Device] = []
+    for inventory in type_inventories:
+        all_devices += inventory.free
+    devices = list(dict.fromkeys(all_devices))
+
+    for index, selector in enumerate(request.selectors):
+        selected = [device for device in devices if matches(selector, device) is True]
+        if not selected:
+            # In a variant, a request's selectors begin with those of its DeviceClass.
+            if index < len(device_class.selectors):
+                problem = f"no instance type is known to have devices of DeviceClass {request.device_class}"
+                return f"{problem}; {_OVERLAY_ADVICE}"
+            return _why_selector_fails(selector, devices, matches)
+        devices = selected
+
+    large_enough = [device for device in devices if consumption(request, device) is not None]
+    if not large_enough:
+        capacities = " and ".join(name for name, _ in request.capacity)
+        return f"no instance type is known to have a device with as much {capacities} as its capacity.requests ask"
+
+    tolerated = {device for device in large_enough if tolerates(request.tolerations, device.taints)}
+    example = large_enough[0]
+    if not tolerated and (taint := untolerated(request.tolerations, example.taints)) is not None:
+        advice = "remove the taint, or tolerate it in the claim without tolerationSeconds"
+        return f"{describe_taint_source(taint, example.driver, inventories.taint_rules)}; {advice}"
+
+    needed_count = request.count or 1  # `allocationMode: All` has no count, but needs at least one device
+    best_count = 0
+    for inventory in type_inventories:
+        best_count = max(best_count, sum(device in tolerated for device in inventory.free))
+    if best_count < needed_count:
+        qualifier = " whose taints it tolerates" if len(tolerated) < len(large_enough) else ""
+        return (
+            f"it claims {count(needed_count, 'device')} of DeviceClass {request.device_class}, "
+            f"and no type has more than {best_count}{qualifier}"
+        )
+    return ""
 
 
-def _why_no_match(selector: str, devices: Sequence[Device], matches: Matcher) -> str:
-    """Return why the selector matches none of the devices."""
-    verdicts = [matches(selector, device) for device in devices]
-    text, undecided = " ".join(selector.split()), [one for one in verdicts if isinstance(one, Undecided)]
-    known = {a.name.partition("/")[2] for device in devices for a in device.attributes if a.kind != "unknown"}
-    known |= {capacity.name.partition("/")[2] for device in devices for capacity in device.capacities}
-    if missing := next((one.missing for one in undecided if one.missing and one.missing not in known), ""):
-        return f"it selects devices by {missing}: no new node can promise that"
-    if error := next((one.error for one in undecided if one.error), ""):
-        return f"its selector `{text}` cannot be evaluated: {error}"
-    return f"no instance type is known to have a device for which `{text}` is true"
+def _why_selector_fails(selector: str, devices: Sequence[Device], matches: Matcher) -> str:
+    """Return why the CEL selector is true for none of the devices."""
+    results = [matches(selector, device) for device in devices]
+    failures = [result for result in results if isinstance(result, Undecided)]
+
+    # An attribute that only some devices lack is not the cause. One that none has, such as a UUID, is.
+    predictable_names = _predictable_names(devices)
+    for failure in failures:
+        if failure.missing and failure.missing not in predictable_names:
+            return f"it selects devices by {failure.missing}: no new node can promise that"
+
+    selector_on_one_line = " ".join(selector.split())
+    for failure in failures:
+        if failure.error:
+            return f"its selector `{selector_on_one_line}` cannot be evaluated: {failure.error}"
+    return f"no instance type is known to have a device for which `{selector_on_one_line}` is true"
+
+
+def _predictable_names(devices: Iterable[Device]) -> set[str]:
+    """Return the attributes and capacities whose values are known before a launch, without their ``domain/``."""
+    qualified_names = []
+    for device in devices:
+        qualified_names += [attribute.name for attribute in device.attributes if attribute.kind != "unknown"]
+        qualified_names += [capacity.name for capacity in device.capacities]
+    return {name.partition("/")[2] for name in qualified_names}
+
+
+def describe_taint_source(taint: Taint, driver: str, rules: Iterable[DeviceTaintRule]) -> str:
+    """Return a message that names what puts the taint on this driver's devices on new nodes."""
+    source = "a NodeOverlay"  # besides rules, only an overlay can taint a predicted device
+    for rule in rules:
+        rule_driver, rule_pool, _ = rule.selector
+        # An empty part matches anything. A rule for a named resource pool cannot be known to apply to a new node.
+        if rule.taint == taint and rule_driver in {driver, ""} and not rule_pool:
+            source = f"DeviceTaintRule {rule.meta.name}"
+            break
+    return f"{source} taints the devices of new nodes with {describe(taint)}"
