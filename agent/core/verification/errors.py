@@ -1,4 +1,4 @@
-"""The exception that the checks raise."""
+"""The exception that the checks in this package raise."""
 
 from collections.abc import Iterable
 
@@ -6,9 +6,9 @@ from agent.model.names import PodKey
 
 
 class PlanInvalid(AssertionError):  # noqa: N818 - it is the plan that is invalid
-    """Raised when a plan fails its check.
+    """Raised when a plan fails a check, such as when it puts a pod on a node that is too small.
 
-    The plan's decisions about ``pods`` must not be carried out. If ``pods`` is empty, that holds for all decisions.
+    The plan's decisions about ``pods`` must not be carried out. If ``pods`` is empty, none of its decisions may be.
     """
 
     def __init__(self, message: str, pods: Iterable[PodKey] = ()) -> None:

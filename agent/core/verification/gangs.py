@@ -1,4 +1,8 @@
-"""Checks that a plan neither buys nodes for half of a gang nor moves half of one in consolidation."""
+"""Checks that a plan treats each gang as a whole.
+
+A gang is a group of pods that can only run together, such as a Volcano PodGroup. Nodes for half of a gang cost money
+while nothing runs on them, and evicting half of a running gang stalls the other half.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Final
@@ -7,33 +11,48 @@ from agent.core.scheduling.gangs import Gang, running_gangs
 from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.errors import PlanInvalid
+from agent.model.names import PodKey
 
-_DELAYS: Final = frozenset({"LaunchRate", "ProtectedMode"})
-"""The refusal codes of brakes that only spread launches over time."""
+_DELAY_CODES: Final = frozenset({"LaunchRate", "ProtectedMode"})
+"""The reason codes of limits that only postpone a launch.
+
+These are the setting ``launchesPerMinute``, and protected mode, in which a NodePool launches one node at a time.
+"""
 
 
 def check_whole_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> None:
-    """Check that no node is launched for a gang that could not start.
+    """Check that no node is launched for a pending gang that could not start.
 
-    A gang can start if enough of its pods have a place, or are only delayed by the launch rate or protected mode.
+    A gang can start if at least ``gang.needed`` of its pods are placed, or only wait for a postponed launch.
 
     Raises:
-        PlanInvalid: with the pods of the gang.
+        PlanInvalid: Too few of a gang's pods get a node. Its ``pods`` are all pods of that gang.
     """
-    launched = {key for launch in result.launches for key in launch.pods}
-    served = {placement.pod for placement in result.placements}
-    served |= {r.pod for r in result.refusals if any(reason.code in _DELAYS for _, reason in r.reasons)}
+    pods_on_launches: set[PodKey] = set()
+    for launch in result.launches:
+        pods_on_launches.update(launch.pods)
+
+    schedulable_pods = {placement.pod for placement in result.placements}
+    for failure in result.refusals:
+        if any(reason.code in _DELAY_CODES for _, reason in failure.reasons):
+            schedulable_pods.add(failure.pod)
+
     for gang in gangs:
-        if gang.room(launched) and (room := gang.room(served)) < gang.needed:
-            raise PlanInvalid(f"nodes are bought for gang {gang.name}, but only for {room} of {gang.needed}", gang.pods)
+        if gang.room(pods_on_launches) == 0:
+            continue
+        schedulable_count = gang.room(schedulable_pods)
+        if schedulable_count < gang.needed:
+            message = f"nodes are bought for gang {gang.name}, but only for {schedulable_count} of {gang.needed}"
+            raise PlanInvalid(message, gang.pods)
 
 
-def check_gangs_stay(cluster: ClusterState, going: Collection[str]) -> None:
-    """Check that each running gang keeps all of its nodes, unless all of them are among the ``going`` nodes.
+def check_gangs_stay(cluster: ClusterState, removed_nodes: Collection[str]) -> None:
+    """Check that a consolidation removes either all nodes of a running gang, or none of them.
 
     Raises:
-        PlanInvalid: naming the gang.
+        PlanInvalid: A gang would lose only some of its nodes.
     """
-    for name, nodes in running_gangs(cluster).items():
-        if 0 < (lost := sum(node in going for node in nodes)) < len(nodes):
-            raise PlanInvalid(f"gang {name} would lose {lost} of its {len(nodes)} nodes")
+    for gang_name, node_names in running_gangs(cluster).items():
+        removed_count = sum(name in removed_nodes for name in node_names)
+        if 0 < removed_count < len(node_names):
+            raise PlanInvalid(f"gang {gang_name} would lose {removed_count} of its {len(node_names)} nodes")

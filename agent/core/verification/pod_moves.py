@@ -1,7 +1,11 @@
-"""Checks plans that move pods off nodes: every pod has a place, its volumes fit, and money is saved.
+"""Checks plans that remove nodes and reschedule their pods, such as for consolidation or drift.
 
-Moving pods are placed and checked like pending ones. This module checks what that check takes for granted: which pods
-move, how many volumes they attach, and that the replacements cost less.
+The pods of those nodes are scheduled as if they were pending, and ``verify`` checks that result. But it cannot notice
+three mistakes, which this module checks for:
+
+* A pod was left out, and would have no node to go to.
+* A target node would have more volumes than it can attach.
+* The replacement nodes of a consolidation could cost as much as the nodes that they replace.
 """
 
 from collections import defaultdict
@@ -17,80 +21,124 @@ from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
+from agent.model.volumes import Volume
 
 
 def check_moves(
-    cluster: ClusterState, going: Collection[str], result: SchedulingResult, homeless: Collection[PodKey] = ()
+    cluster: ClusterState,
+    removed_nodes: Collection[str],
+    result: SchedulingResult,
+    known_unschedulable: Collection[PodKey] = (),
 ) -> None:
-    """Check that the pods on the leaving nodes have new places, and that their volumes can be attached there.
+    """Check that the pods on the removed nodes have new nodes, and that their volumes can be attached there.
 
-    Pods that need no new place, such as DaemonSet pods, are skipped.
+    Pods that need no new node, such as DaemonSet pods, are skipped.
 
     Args:
         cluster: The current state.
-        going: Names of the leaving nodes.
-        result: Where all pods of the plan go.
-        homeless: Pods that the plan already reports as having no other place.
+        removed_nodes: The names of the nodes that the plan removes.
+        result: The placements of all pods of the plan.
+        known_unschedulable: Pods that need no placement, because the plan already reports that they have none.
 
     Raises:
-        PlanInvalid: naming the pod or node, with the pods concerned.
+        PlanInvalid: A check failed. Its ``pods`` are the pods concerned.
     """
-    places = {placement.pod: placement for placement in result.placements}
-    moving = [pod for name in going for pod in cluster.pods_on.get(NodeName(name), ()) if is_reschedulable(pod)]
-    for pod in moving:
-        place = places.get(pod.key)
-        lost = place.node in going if place is not None else pod.key not in homeless
-        if lost and needs_place(cluster, pod):
+    placements = {placement.pod: placement for placement in result.placements}
+    moving_pods = []
+    for node_name in removed_nodes:
+        moving_pods += [pod for pod in cluster.pods_on.get(NodeName(node_name), ()) if is_reschedulable(pod)]
+
+    for pod in moving_pods:
+        placement = placements.get(pod.key)
+        if placement is None:
+            is_stranded = pod.key not in known_unschedulable
+        else:
+            is_stranded = placement.node in removed_nodes
+        if is_stranded and needs_place(cluster, pod):
             raise PlanInvalid(f"pod {pod.key} has no place once node {pod.node_name} has gone", [pod.key])
-    _check_attach_limits(cluster, places, moving)
+    _check_attach_limits(cluster, placements, moving_pods)
 
 
-def check_saving(cluster: ClusterState, price: int, launches: Iterable[Launch]) -> None:
-    """Check that the launches cost less than ``price`` (nano-dollars per hour), whichever offerings EC2 picks.
+def _check_attach_limits(
+    cluster: ClusterState, placements: Mapping[PodKey, Placement], moving_pods: Iterable[Pod]
+) -> None:
+    """Raise ``PlanInvalid`` if the moving pods would give a node more volumes than its CSINode allows."""
+    # Pods that go to a future node end up under "". Such a node has no CSINode yet, so it is not checked.
+    arriving_by_node: dict[str, list[Pod]] = defaultdict(list)
+    for pod in moving_pods:
+        if pod.claims and pod.key in placements:
+            arriving_by_node[placements[pod.key].node or ""].append(pod)
+    if not arriving_by_node:
+        return
+
+    snapshot = cluster.snapshot
+    volume_by_name = {volume.meta.name: volume for volume in snapshot.volumes}
+    volume_by_pvc = {
+        f"{pvc.meta.namespace}/{pvc.meta.name}": volume_by_name.get(pvc.volume) for pvc in snapshot.volume_claims
+    }
+    for csi_node in snapshot.attach_limits:
+        node_name = csi_node.node_name
+        arriving_pods = arriving_by_node.get(node_name, [])
+        # A node that receives no volumes is not this plan's concern, even if it is over its limit already.
+        pods = (*arriving_pods, *cluster.pods_on.get(node_name, ())) if arriving_pods else ()
+        volumes_by_driver = _volumes_by_driver(pods, volume_by_pvc)
+        for driver, limit in csi_node.limits.items():
+            volume_count = len(volumes_by_driver[driver])
+            if volume_count > limit:
+                message = f"node {node_name} would have {volume_count} volumes and attaches {limit}"
+                raise PlanInvalid(message, [pod.key for pod in arriving_pods])
+
+
+def _volumes_by_driver(pods: Iterable[Pod], volume_by_pvc: Mapping[str, Volume | None]) -> defaultdict[str, set[str]]:
+    """Return the IDs of the unfinished pods' volumes, by CSI driver. Pods that share a volume attach it only once."""
+    volume_ids: defaultdict[str, set[str]] = defaultdict(set)
+    for pod in pods:
+        if pod.is_finished:
+            continue
+        for pvc_name in pod.claims:
+            volume = volume_by_pvc.get(f"{pod.meta.namespace}/{pvc_name}")
+            if volume is not None:
+                volume_ids[volume.driver].add(volume.handle or volume.meta.name)
+    return volume_ids
+
+
+def check_saving(cluster: ClusterState, current_price: int, launches: Iterable[Launch]) -> None:
+    """Check that the launches cost less than the nodes that they replace, whichever offerings EC2 picks.
+
+    ``current_price`` is the total price of those nodes, in nano-dollars per hour.
 
     Raises:
-        PlanInvalid: with the pods of the launches.
+        PlanInvalid: The launches could cost as much or more. Its ``pods`` are the pods of the launches.
     """
-    known, most, pods = dict[object, int](), 0, list[PodKey]()
+    price_cache: dict[object, int] = {}
+    worst_case_price = 0
+    pods: list[PodKey] = []
     for launch in launches:
         # Similar launches share the same objects, so id() works as a key; a miss only costs time.
         key = (launch.draft.node_class, id(launch.draft.requirements), id(launch.instance_types))
-        if key not in known:
-            known[key] = _highest_price(cluster, launch)
-        most += known[key]
+        if key not in price_cache:
+            price_cache[key] = _highest_price(cluster, launch)
+        worst_case_price += price_cache[key]
         pods += launch.pods
-    if most >= price:
-        sentence = f"what comes instead of nodes for ${price / 1e9:.4f}/h could cost ${most / 1e9:.4f}/h"
-        raise PlanInvalid(sentence, pods)
 
-
-def _check_attach_limits(cluster: ClusterState, places: Mapping[PodKey, Placement], moving: Iterable[Pod]) -> None:
-    """Raise ``PlanInvalid`` if the moving pods would give a node more volumes than its CSINode allows."""
-    sent = defaultdict[str, list[Pod]](list)
-    for pod in (pod for pod in moving if pod.claims and pod.key in places):
-        sent[places[pod.key].node or ""].append(pod)
-    if not sent:
-        return
-    claims = {f"{c.meta.namespace}/{c.meta.name}": c.volume for c in cluster.snapshot.volume_claims}
-    volumes = {volume.meta.name: volume for volume in cluster.snapshot.volumes}
-    for limits in cluster.snapshot.attach_limits:
-        coming = sent.get(limits.node_name, [])
-        attached = defaultdict[str, set[str]](set)
-        for pod in (*coming, *(cluster.pods_on.get(limits.node_name, ()) if coming else ())):
-            for name in pod.claims if not pod.is_finished else ():
-                if volume := volumes.get(claims.get(f"{pod.meta.namespace}/{name}", "")):
-                    attached[volume.driver].add(volume.handle or volume.meta.name)
-        for driver, limit in limits.limits.items():
-            if len(attached[driver]) > limit:
-                sentence = f"node {limits.node_name} would have {len(attached[driver])} volumes and attaches {limit}"
-                raise PlanInvalid(sentence, [pod.key for pod in coming])
+    if worst_case_price >= current_price:
+        current_usd = current_price / 1e9
+        worst_case_usd = worst_case_price / 1e9
+        message = f"what comes instead of nodes for ${current_usd:.4f}/h could cost ${worst_case_usd:.4f}/h"
+        raise PlanInvalid(message, pods)
 
 
 def _highest_price(cluster: ClusterState, launch: Launch) -> int:
-    """Return the highest hourly price among the launch's offerings. Raises ``PlanInvalid`` if it has none."""
-    wanted = Requirements.of(launch.draft.requirements)
-    kinds = (cluster.kind(launch.draft.node_class, name) for name in launch.instance_types)
-    prices = [o.price_nano_usd for kind in kinds if kind is not None for o in kind.offerings if is_allowed(wanted, o)]
+    """Return the price of the launch's most expensive offering. Raises ``PlanInvalid`` if it has no offering."""
+    requirements = Requirements.of(launch.draft.requirements)
+    prices = []
+    for type_name in launch.instance_types:
+        instance_type = cluster.kind(launch.draft.node_class, type_name)
+        if instance_type is None:
+            continue
+        for offering in instance_type.offerings:
+            if is_allowed(requirements, offering):
+                prices.append(offering.price_nano_usd)
     if not prices:
         raise PlanInvalid(f"launch {launch.id} has no instance type left", launch.pods)
     return max(prices)
