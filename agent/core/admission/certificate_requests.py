@@ -1,13 +1,14 @@
-"""Selects the certificate requests that the daemon answers, and orders them.
+"""Selects the CertificateSigningRequests (CSRs) that the daemon reviews, and puts them in order.
 
-Only a few are reviewed at once, and anyone with the token can make any number. The order keeps such a flood from
-delaying a machine, because it depends on nothing that the sender chooses.
+Only a few CSRs are reviewed at once, and anyone with the bootstrap token can create any number of them. Such a flood
+must not delay a real instance. So CSRs for instances that are expected to join come first, and a sender cannot choose
+any other value that would move a CSR forward.
 """
 
 from collections import Counter
 
 from agent.core.admission import serving_certificates
-from agent.core.admission.client_certificates import asked_name, creation_order, is_worker, needs_answer, node_name_of
+from agent.core.admission.client_certificates import asked_name, creation_order, is_worker, needs_review, node_name_of
 from agent.core.state.cluster import ClusterState, target
 from agent.model.actions import ReviewCertificate
 from agent.model.kubernetes import CertificateRequest
@@ -16,36 +17,37 @@ from agent.model.reasons import Reason
 
 
 def reviews(cluster: ClusterState) -> tuple[ReviewCertificate, ...]:
-    """Return a review action for each certificate request that Joinery has to answer, most urgent first.
+    """Return a review action for each CSR that Joinery has to decide, most urgent first.
 
-    Requests from instances that are expected to join come first. Serving certificates follow, then all other requests.
-    Node names that were often refused before have to wait longest.
+    The order is: CSRs for instances that are expected to join, then serving certificates, then all others.
     """
     snapshot = cluster.snapshot
     if snapshot.settings.admission == "token":
-        return ()  # the cluster's own approver answers
-    tokens = frozenset(snapshot.token_ids)
-    refusals = Counter(request.common_name for request in snapshot.certificate_requests if request.refused)
-    pending = sorted(
-        (request for request in snapshot.certificate_requests if needs_answer(request, tokens)),
-        key=lambda request: (refusals[request.common_name], creation_order(request)),
-    )
-    expected = _expected_names(snapshot) if pending else set()
-    ordered = (
-        *(request for request in pending if asked_name(request) in expected),
-        *serving_certificates.approvable(snapshot),
-        *(request for request in pending if asked_name(request) not in expected),
-    )
-    return tuple(map(_review, ordered))
+        return ()  # in this mode, kube-controller-manager approves the CSRs
+
+    token_ids = frozenset(snapshot.token_ids)
+    pending = [request for request in snapshot.certificate_requests if needs_review(request, token_ids)]
+    # A name that was often denied waits longest, so that a flood for one name does not hold up the others.
+    denials_by_name = Counter(request.common_name for request in snapshot.certificate_requests if request.refused)
+    pending.sort(key=lambda request: (denials_by_name[request.common_name], creation_order(request)))
+
+    expected_names = _names_expected_to_join(snapshot) if pending else set()
+    expected = [request for request in pending if asked_name(request) in expected_names]
+    unexpected = [request for request in pending if asked_name(request) not in expected_names]
+    serving = serving_certificates.approvable_requests(snapshot)
+    return tuple(_review_action(request) for request in expected + serving + unexpected)
 
 
-def _expected_names(snapshot: Snapshot) -> set[str]:
-    """Return the node names of running workers that have no Node."""
-    workers = (machine for machine in snapshot.machines or () if is_worker(machine, snapshot.cluster))
-    names = {node_name_of(machine, snapshot.settings.node_name) for machine in workers}
-    return names - {"", *(node.name for node in snapshot.nodes)}
+def _names_expected_to_join(snapshot: Snapshot) -> set[str]:
+    """Return the node names of this cluster's running worker instances that have no Node yet."""
+    workers = (instance for instance in snapshot.machines or () if is_worker(instance, snapshot.cluster))
+    worker_names = {node_name_of(instance, snapshot.settings.node_name) for instance in workers}
+    # "" comes from an instance without a private DNS name. It would match every CSR that names no node.
+    worker_names.discard("")
+    return worker_names - {node.name for node in snapshot.nodes}
 
 
-def _review(request: CertificateRequest) -> ReviewCertificate:
+def _review_action(request: CertificateRequest) -> ReviewCertificate:
+    """Return the action that reviews the CSR. Despite its reason code, the verdict is only reached when it runs."""
     reason = Reason("CertificateApproved", f"{request.username} requests a certificate for {request.common_name}")
     return ReviewCertificate(reason=reason, request=target(request.meta), asked=request.common_name)

@@ -1,14 +1,20 @@
-"""Decides which machines may become nodes, by checking their requests for a kubelet's client certificate.
+"""Decides which instances may become nodes, by reviewing their CSRs for a kubelet's client certificate.
 
-The name in the certificate is the node that its holder becomes (kubernetes.io/docs/reference/access-authn-authz/node).
-So it must be the name of a running instance that was launched for this cluster and has no certificate yet.
+Whoever holds a certificate for ``system:node:NAME`` is that node, and can read the Secrets of its pods
+(kubernetes.io/docs/reference/access-authn-authz/node). Every node can read the bootstrap token, so the token alone is
+weak evidence. Joinery therefore approves a CertificateSigningRequest (CSR) only if NAME is a running instance that was
+launched for this cluster, and that has no certificate yet. Start with ``review``.
 
-With ``admission: attested``, the instance must also prove that it sent the request. It signs the request with the
-credentials of its role, and AWS reports whose they are. EC2 names the role's session after the instance. Nobody can
-choose that name, as long as only EC2 may assume the role.
+With the setting ``admission: attested``, the instance must also prove that it sent the CSR. It attaches an
+``sts:GetCallerIdentity`` call, signed with the credentials of its role, and AWS reports whose they are. EC2 names the
+role's session after the instance. Nobody can choose that name, as long as only EC2 may assume the role. The daemon
+checks that proof after ``review`` has approved, with the functions at the end of this module.
 
-Only requests made with Joinery's tokens are answered. All others (kubeadm's, manual joins, renewals) are left alone.
-A request does not expire: a machine that asked while the daemon was down is still waiting.
+Only CSRs made with Joinery's tokens are decided. All others (kubeadm's, manual joins, renewals) are left alone. A CSR
+is not denied for its age: an instance that sent one while the daemon was down is still waiting.
+
+A *base* worker is one that Joinery's Terraform module launched, rather than Joinery itself. Functions that are named
+``_why_…`` return a reason to deny the CSR, or "" if their check passes.
 """
 
 import re
@@ -26,37 +32,38 @@ from agent.model.reasons import Reason, duration
 
 SIGNER: Final = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING_SIGNER: Final = "kubernetes.io/kubelet-serving"
+INSTANCE_ID: Final = re.compile(r"i-(?:[0-9a-f]{8}|[0-9a-f]{17})")
+"""Use it with ``fullmatch``, because EC2's host names may begin with an instance ID."""
 VISIBLE_SECONDS: Final = 60
-"""EC2 may not know an instance yet that it launched moments ago (its API is eventually consistent)."""
-BOOTING_SECONDS: Final = 3 * 3600
-"""How long after its start an instance may join without attestation, using the token alone.
+"""How long EC2's eventually consistent API may take to show an instance that was just launched."""
+
+_JOIN_WINDOW_SECONDS: Final = 3 * 3600
+"""How long after its start an instance may join with the token alone, without attestation.
 
 Base workers wait that long for a new control plane.
 """
+_MAX_CLOCK_SKEW: Final = timedelta(minutes=5)
+"""How far the time of an AWS signature may be from the CSR's creation. AWS itself accepts up to 15 minutes."""
+_CLOCK_ADVICE: Final = "its clock must follow 169.254.169.123, for example by chrony"
 
-_USER_PREFIX: Final = "system:bootstrap:"
-_NODE_PREFIX: Final = "system:node:"
-_NODES: Final = "system:nodes"
-_USAGES: Final = (
+_BOOTSTRAP_USER_PREFIX: Final = "system:bootstrap:"
+_NODE_USER_PREFIX: Final = "system:node:"
+_NODES_GROUP: Final = "system:nodes"
+_ALLOWED_USAGES: Final = (
     ("client auth", "digital signature"),
     ("client auth", "digital signature", "key encipherment"),  # RSA keys
 )
-INSTANCE_ID: Final = re.compile(r"i-(?:[0-9a-f]{8}|[0-9a-f]{17})")
-"""To be matched in full: EC2's host names may begin with an instance ID."""
-_ROLE_BASE: Final = "base"
-_ROLE_CONTROL_PLANE: Final = "control-plane"
+"""Each entry is sorted."""
+_ROLE_TAG_BASE: Final = "base"
+_ROLE_TAG_CONTROL_PLANE: Final = "control-plane"
 
 Decision = Literal["approve", "deny", "ignore"]
 
-CLOCK_MINUTES: Final = 5
-"""How far a machine's clock may be off; AWS accepts signatures that are up to a quarter of an hour old."""
-CURE: Final = "its clock must follow 169.254.169.123, for example by chrony"
-
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The decision on a certificate request. ``ignore`` leaves the request unchanged, so it may be reviewed again.
+    """The decision on a CSR. ``ignore`` leaves the CSR unchanged, so it may be reviewed again.
 
-    An ignored request has a ``reason`` only if Joinery is responsible for the request and is waiting for something.
+    An ignored CSR has a ``reason`` only if Joinery is responsible for it and is waiting for something.
     """
 
     decision: Decision
@@ -64,320 +71,356 @@ class Verdict(msgspec.Struct, frozen=True):
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """The facts by which a request is judged, all of them read after the request was seen."""
+    """The facts by which a CSR is judged, all of them read after the CSR was seen."""
 
     now: datetime
     cluster: Cluster
     token_ids: frozenset[str]
     """The IDs of Joinery's live bootstrap tokens."""
     machine: Machine | None
-    """The instance with the requested name; None when EC2 knows none."""
+    """The instance with the requested node name, or None if EC2 knows none."""
     nodes: tuple[Node, ...] = ()
     claims: tuple[NodeClaim, ...] = ()
     requests: tuple[CertificateRequest, ...] = ()
-    """Every certificate request that exists, this one included or not."""
+    """All CSRs in the cluster. The one under review may or may not be among them."""
     approved: frozenset[str] = frozenset()
-    """UIDs of requests that this process tried to approve. If the answer was lost, they may still look undecided."""
+    """UIDs of CSRs that this process has tried to approve. If the response was lost, they may still look undecided."""
     attested: bool = False
-    """Whether the instance has to prove that it sent the request. The proof is checked after everything else."""
+    """Whether the instance has to prove that it sent the CSR. The caller checks that proof after the review."""
     node_name: str = "instance-id"
-    """The setting ``nodeName``: instance-id or private-dns."""
+    """The setting ``nodeName``: "instance-id" or "private-dns"."""
+
+
+# The review
+
+
+def review(request: CertificateRequest, evidence: Evidence) -> Verdict:
+    """Return whether to approve, deny or ignore a CSR for a kubelet's client certificate, with the reason."""
+    if verdict := screen(request, evidence):
+        return verdict
+    if problem := _why_superseded(request, evidence):
+        return deny(request, problem)
+
+    node_name = asked_name(request)
+    instance = evidence.machine
+    if instance is None:
+        if _age(request, evidence.now) <= timedelta(seconds=VISIBLE_SECONDS):
+            return wait(f"EC2 does not know {node_name} yet; asking again")
+        return deny(request, f"EC2 has no instance {node_name} with this cluster's tag")
+
+    expected_name = node_name_of(instance, evidence.node_name)
+    if node_name != expected_name:
+        return deny(request, f"{node_name} is not the node name of instance {instance.id}, which is {expected_name}")
+    if problem := _why_not_worker(instance, evidence.cluster):
+        return deny(request, problem)
+    if problem := _why_not_newly_booted(request, instance, evidence):
+        return deny(request, problem)
+
+    # Do not deny yet: if the other CSR fails to be signed, this one may still get the instance's one certificate.
+    if _has_approved_rival(request, evidence):
+        return wait(f"another certificate request for {node_name} is approved; waiting until it is signed or fails")
+    return _approve(node_name, instance)
+
+
+def screen(request: CertificateRequest, evidence: Evidence) -> Verdict | None:
+    """Run the checks that need no call to AWS. Return a verdict that denies or ignores the CSR, or None.
+
+    None means that the CSR has passed so far, and that its instance must be checked next. The daemon calls this first,
+    so that a flood of invalid CSRs cannot use up the account's quota of EC2 calls.
+    """
+    if not needs_review(request, evidence.token_ids):
+        return Verdict("ignore")
+    for check in _FORMAT_CHECKS:
+        if problem := check(request):
+            return deny(request, problem)
+
+    node_name = asked_name(request)
+    if problem := _why_invalid_node_name(node_name, evidence):
+        return deny(request, problem)
+    if problem := _why_already_admitted(request, node_name, evidence):
+        return deny(request, problem)
+    return None
+
+
+def deny(request: CertificateRequest, problem: str) -> Verdict:
+    """Return a verdict that denies the CSR, with ``problem`` in its message."""
+    subject = request.common_name or "no name"
+    message = f"certificate request {request.meta.name} for {subject}: {problem}"
+    return Verdict("deny", Reason("CertificateDenied", message))
+
+
+def wait(message: str) -> Verdict:
+    """Return a verdict that leaves the CSR undecided for now. Despite the reason code, nothing is denied."""
+    return Verdict("ignore", Reason("CertificateDenied", message))
+
+
+def _approve(node_name: str, instance: Machine) -> Verdict:
+    origin = f"launched for NodeClaim {instance.claim}" if instance.claim else "as a base machine of this cluster"
+    grounds = f"it is {instance.state} in EC2, {origin}, and has no certificate yet"
+    return Verdict("approve", Reason("CertificateApproved", f"instance {node_name} may join: {grounds}"))
+
+
+# Facts about a CSR
 
 
 def asked_name(request: CertificateRequest) -> str:
-    """Return the node name that the request asks for, or the empty string if its common name is not a node's."""
-    return request.common_name.removeprefix(_NODE_PREFIX) if request.common_name.startswith(_NODE_PREFIX) else ""
+    """Return the node name that the CSR asks for, or "" if its common name is not ``system:node:NAME``."""
+    if not request.common_name.startswith(_NODE_USER_PREFIX):
+        return ""
+    return request.common_name.removeprefix(_NODE_USER_PREFIX)
 
 
-def is_ours(request: CertificateRequest, token_ids: frozenset[str]) -> bool:
-    """Return whether the request was made with one of Joinery's tokens. The API server sets its user and groups."""
+def needs_review(request: CertificateRequest, token_ids: frozenset[str]) -> bool:
+    """Return whether Joinery has to approve or deny this CSR."""
+    if request.decided or request.issued:
+        return False
+    # For any other signer, the daemon has no permission even to deny the CSR.
+    return request.signer in {SIGNER, SERVING_SIGNER} and _uses_joinery_token(request, token_ids)
+
+
+def _uses_joinery_token(request: CertificateRequest, token_ids: frozenset[str]) -> bool:
+    """Return whether the CSR was made with one of Joinery's tokens. The API server sets its user and groups."""
     return (
-        request.username.startswith(_USER_PREFIX)
-        and request.username.removeprefix(_USER_PREFIX) in token_ids
+        request.username.startswith(_BOOTSTRAP_USER_PREFIX)
+        and request.username.removeprefix(_BOOTSTRAP_USER_PREFIX) in token_ids
         and names.BOOTSTRAP_GROUP in request.groups
     )
 
 
-def needs_answer(request: CertificateRequest, token_ids: frozenset[str]) -> bool:
-    """Return whether Joinery has to approve or deny this request.
-
-    The request must be undecided, use one of Joinery's tokens, and name a kubelet signer. Other signers are excluded
-    because the daemon has no permission even to deny their requests.
-    """
-    undecided = not request.decided and not request.issued
-    return undecided and request.signer in {SIGNER, SERVING_SIGNER} and is_ours(request, token_ids)
-
-
 def creation_order(request: CertificateRequest) -> tuple[float, int, str]:
-    """Return a key that sorts requests by creation time. The sender of a request cannot influence it.
-
-    Creation times have whole seconds. Within the same second, the resource version decides.
-    """
-    created = request.meta.created_at
+    """Return a key that sorts CSRs by creation time. The sender of a CSR cannot influence it."""
+    created_at = request.meta.created_at
+    timestamp = created_at.timestamp() if created_at is not None else 0.0
+    # Creation times have whole seconds, so the resource version breaks ties. Its length first sorts it as a number.
     version = request.meta.resource_version
-    return created.timestamp() if created is not None else 0.0, len(version), version
+    return timestamp, len(version), version
 
 
-def node_name_of(machine: Machine, setting: str) -> str:
-    """Return the instance's node name under the setting ``nodeName``."""
-    return machine.id if setting == "instance-id" else machine.private_dns
+def _age(request: CertificateRequest, now: datetime) -> timedelta:
+    """Return the CSR's age. One without a creation time counts as infinitely old."""
+    if request.meta.created_at is None:
+        return timedelta.max
+    return now - request.meta.created_at
 
 
-def is_worker(machine: Machine, cluster: Cluster) -> bool:
-    """Return whether the instance is a running worker of this cluster, launched by Joinery or by Terraform."""
-    return not _why_not_worker(machine, cluster)
+# Checks of the CSR's format
 
 
-def must_prove(request: CertificateRequest, machine: Machine | None, *, attested_only: bool) -> bool:
-    """Return whether the instance must prove its AWS identity to get the certificate, under ``admission: attested``.
-
-    It must in three cases: ``attested_only`` is set, the instance is tagged as able to give this proof, or the request
-    already carries such a proof.
-    """
-    able = machine is not None and machine.tags.get(names.TAG_ATTESTED) == "true"
-    return attested_only or able or names.CALLER_IDENTITY in request.meta.annotations
-
-
-def is_proven(request: CertificateRequest, requests: Iterable[CertificateRequest]) -> bool:
-    """Return whether a certificate was already issued for the same key and name.
-
-    The instance then need not prove its AWS identity again. Kubelet sends such a second request by itself when it runs
-    with --rotate-certificates=false.
-    """
-    return any(
-        other.issued
-        and (other.public_key, other.common_name, other.signer) == (request.public_key, request.common_name, SIGNER)
-        for other in requests
-    )
-
-
-def screen(request: CertificateRequest, evidence: Evidence) -> Verdict | None:
-    """Run the checks that need no call to AWS. Return a verdict that denies or ignores the request, or None.
-
-    None means that the request has passed so far, and that its instance must be checked next.
-    """
-    if not needs_answer(request, evidence.token_ids):
-        return Verdict("ignore")
-    for check in _REQUEST_CHECKS:
-        if refusal := check(request):
-            return deny(request, refusal)
-    name = asked_name(request)
-    refusal = _misnamed(name, evidence) or _already_admitted(request, name, evidence)
-    return deny(request, refusal) if refusal else None
-
-
-def review(request: CertificateRequest, evidence: Evidence) -> Verdict:
-    """Return whether to approve, deny or ignore a request for a kubelet's client certificate, with the reason."""
-    if verdict := screen(request, evidence):
-        return verdict
-    name = asked_name(request)
-    machine = evidence.machine
-    if refusal := _superseded(request, evidence):
-        return deny(request, refusal)
-    if machine is None:
-        return _unknown_instance_verdict(request, name, evidence)
-    if name != (expected := node_name_of(machine, evidence.node_name)):
-        return deny(request, f"{name} is not the node name of instance {machine.id}, which is {expected}")
-    if refusal := _why_not_worker(machine, evidence.cluster) or _past_booting(request, machine, evidence):
-        return deny(request, refusal)
-    if _awaits_signature(request, evidence):
-        return wait(f"another certificate request for {name} is approved; waiting until it is signed or fails")
-    return Verdict("approve", Reason("CertificateApproved", f"instance {name} may join: {_approval_grounds(machine)}"))
-
-
-def deny(request: CertificateRequest, refusal: str) -> Verdict:
-    """Return a verdict that denies the request, with ``refusal`` as the reason."""
-    who = request.common_name or "no name"
-    return Verdict("deny", Reason("CertificateDenied", f"certificate request {request.meta.name} for {who}: {refusal}"))
-
-
-def wait(message: str) -> Verdict:
-    """Return a verdict that leaves the request undecided for now, with this message."""
-    return Verdict("ignore", Reason("CertificateDenied", message))
-
-
-def _approval_grounds(machine: Machine) -> str:
-    for_whom = f"launched for NodeClaim {machine.claim}" if machine.claim else "as a base machine of this cluster"
-    return f"it is {machine.state} in EC2, {for_whom}, and has no certificate yet"
-
-
-def _unreadable(request: CertificateRequest) -> str:
+def _why_unreadable(request: CertificateRequest) -> str:
     return f"it cannot be read: {request.fault}" if request.fault else ""
 
 
-def _wrong_signer(request: CertificateRequest) -> str:
-    """Return why the request is denied if it is not for the kubelet client signer, else the empty string."""
-    return (
-        ""
-        if request.signer == SIGNER
-        else f"it is addressed to the signer {request.signer}, but joining takes {SIGNER}"
-    )
+def _why_wrong_signer(request: CertificateRequest) -> str:
+    if request.signer == SIGNER:
+        return ""
+    return f"it is addressed to the signer {request.signer}, but joining takes {SIGNER}"
 
 
-def _wrong_usages(request: CertificateRequest) -> str:
-    if tuple(sorted(request.usages)) in _USAGES:
+def _why_wrong_usages(request: CertificateRequest) -> str:
+    if tuple(sorted(request.usages)) in _ALLOWED_USAGES:
         return ""
     return f"its usages are {', '.join(request.usages) or 'none'}, not exactly those of a kubelet's client certificate"
 
 
-def _wrong_organization(request: CertificateRequest) -> str:
-    if request.organizations == (_NODES,):
+def _why_wrong_organization(request: CertificateRequest) -> str:
+    # Each organization becomes a group of the certificate's holder.
+    if request.organizations == (_NODES_GROUP,):
         return ""
-    return f"its organizations are {', '.join(request.organizations) or 'none'}, not only {_NODES}"
+    return f"its organizations are {', '.join(request.organizations) or 'none'}, not only {_NODES_GROUP}"
 
 
-def _wrong_common_name(request: CertificateRequest) -> str:
-    return "" if asked_name(request) else f"its common name does not start with {_NODE_PREFIX}"
+def _why_wrong_common_name(request: CertificateRequest) -> str:
+    return "" if asked_name(request) else f"its common name does not start with {_NODE_USER_PREFIX}"
 
 
-def _has_alternative_names(request: CertificateRequest) -> str:
+def _why_wrong_alternative_names(request: CertificateRequest) -> str:
     if not request.sans:
         return ""
     return f"it has the alternative names {', '.join(request.sans)}, but a kubelet's client certificate has none"
 
 
-def _bad_key(request: CertificateRequest) -> str:
+def _why_wrong_key(request: CertificateRequest) -> str:
     return f"its key is not acceptable: {request.key_fault}" if request.key_fault else ""
 
 
-_REQUEST_CHECKS: Final[tuple[Callable[[CertificateRequest], str], ...]] = (
-    _unreadable,
-    _wrong_signer,
-    _wrong_usages,
-    _wrong_organization,
-    _wrong_common_name,
-    _has_alternative_names,
-    _bad_key,
+_FORMAT_CHECKS: Final[tuple[Callable[[CertificateRequest], str], ...]] = (
+    _why_unreadable,
+    _why_wrong_signer,
+    _why_wrong_usages,
+    _why_wrong_organization,
+    _why_wrong_common_name,
+    _why_wrong_alternative_names,
+    _why_wrong_key,
 )
-"""Checks that need only the request. Each returns a refusal, or the empty string if the request passes."""
+"""The checks that need only the CSR. The first one that fails gives the reason for the denial."""
 
 
-def _age(request: CertificateRequest, now: datetime) -> timedelta:
-    return now - request.meta.created_at if request.meta.created_at is not None else timedelta.max
+# Checks of the instance
 
 
-def _misnamed(name: str, evidence: Evidence) -> str:
-    if evidence.node_name == "instance-id" and not INSTANCE_ID.fullmatch(name):
-        return f"{name} is not an EC2 instance ID, but nodes that join with this token are named after their instance"
-    return ""
+def node_name_of(instance: Machine, naming: str) -> str:
+    """Return the instance's node name. ``naming`` is the setting ``nodeName``: "instance-id" or "private-dns"."""
+    return instance.id if naming == "instance-id" else instance.private_dns
 
 
-def _superseded(request: CertificateRequest, evidence: Evidence) -> str:
-    """Return why the request is denied if a newer one asks for the same name with another key; else the empty string.
+def is_worker(instance: Machine, cluster: Cluster) -> bool:
+    """Return whether the instance is a running worker of this cluster, launched by Joinery or by Terraform."""
+    return not _why_not_worker(instance, cluster)
 
-    Kubelet makes a new key whenever it restarts, is denied or has waited for 15 minutes. An instance gets only one
-    certificate, which must not go to a discarded key. Attested instances keep their key, so they skip this check.
-    """
-    if evidence.attested:
+
+def _why_invalid_node_name(node_name: str, evidence: Evidence) -> str:
+    if evidence.node_name != "instance-id" or INSTANCE_ID.fullmatch(node_name):
         return ""
-    age = _age(request, evidence.now)
-    newer = [o for o in _rivals(request, evidence) if is_ours(o, evidence.token_ids) and _age(o, evidence.now) < age]
-    return f"the machine has asked again since, by {newer[0].meta.name}" if newer else ""
+    return f"{node_name} is not an EC2 instance ID, but nodes that join with this token are named after their instance"
 
 
-def _unknown_instance_verdict(request: CertificateRequest, name: str, evidence: Evidence) -> Verdict:
-    if _age(request, evidence.now) <= timedelta(seconds=VISIBLE_SECONDS):
-        return wait(f"EC2 does not know {name} yet; asking again")
-    return deny(request, f"EC2 has no instance {name} with this cluster's tag")
-
-
-def _why_not_worker(machine: Machine, cluster: Cluster) -> str:
-    """Return why the instance is not a running worker of this cluster, or the empty string if it is one."""
-    name = machine.id
-    role = machine.tags.get(names.TAG_ROLE, "")
-    uid = machine.tags.get(names.TAG_CLUSTER_UID, "")
-    if role == _ROLE_CONTROL_PLANE:
-        return f"{name} is a control-plane machine, which never joins with this token"
-    if machine.bake:
-        return f"{name} is the builder of a baked image, which never joins"
-    if machine.tags.get(names.TAG_CLUSTER) != cluster.name:
-        return f"instance {name} does not carry the tag {names.TAG_CLUSTER}={cluster.name}"
-    if uid and uid != cluster.uid:
-        return f"instance {name} belongs to another cluster with the same name ({names.TAG_CLUSTER_UID}={uid})"
-    if not machine.is_ours(cluster.name, cluster.uid) and role != _ROLE_BASE:
-        return f"instance {name} was launched neither by Joinery nor by Terraform as a base machine"
-    if machine.state not in {"running", "pending"}:
-        return f"instance {name} is {machine.state} in EC2"
+def _why_not_worker(instance: Machine, cluster: Cluster) -> str:
+    role = instance.tags.get(names.TAG_ROLE, "")
+    cluster_uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
+    if role == _ROLE_TAG_CONTROL_PLANE:
+        return f"{instance.id} is a control-plane machine, which never joins with this token"
+    if instance.bake:  # a temporary instance from which Joinery builds an AMI
+        return f"{instance.id} is the builder of a baked image, which never joins"
+    if instance.tags.get(names.TAG_CLUSTER) != cluster.name:
+        return f"instance {instance.id} does not carry the tag {names.TAG_CLUSTER}={cluster.name}"
+    if cluster_uid and cluster_uid != cluster.uid:
+        return (
+            f"instance {instance.id} belongs to another cluster with the same name "
+            f"({names.TAG_CLUSTER_UID}={cluster_uid})"
+        )
+    if not instance.is_ours(cluster.name, cluster.uid) and role != _ROLE_TAG_BASE:
+        return f"instance {instance.id} was launched neither by Joinery nor by Terraform as a base machine"
+    if instance.state not in {"running", "pending"}:
+        return f"instance {instance.id} is {instance.state} in EC2"
     return ""
 
 
-def _past_booting(request: CertificateRequest, machine: Machine, evidence: Evidence) -> str:
-    """Return a reason to deny the request if the instance is not a newly booted one, else "".
+def _why_not_newly_booted(request: CertificateRequest, instance: Machine, evidence: Evidence) -> str:
+    """Deny an instance that has joined before, or that is old enough to have done so without leaving a record."""
+    # The NodeClaim still shows that the instance has joined, even if its Node has been deleted since.
+    if any(claim.provider_id == instance.provider_id and claim.is_true("Registered") for claim in evidence.claims):
+        return f"instance {instance.id} has joined before and never gets a second certificate"
 
-    An instance that has joined before is always denied. An instance older than ``BOOTING_SECONDS`` is denied too,
-    because it may have joined without leaving a record. This age limit does not apply to instances that prove their
-    identity through AWS.
-    """
-    if any(claim.provider_id == machine.provider_id and claim.is_true("Registered") for claim in evidence.claims):
-        return f"instance {machine.id} has joined before and never gets a second certificate"
-    running = (request.meta.created_at or evidence.now) - machine.launched_at
-    if evidence.attested or running <= timedelta(seconds=BOOTING_SECONDS):
+    # Measure up to the CSR's creation, so that time during which the daemon was down does not count.
+    uptime = (request.meta.created_at or evidence.now) - instance.launched_at
+    # An attested instance needs no age limit, because it proves that the CSR is its own.
+    if evidence.attested or uptime <= timedelta(seconds=_JOIN_WINDOW_SECONDS):
         return ""
     return (
-        f"instance {machine.id} was started more than {duration(BOOTING_SECONDS)} before it, and the token alone "
+        f"instance {instance.id} was started more than {duration(_JOIN_WINDOW_SECONDS)} before it, and the token alone "
         "admits only instances that are booting; replace the instance, or use: `joinery join`"
     )
 
 
-def _already_admitted(request: CertificateRequest, name: str, evidence: Evidence) -> str:
-    """Return why the request is denied if this name already has a node or a certificate, else the empty string.
-
-    Whoever got a second certificate could impersonate that node until the certificate expires.
-    """
-    if any(node.name == name for node in evidence.nodes):
-        return f"there is already a node {name}"
-    if any(rival.issued for rival in _rivals(request, evidence)):
-        return f"instance {name} already has a certificate and never gets a second one"
-    return ""
-
-
-def _awaits_signature(request: CertificateRequest, evidence: Evidence) -> bool:
-    """Return whether a request with a different key has already been approved for the same node name.
-
-    This includes approvals that this process has just sent, and that the cache does not show yet.
-    """
-    return any(
-        not rival.refused
-        if rival.decided
-        else rival.meta.uid in evidence.approved and is_ours(rival, evidence.token_ids)
-        for rival in _rivals(request, evidence)
-    )
+# Checks that each instance gets only one certificate
 
 
 def _rivals(request: CertificateRequest, evidence: Evidence) -> list[CertificateRequest]:
-    """Return the other requests that ask for the same node name with a different key.
+    """Return the CSR's *rivals*: the other CSRs for a client certificate with the same name, but a different key.
 
-    Requests with the same key are harmless, because their certificate admits nobody new.
+    CSRs with the same key are harmless, because their certificate admits nobody new.
     """
     return [
         other
         for other in evidence.requests
-        if (other.signer, other.common_name) == (SIGNER, request.common_name) and other.public_key != request.public_key
+        if other.signer == SIGNER
+        and other.common_name == request.common_name
+        and other.public_key != request.public_key
     ]
 
 
-def signature_time_fault(request: CertificateRequest, stamp: str) -> str:
-    """Return why the time of the request's AWS signature is not acceptable, or the empty string if it is.
+def _why_already_admitted(request: CertificateRequest, node_name: str, evidence: Evidence) -> str:
+    """Deny a second certificate, whose holder could impersonate the node until the certificate expires."""
+    if any(node.name == node_name for node in evidence.nodes):
+        return f"there is already a node {node_name}"
+    if any(rival.issued for rival in _rivals(request, evidence)):
+        return f"instance {node_name} already has a certificate and never gets a second one"
+    return ""
 
-    ``stamp`` must look like ``20260301T120000Z``, and lie within ``CLOCK_MINUTES`` of the request's creation.
+
+def _why_superseded(request: CertificateRequest, evidence: Evidence) -> str:
+    """Deny the CSR if it has a newer rival.
+
+    The kubelet makes a new key whenever it restarts, is denied or has waited for 15 minutes. An instance gets only one
+    certificate, which must not go to a discarded key.
+    """
+    if evidence.attested:
+        return ""  # an attested instance keeps its key
+    age = _age(request, evidence.now)
+    for rival in _rivals(request, evidence):
+        if _uses_joinery_token(rival, evidence.token_ids) and _age(rival, evidence.now) < age:
+            return f"the machine has asked again since, by {rival.meta.name}"
+    return ""
+
+
+def _has_approved_rival(request: CertificateRequest, evidence: Evidence) -> bool:
+    for rival in _rivals(request, evidence):
+        if rival.decided:
+            is_approved = not rival.refused
+        else:
+            # This process may have just sent an approval that the cache does not show yet.
+            is_approved = rival.meta.uid in evidence.approved and _uses_joinery_token(rival, evidence.token_ids)
+        if is_approved:
+            return True
+    return False
+
+
+# Attestation
+
+
+def must_prove(request: CertificateRequest, instance: Machine | None, *, attested_only: bool) -> bool:
+    """Return whether the instance must prove its AWS identity to get the certificate, under ``admission: attested``.
+
+    Some instances cannot, such as those with Bottlerocket. Unless the setting ``attestedOnly`` is on, they are exempt.
+    """
+    is_tagged_as_able = instance is not None and instance.tags.get(names.TAG_ATTESTED) == "true"
+    carries_proof = names.CALLER_IDENTITY in request.meta.annotations
+    return attested_only or is_tagged_as_able or carries_proof
+
+
+def is_proven(request: CertificateRequest, requests: Iterable[CertificateRequest]) -> bool:
+    """Return whether a client certificate was already issued for the same key and name.
+
+    The instance then need not prove its AWS identity again. The kubelet sends such a second CSR by itself when it runs
+    with ``--rotate-certificates=false``.
+    """
+    return any(
+        other.issued
+        and other.signer == SIGNER
+        and other.public_key == request.public_key
+        and other.common_name == request.common_name
+        for other in requests
+    )
+
+
+def signature_time_fault(request: CertificateRequest, timestamp: str) -> str:
+    """Return why the time of the CSR's AWS signature is not acceptable, or "" if it is.
+
+    ``timestamp`` must look like ``20260301T120000Z``, and lie within ``_MAX_CLOCK_SKEW`` of the CSR's creation.
     """
     try:
-        signed = datetime.strptime(stamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
+        signed_at = datetime.strptime(timestamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
     except ValueError:
-        return f"its signature has no time: {stamp}"
-    created = request.meta.created_at
-    if created is None or abs(signed - created) <= timedelta(minutes=CLOCK_MINUTES):
+        return f"its signature has no time: {timestamp}"
+    created_at = request.meta.created_at
+    if created_at is None:
         return ""
-    minutes = round(abs(signed - created).total_seconds() / 60)
-    when = "before" if signed < created else "after"
-    return f"it was signed {minutes} minutes {when} it arrived; if this is the instance itself, {CURE}"
+    skew = abs(signed_at - created_at)
+    if skew <= _MAX_CLOCK_SKEW:
+        return ""
+
+    minutes = round(skew.total_seconds() / 60)
+    direction = "before" if signed_at < created_at else "after"
+    return f"it was signed {minutes} minutes {direction} it arrived; if this is the instance itself, {_CLOCK_ADVICE}"
 
 
 def signer_fault(caller: str, expected: str) -> str:
-    """Return an error message unless the request was signed by the instance itself; then return the empty string.
+    """Return why the CSR's AWS signature is not the instance's own, or "" if it is.
 
-    ``caller`` is the AWS identity that signed. ``expected`` is the instance's identity, or empty if it has no role.
+    ``caller`` is the AWS identity that signed. ``expected`` is the instance's identity, or "" if it has no role.
     """
     if not expected:
         return "the instance has no role, with which it could prove who it is"
-    return "" if caller == expected else f"it was signed by {caller}, not by the instance itself, {expected}"
+    if caller != expected:
+        return f"it was signed by {caller}, not by the instance itself, {expected}"
+    return ""

@@ -1,7 +1,11 @@
 """Approves the serving certificates that kubelets request with ``serverTLSBootstrap: true``.
 
-kube-controller-manager signs whatever names an approved request has, and a Node can claim any address. So the names are
-compared with what EC2 gave the instance. Joinery never denies such a request: another approver may have wider rules.
+Kubernetes does not approve these CertificateSigningRequests (CSRs) by itself, and until somebody does, `kubectl logs`
+fails for the node. Approving them blindly is unsafe: kube-controller-manager signs whatever names a CSR has, and a Node
+can claim any address. So Joinery approves a CSR only if EC2 gave the instance every name and address in it.
+
+Joinery never denies such a CSR, because another approver may have wider rules. It only warns the user.
+
 A certificate cannot be revoked, so it stays valid after EC2 has given the node's address to another instance.
 """
 
@@ -25,100 +29,110 @@ from agent.model.kubernetes import CertificateRequest
 from agent.model.plan import Cluster, Notice, Snapshot
 from agent.model.reasons import Reason
 
-_NODES: Final = "system:nodes"
-_USAGES: Final = (
+_NODES_GROUP: Final = "system:nodes"
+_ALLOWED_USAGES: Final = (
     ("digital signature", "server auth"),
     ("digital signature", "key encipherment", "server auth"),  # RSA keys
 )
-_OTHER_APPROVERS: Final = timedelta(minutes=1)
-"""How long another approver gets before a request that Joinery does not approve is reported."""
-_ABANDONED: Final = timedelta(minutes=20)
-"""Kubelet waits for 15 minutes, and then makes a new request."""
+"""Each entry is sorted."""
+_WARN_AFTER: Final = timedelta(minutes=1)
+"""How long another approver gets before Joinery warns about a CSR that it does not approve."""
+_ABANDONED_AFTER: Final = timedelta(minutes=20)
+"""An older CSR no longer matters: the kubelet waits for 15 minutes, and then makes a new one."""
 
 
 def is_from_kubelet(request: CertificateRequest) -> bool:
     """Return whether a node asks for a serving certificate in its own name. The API server sets user and groups."""
-    own_name = bool(asked_name(request)) and request.username == request.common_name
-    return request.signer == SERVING_SIGNER and own_name and _NODES in request.groups
+    is_for_own_name = asked_name(request) != "" and request.username == request.common_name
+    return request.signer == SERVING_SIGNER and is_for_own_name and _NODES_GROUP in request.groups
 
 
-def review_serving(request: CertificateRequest, machine: Machine | None, cluster: Cluster) -> Verdict:
-    """Decide whether to approve a kubelet's request for a serving certificate. Other requests are ignored, not denied.
+def review_serving(request: CertificateRequest, instance: Machine | None, cluster: Cluster) -> Verdict:
+    """Return a verdict that approves a kubelet's CSR for a serving certificate, or else ignores it.
 
-    ``machine`` is the instance behind the requesting node. Every name and address in the request must belong to it.
+    ``instance`` is the instance behind the requesting node, or None if there is none. An ignored CSR has a reason only
+    if it comes from one of this cluster's workers.
     """
-    if request.decided or not is_from_kubelet(request) or machine is None or not is_worker(machine, cluster):
+    if request.decided or not is_from_kubelet(request):
         return Verdict("ignore")
-    if refusal := _refusal(request, machine):
-        return wait(f"the serving certificate of node {asked_name(request)} is not approved: {refusal}")
-    sentence = f"node {asked_name(request)} may serve as {_listed(request.sans)}, which belong to instance {machine.id}"
-    return Verdict("approve", Reason("CertificateApproved", sentence))
+    if instance is None or not is_worker(instance, cluster):
+        return Verdict("ignore")
+
+    node_name = asked_name(request)
+    if problem := _why_not_approvable(request, instance):
+        return wait(f"the serving certificate of node {node_name} is not approved: {problem}")
+    message = f"node {node_name} may serve as {_format_sans(request.sans)}, which belong to instance {instance.id}"
+    return Verdict("approve", Reason("CertificateApproved", message))
 
 
-def approvable(snapshot: Snapshot) -> list[CertificateRequest]:
-    """Return the requests for serving certificates that Joinery approves."""
-    return [request for request, verdict in _verdicts(snapshot) if verdict.decision == "approve"]
+def approvable_requests(snapshot: Snapshot) -> list[CertificateRequest]:
+    """Return the pending CSRs for serving certificates that pass the review."""
+    return [request for request, verdict in _review_newest_requests(snapshot) if verdict.decision == "approve"]
 
 
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
-    """Return a notice for each worker whose request for a serving certificate Joinery will not approve.
-
-    Requests younger than a minute are skipped, because another approver may still answer. Old requests that kubelet has
-    given up on are skipped too.
-    """
+    """Return a warning for each worker that is waiting for a serving certificate that Joinery will not approve."""
     snapshot = cluster.snapshot
     advice = "kubectl logs fails there; look for a host name or a --node-ip that the userData sets"
-    return tuple(
-        Notice("Node", asked_name(request), Reason("CertificateDenied", f"{verdict.reason}; {advice}"))
-        for request, verdict in _verdicts(snapshot)
-        if verdict.decision == "ignore"
-        and verdict.reason is not None
-        and _OTHER_APPROVERS <= snapshot.now - (request.meta.created_at or snapshot.now) <= _ABANDONED
-    )
+    warnings = []
+    for request, verdict in _review_newest_requests(snapshot):
+        failed_review = verdict.decision == "ignore" and verdict.reason is not None
+        age = snapshot.now - (request.meta.created_at or snapshot.now)
+        if failed_review and _WARN_AFTER <= age <= _ABANDONED_AFTER:
+            reason = Reason("CertificateDenied", f"{verdict.reason}; {advice}")
+            warnings.append(Notice("Node", asked_name(request), reason))
+    return tuple(warnings)
 
 
-def _verdicts(snapshot: Snapshot) -> Iterator[tuple[CertificateRequest, Verdict]]:
-    """Yield each node's newest request for a serving certificate, with its verdict.
+def _review_newest_requests(snapshot: Snapshot) -> Iterator[tuple[CertificateRequest, Verdict]]:
+    """Yield each node's newest CSR for a serving certificate, with its verdict, unless all of those are decided.
 
-    Older requests are skipped, because kubelet has discarded their keys.
+    Older CSRs are skipped, because the kubelet has discarded their keys.
     """
     if snapshot.settings.admission == "token":
-        return  # the token's holder can be any node
-    requests = sorted(filter(is_from_kubelet, snapshot.certificate_requests), key=creation_order)
-    newest = {asked_name(request): request for request in requests}
-    if any(not request.decided for request in newest.values()):
-        machines = {node_name_of(m, snapshot.settings.node_name): m for m in snapshot.machines or () if m.alive}
-        for name, request in newest.items():
-            yield request, review_serving(request, machines.get(name), snapshot.cluster)
+        return  # whoever holds the bootstrap token can then be any node, so a node's name proves nothing
+
+    oldest_first = sorted(filter(is_from_kubelet, snapshot.certificate_requests), key=creation_order)
+    newest_by_node = {asked_name(request): request for request in oldest_first}
+    if all(request.decided for request in newest_by_node.values()):
+        return
+
+    # EC2 reuses private DNS names, so a terminated instance may have the same node name as a running one.
+    instance_by_node = {
+        node_name_of(instance, snapshot.settings.node_name): instance
+        for instance in snapshot.machines or ()
+        if instance.alive
+    }
+    for node_name, request in newest_by_node.items():
+        yield request, review_serving(request, instance_by_node.get(node_name), snapshot.cluster)
 
 
-def _refusal(request: CertificateRequest, machine: Machine) -> str:
-    """Return why the request must not be approved, or the empty string if it is fine.
-
-    It must be well-formed, and may list only names and addresses that EC2 gave the instance.
-    """
-    if fault := request.fault or request.key_fault:
-        return fault
-    if request.organizations != (_NODES,) or tuple(sorted(request.usages)) not in _USAGES:
+def _why_not_approvable(request: CertificateRequest, instance: Machine) -> str:
+    """Return why the CSR must not be approved, or "" if it is well-formed and names only the instance's addresses."""
+    if error := request.fault or request.key_fault:
+        return error
+    if request.organizations != (_NODES_GROUP,) or tuple(sorted(request.usages)) not in _ALLOWED_USAGES:
         return "its organizations or usages are not those of a kubelet's serving certificate"
     if not request.sans:
         return "it names no host and no address"
-    own = {
-        _alternative_name(address)
-        for address in (machine.id, machine.private_dns, machine.private_ip, *machine.addresses)
-        if address
-    }
-    foreign = [name for name in request.sans if name not in own]
-    return f"according to EC2, instance {machine.id} does not have {_listed(foreign)}" if foreign else ""
+
+    # The instance ID is included because it is the node's name by default.
+    addresses = (instance.id, instance.private_dns, instance.private_ip, *instance.addresses)
+    own_sans = {_as_san(address) for address in addresses if address}
+    foreign_sans = [san for san in request.sans if san not in own_sans]
+    if foreign_sans:
+        return f"according to EC2, instance {instance.id} does not have {_format_sans(foreign_sans)}"
+    return ""
 
 
-def _alternative_name(address: str) -> str:
-    """Return an IP address or DNS name in the form of ``CertificateRequest.sans``."""
+def _as_san(address: str) -> str:
+    """Return an IP address or DNS name as a subject alternative name (SAN), such as ``IPAddress:10.0.0.1``."""
     try:
         return f"IPAddress:{ipaddress.ip_address(address)}"
     except ValueError:
         return f"DNSName:{address}"
 
 
-def _listed(sans: Iterable[str]) -> str:
-    return ", ".join(name.partition(":")[2] for name in sans)
+def _format_sans(sans: Iterable[str]) -> str:
+    """Return the SANs as a list for a message, without prefixes such as ``DNSName:``."""
+    return ", ".join(san.partition(":")[2] for san in sans)
