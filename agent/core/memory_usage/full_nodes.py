@@ -1,6 +1,13 @@
-"""Finds the nodes that are full although their requests say otherwise, so that kube-scheduler would add more pods.
+"""Finds the nodes whose memory is full, although their pods' requests say otherwise.
 
-A node that honest requests fill is not among them. Avoiding those too gathers a Service's replicas, and costs money.
+kube-scheduler goes by requests, so it keeps adding pods to such a node until the kubelet evicts some. Joinery gives the
+nodes that are found here the taint ``joinery.sh/memory-full:PreferNoSchedule``.
+
+A pod's *excess* (``Pod.excess_bytes``) is the memory that it is expected to use beyond its request. The snapshot must
+have passed through ``with_used_memory``, which computes the excess and adds it to ``Pod.requests``.
+
+A node that is filled by accurate requests does not count as full. Avoiding those nodes too would gather a Service's
+replicas on the remaining ones, and would cost money.
 """
 
 from collections.abc import Iterable
@@ -12,60 +19,73 @@ from agent.core.state.failing_pods import usable_bytes, works
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName
 
-HIDDEN: Final = 1 / 3
-"""The share of a node's memory that its pods must count for beyond their requests."""
-ROOMY: Final = 1 / 3
-"""The share of a node's memory that is room enough."""
-HYSTERESIS: Final = 1.2
-"""A node stays full until it is clear of a threshold by this factor, so that small pods cause no writes."""
-SHORT_RUN: Final = timedelta(minutes=10)
-"""A Job's pod fills no node before it has run this long. Otherwise each run of a CronJob would cause two writes."""
+_MIN_EXCESS_FRACTION: Final = 1 / 3
+"""A node can only be full if its pods' excess is more than this fraction of its memory."""
+_AMPLE_FREE_FRACTION: Final = 1 / 3
+"""A node with this fraction of its memory free is never newly marked as full, however large other pods are."""
+_HYSTERESIS: Final = 1.2
+"""A full node stays so until it is clear of a threshold by this factor, so that small pods do not toggle its taint."""
+_MIN_JOB_RUNTIME: Final = timedelta(minutes=10)
+"""A Job's pod is ignored until it has run this long. Otherwise each run of a CronJob would add and remove the taint."""
 
 
 def full_nodes(cluster: ClusterState) -> set[NodeName]:
-    """Return the workers whose requests hide much of their use, and that lack room for the largest such server.
+    """Return the names of the workers that are full. That takes two things.
 
-    A worker with a third of its memory free is not full, however large that server is. The cluster's snapshot must
-    have passed through ``with_used_memory``.
+    1. Much of the node's memory goes to excess, which kube-scheduler cannot see.
+    2. Its free memory would not cover the largest excess of any long-running pod in the cluster.
     """
-    hiding = [pod for pod in cluster.bound if pod.excess_bytes]
-    if not hiding:
+    pods_with_excess = [pod for pod in cluster.bound if pod.excess_bytes]
+    if not pods_with_excess:
         return set()
-    servers = (pod for pod in hiding if pod.restart_policy == "Always" and not pod.goes_with_node)
-    largest = max((pod.excess_bytes for pod in servers), default=0)
-    full = set[NodeName]()
-    for node in cluster.snapshot.nodes:
-        factor = HYSTERESIS if node.is_full else 1
-        pods = [pod for pod in _staying_pods(cluster, node) if not _may_end_soon(pod, cluster.snapshot.now)]
-        hidden = sum(pod.excess_bytes for pod in pods)
-        needed = min(largest, ROOMY * usable_bytes(node))
-        if hidden * factor > HIDDEN * usable_bytes(node) > 0 and _left_by(cluster, node, pods) < needed * factor:
-            full.add(node.name)
-    return full - {node.name for node in cluster.snapshot.nodes if cluster.is_control_plane(node)}
+    # These are the pods that kube-scheduler could send to another node. DaemonSet pods and the like never move.
+    movable_pods = (pod for pod in pods_with_excess if pod.restart_policy == "Always" and not pod.goes_with_node)
+    largest_excess_bytes = max((pod.excess_bytes for pod in movable_pods), default=0)
+
+    full_names = {node.name for node in cluster.snapshot.nodes if _is_full(cluster, node, largest_excess_bytes)}
+    control_plane_names = {node.name for node in cluster.snapshot.nodes if cluster.is_control_plane(node)}
+    return full_names - control_plane_names
+
+
+def _is_full(cluster: ClusterState, node: Node, largest_excess_bytes: int) -> bool:
+    node_bytes = usable_bytes(node)
+    if node_bytes <= 0:
+        return False
+    hysteresis = _HYSTERESIS if node.is_full else 1  # `is_full` says whether it has the taint at present
+    pods = [pod for pod in _live_pods(cluster, node) if not _is_young_job_pod(pod, cluster.snapshot.now)]
+
+    excess_bytes = sum(pod.excess_bytes for pod in pods)
+    if excess_bytes * hysteresis <= _MIN_EXCESS_FRACTION * node_bytes:
+        return False
+    needed_bytes = min(largest_excess_bytes, _AMPLE_FREE_FRACTION * node_bytes)
+    return _free_bytes_beside(cluster, node, pods) < needed_bytes * hysteresis
 
 
 def free_bytes(cluster: ClusterState, node: Node) -> int:
-    """Return the memory that the node's pods leave, which is negative if they need more.
-
-    Unlike in a plan, a pod that has settled below its request counts for what it uses. Otherwise the taint would send
-    pods from a large node with idle memory to a small one without.
-    """
-    return _left_by(cluster, node, _staying_pods(cluster, node))
+    """Return the node's free memory by what its pods really use. It is negative if they need more than the node has."""
+    return _free_bytes_beside(cluster, node, _live_pods(cluster, node))
 
 
-def _left_by(cluster: ClusterState, node: Node, pods: Iterable[Pod]) -> int:
-    used, now, free = cluster.snapshot.used_memory, cluster.snapshot.now, usable_bytes(node)
+def _free_bytes_beside(cluster: ClusterState, node: Node, pods: Iterable[Pod]) -> int:
+    """Return the memory that would be free if the node ran only these pods."""
+    snapshot = cluster.snapshot
+    remaining_bytes = usable_bytes(node)
     for pod in pods:
-        counted = pod.requests.memory_bytes
-        is_settled = not pod.excess_bytes and works(pod, now)
-        free -= max(used.get(pod.key, counted), 0 if is_settled else counted)
-    return free
+        planned_bytes = pod.requests.memory_bytes  # its request plus its excess
+        used_bytes = snapshot.used_memory.get(pod.key, planned_bytes)
+        # Unlike in a plan, a pod that has been ready for a while, and has no excess, counts only for what it uses.
+        # Otherwise the taint would send pods from a large node with idle memory to a small one without.
+        is_settled = not pod.excess_bytes and works(pod, snapshot.now)
+        remaining_bytes -= max(used_bytes, 0 if is_settled else planned_bytes)
+    return remaining_bytes
 
 
-def _may_end_soon(pod: Pod, now: datetime) -> bool:
-    return pod.restart_policy != "Always" and now - (pod.started_at or now) < SHORT_RUN
+def _is_young_job_pod(pod: Pod, now: datetime) -> bool:
+    runs_to_completion = pod.restart_policy != "Always"
+    return runs_to_completion and now - (pod.started_at or now) < _MIN_JOB_RUNTIME
 
 
-def _staying_pods(cluster: ClusterState, node: Node) -> list[Pod]:
+def _live_pods(cluster: ClusterState, node: Node) -> list[Pod]:
+    """Return the node's pods that are neither finished nor terminating."""
     pods = cluster.pods_on.get(node.name, ())
     return [pod for pod in pods if not pod.is_finished and pod.meta.deleted_at is None]

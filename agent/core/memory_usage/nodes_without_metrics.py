@@ -1,7 +1,10 @@
-"""Finds the nodes that metrics-server leaves out, and tells the likely cause.
+"""Finds the nodes that metrics-server cannot read, and explains the likely cause to the user.
 
-metrics-server answers with success although it cannot read some kubelets. Their pods are then missing from its list:
-https://github.com/kubernetes-sigs/metrics-server/blob/v0.8.0/pkg/storage/pod.go
+Joinery sizes nodes by the memory that pods really use, so without metrics it may plan too little for them. Such a gap
+is easy to miss: metrics-server responds with success, and simply leaves out the pods of the kubelets it cannot read
+(https://github.com/kubernetes-sigs/metrics-server/blob/v0.8.0/pkg/storage/pod.go).
+
+So a node counts as *unmeasured* if it runs pods, and none of them has metrics.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -12,77 +15,93 @@ from agent.model.kubernetes import CertificateRequest, Node, Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.user_messages import shell
 
-FIRST_FIGURES_WITHIN: Final = timedelta(minutes=5)
-"""How long a node that has become ready may lack figures. They take two scrapes, by default a minute apart."""
+_FIRST_METRICS_TIMEOUT: Final = timedelta(minutes=5)
+"""How long a node that has become ready may lack metrics. They take two scrapes, by default a minute apart."""
 _SERVING_SIGNER: Final = "kubernetes.io/kubelet-serving"
-_NAMED: Final = 3
+_MAX_NODES_IN_MESSAGE: Final = 3
 
 
 def unmeasured_nodes(nodes: Iterable[Node], pods: Iterable[Pod], measured: Collection[PodKey]) -> list[Node]:
-    """Return the ready nodes that run pods of which none is ``measured``, sorted by name.
-
-    The result is empty if no pod is measured at all: the metrics API is then missing or down.
-    """
+    """Return the ready nodes that are unmeasured, sorted by name. ``measured`` are the pods that have metrics."""
     if not measured:
-        return []
-    running, read = set[NodeName | None](), set[NodeName | None]()
+        return []  # the whole metrics API is missing or down, so no single node is to blame
+
+    nodes_with_metrics: set[NodeName | None] = set()
+    nodes_with_gaps: set[NodeName | None] = set()
     for pod in pods:
-        if pod.phase == "Running" and pod.node_name not in read:
-            if pod.key in measured:
-                read.add(pod.node_name)
-            elif not pod.is_crashing:  # a container that waits for its restart has no figures anywhere
-                running.add(pod.node_name)
-    unread = running - read
-    return sorted((node for node in nodes if node.name in unread and node.ready == "True"), key=lambda node: node.name)
+        if pod.phase != "Running" or pod.node_name in nodes_with_metrics:
+            continue
+        if pod.key in measured:
+            nodes_with_metrics.add(pod.node_name)
+        elif not pod.is_crashing:  # a container that waits for its restart has no metrics on any node
+            nodes_with_gaps.add(pod.node_name)
+
+    unmeasured_names = nodes_with_gaps - nodes_with_metrics
+    unmeasured = [node for node in nodes if node.name in unmeasured_names and node.ready == "True"]
+    return sorted(unmeasured, key=lambda node: node.name)
 
 
 def has_just_become_ready(node: Node, now: datetime) -> bool:
-    """Return whether it is too early to expect figures for the node."""
-    return node.ready_since is not None and now - node.ready_since < FIRST_FIGURES_WITHIN
+    """Return whether it is too early to expect metrics for the node."""
+    return node.ready_since is not None and now - node.ready_since < _FIRST_METRICS_TIMEOUT
 
 
-def no_figures_for(nodes: Sequence[str]) -> str:
-    """Return a short clause that names these unmeasured nodes."""
-    return f"metrics-server has no figures for {listed_nodes(nodes)}"
+def no_figures_for(node_names: Sequence[str]) -> str:
+    """Return a short message that says that these nodes have no metrics."""
+    return f"metrics-server has no figures for {listed_nodes(node_names)}"
 
 
-def likely_cause(nodes: Sequence[str], requests: Iterable[CertificateRequest]) -> str:
-    """Return clauses on why these nodes are probably not measured, and on what to do. They end with a command.
+def likely_cause(node_names: Sequence[str], requests: Iterable[CertificateRequest]) -> str:
+    """Return a message on why these nodes are probably unmeasured, with the commands to run next.
 
-    ``requests`` are the cluster's certificate requests; none if they cannot be read.
+    ``requests`` are the cluster's CertificateSigningRequests (CSRs). Pass none if they cannot be read.
     """
-    pending = _pending_requests(requests)
-    waiting, others = [node for node in nodes if node in pending], [node for node in nodes if node not in pending]
-    clauses = list[str]()
-    if waiting:
-        asked = [pending[node] for node in waiting[:_NAMED]]
-        clauses.append(
-            f"nobody has approved the request for a serving certificate of {listed_nodes(waiting)}; check that it "
-            f"has only its machine's names and addresses: `kubectl describe csr {shell(*asked)}`; "
-            f"then approve it: `kubectl certificate approve {shell(*asked)}`"
+    csr_by_node = _pending_serving_csrs(requests)
+    nodes_with_csr = [name for name in node_names if name in csr_by_node]
+    other_nodes = [name for name in node_names if name not in csr_by_node]
+
+    causes = []
+    if nodes_with_csr:
+        csr_names = [csr_by_node[name] for name in nodes_with_csr[:_MAX_NODES_IN_MESSAGE]]
+        arguments = shell(*csr_names)
+        causes.append(
+            f"nobody has approved the request for a serving certificate of {listed_nodes(nodes_with_csr)}; "
+            f"check that it has only its machine's names and addresses: `kubectl describe csr {arguments}`; "
+            f"then approve it: `kubectl certificate approve {arguments}`"
         )
-    if others:
-        clauses.append(
-            f"on {listed_nodes(others)}, port 10250 is probably closed to the pod of metrics-server, or the "
+    if other_nodes:
+        causes.append(
+            f"on {listed_nodes(other_nodes)}, port 10250 is probably closed to the pod of metrics-server, or the "
             "kubelet's certificate is self-signed (see docs/workloads/memory.md); to see which: "
             "`kubectl logs -n kube-system deployment/metrics-server --tail 20`"
         )
-    return "; ".join(clauses)
+    return "; ".join(causes)
 
 
-def _pending_requests(requests: Iterable[CertificateRequest]) -> dict[str, str]:
-    """Return by node the name of its newest request for a serving certificate, if nobody has answered that one.
+def _pending_serving_csrs(requests: Iterable[CertificateRequest]) -> dict[str, str]:
+    """Return, by node, the name of its newest CSR for a serving certificate, if that one is still undecided.
 
-    A kubelet keeps only the key of its newest request. A request that somebody else has sent in the node's name is
-    left out, so that nobody is told to approve it.
+    Older CSRs do not matter, because a kubelet keeps only the key of its newest one.
     """
-    own = (one for one in requests if one.signer == _SERVING_SIGNER and one.username == one.common_name)
-    by_age = sorted(own, key=lambda one: one.meta.created_at.timestamp() if one.meta.created_at else 0)
-    newest = {one.username.removeprefix("system:node:"): one for one in by_age if "system:nodes" in one.groups}
-    return {node: request.meta.name for node, request in newest.items() if not request.decided}
+    oldest_first = sorted(filter(_is_kubelets_own_serving_csr, requests), key=_creation_timestamp)
+    newest_by_node = {request.username.removeprefix("system:node:"): request for request in oldest_first}
+    return {node_name: request.meta.name for node_name, request in newest_by_node.items() if not request.decided}
 
 
-def listed_nodes(nodes: Sequence[str]) -> str:
-    """Return a phrase that names the first nodes and counts the others."""
-    more = f" and {len(nodes) - _NAMED} more" if len(nodes) > _NAMED else ""
-    return f"{'node' if len(nodes) == 1 else 'nodes'} {', '.join(nodes[:_NAMED])}{more}"
+def _is_kubelets_own_serving_csr(request: CertificateRequest) -> bool:
+    # The user must never be told to approve a CSR that somebody else has sent in a node's name.
+    is_from_that_node = request.username == request.common_name and "system:nodes" in request.groups
+    return request.signer == _SERVING_SIGNER and is_from_that_node
+
+
+def _creation_timestamp(request: CertificateRequest) -> float:
+    return request.meta.created_at.timestamp() if request.meta.created_at else 0
+
+
+def listed_nodes(node_names: Sequence[str]) -> str:
+    """Return a phrase such as "node a" or "nodes a, b, c and 2 more"."""
+    noun = "node" if len(node_names) == 1 else "nodes"
+    phrase = f"{noun} {', '.join(node_names[:_MAX_NODES_IN_MESSAGE])}"
+    if len(node_names) > _MAX_NODES_IN_MESSAGE:
+        phrase += f" and {len(node_names) - _MAX_NODES_IN_MESSAGE} more"
+    return phrase
