@@ -1,7 +1,10 @@
-"""Plans pods that must run beside a DaemonSet's pod, as Hubble's relay does beside Cilium's agent.
+"""Makes pods schedulable that must run on the same node as a DaemonSet's pod.
 
-A node that is yet to be bought has no pods, so it would never meet such an affinity. The pod is therefore planned for
-the nodes on which that DaemonSet runs or will run.
+For example, Hubble's relay has a required pod affinity to Cilium's agent. A node that is not launched yet has no pods,
+so it would never meet that affinity, and Joinery would launch nothing for the relay.
+
+So, in Joinery's copy of the pod, the pod affinity is replaced with a node affinity to the nodes on which the DaemonSet
+runs or will run. Node requirements are handled as lists of *alternatives*, of which a node must meet at least one.
 """
 
 from collections.abc import Iterable
@@ -11,7 +14,7 @@ from msgspec.structs import replace
 from agent.core.scheduling.daemonsets import daemon_tolerates
 from agent.core.scheduling.node_affinity import node_affinity
 from agent.core.scheduling.requirements import Requirements, matches, normalized
-from agent.core.scheduling.selectors import Selectors, known_namespaces
+from agent.core.scheduling.selectors import PodSelector, Selectors, known_namespaces
 from agent.core.scheduling.taints import is_new
 from agent.core.state.cluster import ClusterState
 from agent.model import names
@@ -25,45 +28,65 @@ def with_daemon_affinity(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Po
 
 
 def _with_node_affinity(cluster: ClusterState, pod: Pod) -> Pod:
-    terms = list[tuple[Requirement, ...]]()
-    for of_daemon in cluster.once(_nodes_that_meet, pod.affinity, pod.meta.namespace):
-        for of_pod in node_affinity(pod):
-            both = of_pod & of_daemon
-            if both.conflict is None:
-                terms.append(both.written())
-    if not terms:
+    """Return the pod with its pod affinity replaced, or unchanged if no DaemonSet can satisfy that affinity."""
+    daemonset_alternatives = cluster.once(_nodes_with_matching_daemonset, pod.affinity, pod.meta.namespace)
+    node_terms: list[tuple[Requirement, ...]] = []
+    for daemonset_alternative in daemonset_alternatives:
+        for pod_alternative in node_affinity(pod):
+            combination = pod_alternative & daemonset_alternative
+            if combination.conflict is None:
+                node_terms.append(combination.written())
+    if not node_terms:
         return pod
-    # An empty term matches no node in Kubernetes, but here it means that any node will do.
-    return replace(pod, affinity=(), affinity_terms=tuple(terms) if all(terms) else ())
+
+    # An empty term means here that any node will do. In a node affinity it would match no node, so set none at all.
+    allows_any_node = not all(node_terms)
+    return replace(pod, affinity=(), affinity_terms=() if allows_any_node else tuple(node_terms))
 
 
-def _nodes_that_meet(cluster: ClusterState, terms: tuple[PodAffinityTerm, ...], namespace: str) -> list[Requirements]:
-    """Return alternative requirements for the nodes on which a DaemonSet's pod meets all terms. There may be none."""
+def _nodes_with_matching_daemonset(
+    cluster: ClusterState, terms: tuple[PodAffinityTerm, ...], namespace: str
+) -> list[Requirements]:
+    """Return alternatives for the nodes on which a DaemonSet's pod satisfies all terms. The list may be empty."""
+    # With a wider topology, such as the zone, a pod on another node would satisfy the term too.
     if any(normalized(term.topology_key) != names.HOSTNAME for term in terms):
-        return []  # a pod on another node of the zone would do too
-    selected = [cluster.once(_selectors).pods_of(term, namespace) for term in terms]
-    found = list[Requirements]()
+        return []
+
+    pod_selectors = [cluster.once(_selector_registry).pods_of(term, namespace) for term in terms]
+    node_alternatives: list[Requirements] = []
     for daemonset in cluster.snapshot.daemonsets:
-        labels = daemonset.template.meta.labels
-        is_in_namespace = all(daemonset.meta.namespace in pods.namespaces for pods in selected)
-        if is_in_namespace and all(pods.selector is not None and matches(pods.selector, labels) for pods in selected):
-            exclusions = _exclusions(cluster, daemonset)
-            found += [wanted & exclusions for wanted in node_affinity(daemonset.template)]
-    return found
+        if all(_selects_pods_of(pod_selector, daemonset) for pod_selector in pod_selectors):
+            exclusions = _exclude_nodes_without_pod(cluster, daemonset)
+            node_alternatives += [alternative & exclusions for alternative in node_affinity(daemonset.template)]
+    return node_alternatives
 
 
-def _selectors(cluster: ClusterState) -> Selectors:
-    inhabited = (daemonset.meta.namespace for daemonset in cluster.snapshot.daemonsets)
-    return Selectors(known_namespaces(cluster.snapshot.namespaces, inhabited))
+def _selector_registry(cluster: ClusterState) -> Selectors:
+    """Return an empty registry, which serves only to resolve the namespaces of affinity terms."""
+    daemonset_namespaces = (daemonset.meta.namespace for daemonset in cluster.snapshot.daemonsets)
+    return Selectors(known_namespaces(cluster.snapshot.namespaces, daemonset_namespaces))
 
 
-def _exclusions(cluster: ClusterState, daemonset: DaemonSet) -> Requirements:
-    """Return requirements that rule out the pools whose taints repel the DaemonSet, and older nodes without its pod."""
-    pools = [pool.name for pool in cluster.snapshot.pools if not daemon_tolerates(daemonset.template, pool.taints)]
-    hosts = list[str]()
-    for node in cluster.snapshot.nodes:
+def _selects_pods_of(pod_selector: PodSelector, daemonset: DaemonSet) -> bool:
+    if pod_selector.selector is None or daemonset.meta.namespace not in pod_selector.namespaces:
+        return False
+    return matches(pod_selector.selector, daemonset.template.meta.labels)
+
+
+def _exclude_nodes_without_pod(cluster: ClusterState, daemonset: DaemonSet) -> Requirements:
+    """Return requirements that rule out nodes which will lack the DaemonSet's pod, whatever its node affinity says."""
+    snapshot = cluster.snapshot
+    untolerated_pools = [pool.name for pool in snapshot.pools if not daemon_tolerates(daemonset.template, pool.taints)]
+    hostnames_without_pod = []
+    for node in snapshot.nodes:
         has_pod = any(pod.owner_uid == daemonset.meta.uid for pod in cluster.pods_on.get(node.name, ()))
-        if not has_pod and not is_new(node, cluster.snapshot.now):
-            hosts.append(node.meta.labels.get(names.HOSTNAME, node.name))
-    excluded = {names.NODEPOOL: tuple(pools), names.HOSTNAME: tuple(hosts)}
-    return Requirements.of(tuple(Requirement(key, "NotIn", values) for key, values in excluded.items() if values))
+        # A node that has just joined may still get the pod.
+        if not has_pod and not is_new(node, snapshot.now):
+            hostnames_without_pod.append(node.meta.labels.get(names.HOSTNAME, node.name))
+
+    exclusions = []
+    if untolerated_pools:
+        exclusions.append(Requirement(names.NODEPOOL, "NotIn", tuple(untolerated_pools)))
+    if hostnames_without_pod:
+        exclusions.append(Requirement(names.HOSTNAME, "NotIn", tuple(hostnames_without_pod)))
+    return Requirements.of(exclusions)

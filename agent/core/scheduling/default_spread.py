@@ -1,8 +1,11 @@
-"""kube-scheduler's default spread constraints, which it applies to pods that have none of their own.
+"""Fills in kube-scheduler's default topology spread constraints, which do not appear in any pod's spec.
 
-Their selector combines the selectors of the pod's Services and of its owner (a ReplicaSet, StatefulSet or
-ReplicationController). A pod that has neither gets no constraint
-(kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints).
+kube-scheduler can be configured with constraints for all pods that have none of their own. Joinery adds the same
+constraints to its copies of the pods, so that it plans nodes that kube-scheduler will accept.
+
+A default constraint has no selector. kube-scheduler derives one for each pod, from the pod's Services and its owner (a
+ReplicaSet, StatefulSet or ReplicationController). A pod that has neither gets no constraint. See
+kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,49 +14,58 @@ import msgspec
 
 from agent.core.scheduling.selector_index import index_of
 from agent.model.kubernetes import LabelSelection, Pod
-from agent.model.scheduling_constraints import Selector, TopologySpread
+from agent.model.scheduling_constraints import Requirement, Selector, TopologySpread
 
 DefaultSpread = Mapping[str, Sequence[TopologySpread]]
-"""Constraints without selectors, by ``Pod.scheduler_name``."""
+"""The default constraints, which have no selectors yet, by ``Pod.scheduler_name``."""
 
 
 def with_default_spread(
-    pods: Iterable[Pod], defaults: DefaultSpread, selections: Iterable[LabelSelection]
+    pods: Iterable[Pod], defaults: DefaultSpread, services_and_owners: Iterable[LabelSelection]
 ) -> tuple[Pod, ...]:
-    """Return the pods, with kube-scheduler's default spread constraints filled in where they apply.
+    """Return the pods, with the default spread constraints filled in where they apply.
 
-    They apply to a pod that has no constraints of its own and belongs to a Service or a controller such as a
-    ReplicaSet. DaemonSet pods and static pods get none.
+    Pods that have their own constraints, DaemonSet pods and static pods are returned unchanged.
     """
     if not defaults:
         return tuple(pods)
-    listed = tuple(selections)
-    index = index_of(listed)
-    by_uid = {(selection.kind, selection.meta.uid): selection for selection in listed}
-    known: dict[object, tuple[TopologySpread, ...]] = {}
+    services_and_owners = tuple(services_and_owners)
+    index = index_of(services_and_owners)
+    by_kind_and_uid = {(entry.kind, entry.meta.uid): entry for entry in services_and_owners}
+    cache: dict[object, tuple[TopologySpread, ...]] = {}
 
-    def spread(pod: Pod) -> Pod:
+    def with_defaults(pod: Pod) -> Pod:
         if pod.spread or pod.is_daemon or pod.is_mirror or pod.scheduler_name not in defaults:
             return pod
-        key = (pod.scheduler_name, pod.meta.namespace, pod.owner_kind, pod.owner_uid, *pod.meta.labels.items())
-        if key not in known:
-            selector = _default_selector(pod, index.selecting(pod), by_uid)
-            constraints = defaults[pod.scheduler_name] if selector else ()
-            known[key] = tuple(msgspec.structs.replace(one, selector=selector) for one in constraints)
-        return msgspec.structs.replace(pod, spread=known[key]) if known[key] else pod
+        # The replicas of a workload have the same key, so their constraints are built only once.
+        cache_key = (pod.scheduler_name, pod.meta.namespace, pod.owner_kind, pod.owner_uid, *pod.meta.labels.items())
+        constraints = cache.get(cache_key)
+        if constraints is None:
+            selector = _default_selector(pod, index.selecting(pod), by_kind_and_uid)
+            templates = defaults[pod.scheduler_name] if selector else ()
+            constraints = tuple(msgspec.structs.replace(template, selector=selector) for template in templates)
+            cache[cache_key] = constraints
+        return msgspec.structs.replace(pod, spread=constraints) if constraints else pod
 
-    return tuple(map(spread, pods))
+    return tuple(map(with_defaults, pods))
 
 
 def _default_selector(
-    pod: Pod, selecting: Sequence[LabelSelection], by_uid: Mapping[tuple[str, str], LabelSelection]
+    pod: Pod, matching: Sequence[LabelSelection], by_kind_and_uid: Mapping[tuple[str, str], LabelSelection]
 ) -> Selector:
-    """Return the combined selector of the pod's Services and its owner; empty if it has neither."""
-    combined = [selection for selection in selecting if selection.kind == "Service"]
+    """Return the combined selector of the pod's Services and its owner, which is empty if it has neither.
+
+    ``matching`` are the Services and controllers whose selectors match the pod's labels.
+    """
+    requirements: list[Requirement] = []
+    for entry in matching:
+        if entry.kind == "Service":
+            requirements += entry.selector
+
     if pod.owner_uid:
-        owner = by_uid.get((pod.owner_kind, pod.owner_uid))
-    else:  # pods and workloads in files have no UIDs
-        owner = next((selection for selection in selecting if selection.kind == pod.owner_kind), None)
+        owner = by_kind_and_uid.get((pod.owner_kind, pod.owner_uid))
+    else:  # pods and workloads that were read from files have no UIDs
+        owner = next((entry for entry in matching if entry.kind == pod.owner_kind), None)
     if owner is not None:
-        combined.append(owner)
-    return tuple(dict.fromkeys(requirement for selection in combined for requirement in selection.selector))
+        requirements += owner.selector
+    return tuple(dict.fromkeys(requirements))

@@ -1,4 +1,11 @@
-"""Annotations that protect pods and nodes from disruption (marks), both Karpenter's and Cluster Autoscaler's."""
+"""Reads the annotations with which users protect pods and nodes from disruption.
+
+Joinery honors Karpenter's annotations, such as ``karpenter.sh/do-not-disrupt``, and Cluster Autoscaler's, such as
+``safe-to-evict``. Their values are compared without regard to case.
+
+An annotation in the wrong place silently protects nothing, so this module also builds warnings for that.
+``do-not-disrupt`` with a duration as its value is handled by ``pod_classification.protected_until``.
+"""
 
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -6,50 +13,57 @@ from typing import Final
 from agent.model import names
 from agent.model.kubernetes import Meta, Pod
 
-KEEPS_POD: Final = {names.DO_NOT_DISRUPT: "true", names.DO_NOT_EVICT: "true", names.SAFE_TO_EVICT: "false"}
+KEEPS_POD: Final = {
+    names.DO_NOT_DISRUPT: "true",
+    names.DO_NOT_EVICT: "true",
+    names.SAFE_TO_EVICT: "false",
+}
+"""The annotations that protect a pod, each with the value that it must have."""
 KEEPS_NODE: Final = {
     names.DO_NOT_DISRUPT: "true",
     names.DO_NOT_CONSOLIDATE: "true",
     names.SCALE_DOWN_DISABLED: "true",
 }
-"""For each annotation, the value that protects the object. Case is ignored."""
-_VALUES: Final = KEEPS_POD | KEEPS_NODE
-_KEEPS_DAEMON: Final = {key: value for key, value in KEEPS_POD.items() if key != names.SAFE_TO_EVICT}
+"""The annotations that protect a Node or NodeClaim, each with the value that it must have."""
+_ALL_PROTECTIONS: Final = KEEPS_POD | KEEPS_NODE
+_DAEMONSET_POD_PROTECTIONS: Final = {key: value for key, value in KEEPS_POD.items() if key != names.SAFE_TO_EVICT}
+"""As in Cluster Autoscaler, ``safe-to-evict`` has no effect on DaemonSet pods and static pods."""
 
 
-def kept_by(meta: Meta, marks: Mapping[str, str]) -> str | None:
-    """Return the name of the first annotation that protects the object from disruption, or None.
+def kept_by(meta: Meta, protections: Mapping[str, str]) -> str | None:
+    """Return the key of the first annotation that protects the object from disruption, or None.
 
-    ``marks`` maps each protecting annotation to the value that it must have.
+    ``protections`` are the annotations to look for, such as ``KEEPS_POD`` or ``KEEPS_NODE``.
     """
-    said = meta.annotations
-    return next((key for key, value in marks.items() if key in said and said[key].lower() == value), None)
+    annotations = meta.annotations
+    for key, protecting_value in protections.items():
+        if key in annotations and annotations[key].lower() == protecting_value:
+            return key
+    return None
 
 
 def mark_of(pod: Pod) -> str | None:
-    """Return the annotation that keeps a pod on its node, or None.
-
-    As with Cluster Autoscaler, ``safe-to-evict`` has no effect on the pods of DaemonSets and on static pods.
-    """
-    return kept_by(pod.meta, _KEEPS_DAEMON if pod.is_daemon or pod.is_mirror else KEEPS_POD)
+    """Return the key of the annotation that protects the pod from eviction, or None."""
+    protections = _DAEMONSET_POD_PROTECTIONS if pod.is_daemon or pod.is_mirror else KEEPS_POD
+    return kept_by(pod.meta, protections)
 
 
 def may_be_lost(meta: Meta) -> bool:
-    """Return whether the pod is annotated ``safe-to-evict: "true"``, so it may go even if nothing creates it again."""
+    """Return whether a pod has ``safe-to-evict: "true"``, which allows its eviction even if nothing recreates it."""
     return meta.annotations.get(names.SAFE_TO_EVICT, "").lower() == "true"
 
 
-def ineffective_mark_warnings(meta: Meta, marks: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each protection mark, such as do-not-disrupt, that has no effect on this object.
+def ineffective_mark_warnings(meta: Meta, protections: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each protection that is set as a label, or is meant for another kind of object.
 
-    That happens if it is set as a label instead of an annotation, or is meant for another kind of object. The keys of
-    ``marks`` are the annotations that work for this kind.
+    ``protections`` are the annotations that do work for this kind of object.
     """
-    if meta.labels.keys().isdisjoint(_VALUES) and meta.annotations.keys() <= marks.keys():
+    # A shortcut for objects that have no label or annotation that could be a mistake.
+    if meta.labels.keys().isdisjoint(_ALL_PROTECTIONS) and meta.annotations.keys() <= protections.keys():
         return
-    for key, value in _VALUES.items():
-        as_label = meta.labels.get(key, "").lower() == value and key not in meta.annotations
-        elsewhere = key not in marks and meta.annotations.get(key, "").lower() == value
-        if as_label or elsewhere:
-            what = f"the label {key}" if as_label else f"the annotation {key}"
-            yield f'{what} does not keep it; the annotation {names.DO_NOT_DISRUPT}: "true" does'
+    for key, protecting_value in _ALL_PROTECTIONS.items():
+        is_only_a_label = meta.labels.get(key, "").lower() == protecting_value and key not in meta.annotations
+        is_for_other_kind = key not in protections and meta.annotations.get(key, "").lower() == protecting_value
+        if is_only_a_label or is_for_other_kind:
+            mistake = f"the label {key}" if is_only_a_label else f"the annotation {key}"
+            yield f'{mistake} does not keep it; the annotation {names.DO_NOT_DISRUPT}: "true" does'

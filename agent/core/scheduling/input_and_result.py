@@ -1,4 +1,11 @@
-"""The input and the result of scheduling."""
+"""The input and the result of one scheduling run, which ``core.provisioning.scheduler.schedule`` carries out.
+
+A run finds an existing or a new node for each of some pods. Provisioning runs it for pending pods. Disruption runs it
+as a simulation: for the pods of some nodes, and without those nodes.
+
+The *plan* is everything that one cycle of the daemon decides. It can take several runs, and ``decided`` passes the
+results of the earlier ones to the next.
+"""
 
 from datetime import datetime
 
@@ -14,98 +21,118 @@ from agent.model.reasons import Reason, Refusal
 
 
 class SchedulingResult(msgspec.Struct, frozen=True):
-    """A placement or a refusal for every pod of the input."""
+    """For each pod of the input, its node or the reason why it has none."""
 
     launches: tuple[Launch, ...] = ()
+    """The new nodes to launch."""
     placements: tuple[Placement, ...] = ()
-    """In an order in which kube-scheduler can bind them."""
+    """The node of each pod that has one, in an order in which kube-scheduler can bind the pods."""
     refusals: tuple[Refusal, ...] = ()
+    """The pods that are unschedulable, with the reasons."""
     waiting: tuple[PodKey, ...] = ()
-    """Pods left without a place because launching was not allowed; they are decided once the batch window closes."""
+    """The pods that need a new node while launching was not allowed. They are decided when the batch window closes."""
     price_nano_usd: int = 0
     """The hourly price of all launches together."""
     lower_bound_nano_usd: int = 0
-    """A lower bound on the hourly price of any set of nodes that holds the pods of the launches."""
+    """A lower bound on the hourly price of any set of nodes that could run the pods of the launches."""
     next_at: datetime | None = None
-    """When more can be launched even if nothing else changes."""
+    """When more can be launched even if nothing else changes, or None if waiting does not help."""
 
 
 class SchedulingInput(msgspec.Struct, frozen=True):
-    """Pods to place and everything they may be placed on. The order within the sequences does not matter."""
+    """The pods to schedule, and everything that they may be scheduled on. The order within tuples does not matter."""
 
     now: datetime
     pods: tuple[Pod, ...]
-    """The pods to place: pending pods, and pods on nodes that are being removed."""
+    """The pods to schedule: pending pods, and pods on nodes that are being removed."""
     bound: tuple[Pod, ...] = ()
-    """Pods that are on nodes and use their room."""
+    """The pods that remain on their nodes, and use capacity there."""
     nodes: tuple[StateNode, ...] = ()
+    """All Nodes and NodeClaims, in pairs where both exist."""
     strays: tuple[NodeClaim, ...] = ()
-    """Joinery's instances whose claim is gone, as the claims that would adopt them. They count against limits."""
+    """Stand-in NodeClaims for Joinery's instances that have lost theirs. They count against limits."""
     decided: SchedulingResult = SchedulingResult()
-    """Earlier decisions of this plan: its launches count as coming nodes, and its pods keep their places."""
+    """The result of this plan's earlier runs. Its launches count as future nodes, and its pods keep their nodes."""
     pools: tuple[NodePool, ...] = ()
     classes: tuple[NodeClass, ...] = ()
     instance_types: dict[ClassName, tuple[InstanceType, ...]] = {}
     daemonsets: tuple[DaemonSet, ...] = ()
     capacity_errors: tuple[CapacityError, ...] = ()
+    """The offerings that EC2 has recently failed to launch. Some of the errors may have expired."""
     avoided: tuple[CapacityError, ...] = ()
-    """Zones and instance types that are used only for pods that get no node otherwise."""
+    """Zones and instance types whose nodes have recently failed. They are used only if a pod gets no node otherwise."""
     settings: DecisionSettings = DecisionSettings()
     launches: tuple[datetime, ...] = ()
-    """When claims were created in the last minute."""
+    """The creation times of the NodeClaims of the last minute, for the limit on the launch rate."""
     reservations_at: datetime | None = None
-    """When EC2 was asked how much room capacity reservations have. None: not known."""
+    """When the free capacity of capacity reservations was read from EC2, or None if that is unknown."""
     without: frozenset[str] = frozenset()
-    """Names of nodes and claims that take no pods because this plan removes them."""
+    """The names of Nodes and NodeClaims to treat as gone, because this plan removes them."""
     closed: frozenset[str] = frozenset()
-    """Names of nodes that keep their pods but take no more."""
+    """The names of nodes that keep their pods, but get no new ones."""
     protected: dict[PoolName, datetime] = {}
-    """Pools in protected mode, and when their next trial launch is due."""
+    """The NodePools in *protected mode*, with the time of their next trial launch.
+
+    Several nodes of such a pool have failed to join, so it launches only one node at a time, as a trial.
+    """
     namespaces: dict[str, dict[str, str]] = {}
-    """Labels of each namespace."""
+    """The labels of each namespace."""
     seed: str = ""
-    """Random text of this cycle, from which claims are named."""
+    """Random text from which new NodeClaims get their names. It is an input so that scheduling is deterministic."""
     join_version: str = ""
-    """The Kubernetes version that new nodes are told to install. Empty: not known."""
+    """The Kubernetes version that new nodes are told to install, or "" if it is unknown."""
     launch: bool = True
     """Whether new nodes may be launched. If not, only existing nodes are used."""
     narrow: bool = False
-    """Limits are nearly reached: no fallback type of a launch may use more of them than the cheapest type that fits."""
+    """Whether a launch may only fall back to instance types that use no more of the limits than its cheapest type.
+
+    This is set when the limits are nearly reached.
+    """
     obstacles: dict[PodKey, Reason] = {}
-    """Pods that get no node because of their volumes or of what happened to earlier nodes, with the reason."""
+    """The pods that are already known to get no node, because of their volumes or of earlier failed launches."""
     running_prices: dict[str, int] = {}
-    """As in ``Snapshot``."""
+    """By ``offering_key``, the hourly prices of running instances in nano-dollars, even if no class offers them now."""
     undeleted: frozenset[str] = frozenset()
-    """As in ``ClusterState``. They count against their pools' limits until their deletion is stored."""
+    """The NodeClaims whose deletion this plan requests. The request may fail, so they still count against limits."""
     excluded_pools: dict[PodKey, dict[str, Reason]] = {}
     """For pods whose ``volume_terms`` Joinery has restricted to certain pools: why each other pool is ruled out."""
 
     @property
     def counted(self) -> tuple[NodeClaim, ...]:
-        """The claims that count against cluster-wide limits: all of them, including leaving, planned and stray ones.
-
-        The test node of a bake stops counting when EC2 stops billing it, because a pod may be waiting for its place.
-        """
-        claims = (node.claim for node in self.nodes if node.claim is not None)
-        billed = (claim for claim in claims if not (claim.tested_image and claim.is_true("InstanceTerminating")))
-        return (*billed, *self.coming, *self.strays)
+        """The NodeClaims that count against cluster-wide limits, including terminating, planned and stray ones."""
+        claims = []
+        for state_node in self.nodes:
+            claim = state_node.claim
+            if claim is None:
+                continue
+            # A node that only tests a baked image (an AMI that Joinery prepares) stops counting as soon as EC2 stops
+            # billing it, because a pod may be waiting for its share of the limit.
+            is_finished_image_test = claim.tested_image and claim.is_true("InstanceTerminating")
+            if not is_finished_image_test:
+                claims.append(claim)
+        return (*claims, *self.coming, *self.strays)
 
     @property
     def limited(self) -> tuple[NodeClaim, ...]:
-        """The claims that count against the pools' limits: staying nodes, planned launches and stray instances.
-
-        A node does not count once its removal is stored. Otherwise a full pool could never replace a node, and a
-        blocked drain would keep pods waiting. The cluster-wide limits still cover the cost of all nodes.
-        Nor does the test node of a bake count: it is given back in the plan that takes its room.
-        """
-        there = (node for node in self.nodes if self.without.isdisjoint(node.names))
-        staying = (node for node in there if not _is_removed(node) or self.undeleted & node.names)
-        claims = (node.claim for node in staying if node.claim is not None and not node.claim.tested_image)
+        """The NodeClaims that count against their NodePool's limits, including planned and stray ones."""
+        claims = []
+        for state_node in self.nodes:
+            claim = state_node.claim
+            # A node that tests an image is removed by the same plan that needs its share of the limit.
+            if claim is None or claim.tested_image:
+                continue
+            if not self.without.isdisjoint(state_node.names):
+                continue
+            # A node stops counting once its removal is stored in the API server. Otherwise a full pool could never
+            # replace a node, and a blocked drain would keep pods waiting. The cluster-wide limits still cover its cost.
+            if _is_being_removed(state_node) and self.undeleted.isdisjoint(state_node.names):
+                continue
+            claims.append(claim)
         return (*claims, *self.coming, *self.strays)
 
     @property
     def coming(self) -> tuple[NodeClaim, ...]:
-        """The claims of the launches that this plan has already decided."""
+        """The NodeClaims of the launches that this plan has already decided."""
         return tuple(launch.draft.claim(self.now) for launch in self.decided.launches)
 
     @property
@@ -114,22 +141,27 @@ class SchedulingInput(msgspec.Struct, frozen=True):
         return tuple(error for error in self.capacity_errors if error.until > self.now)
 
     def refused(self, pod: Pod) -> Reason | None:
-        """Return why the pod is refused before scheduling starts, or None if it may be scheduled.
+        """Return why the pod is known to be unschedulable before the run starts, or None if it may be scheduled.
 
-        A pod is refused if it uses a feature that Joinery does not support, or if it is listed in ``obstacles``.
+        That is so if it uses a feature that Joinery does not support, or if it is listed in ``obstacles``.
         """
         if not pod.unsupported:
             return self.obstacles.get(pod.key)
+        # Joinery does support ResourceClaims (DRA). They are listed as unsupported only while it cannot read them.
         if pod.device_claims and pod.unsupported == (RESOURCE_CLAIMS,):
-            needs = "that needs Kubernetes 1.34 or later, and the rights that joinery install grants"
-            return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS} cannot be read at present; {needs}")
+            advice = "that needs Kubernetes 1.34 or later, and the rights that joinery install grants"
+            return Reason("UnsupportedConstraint", f"its {RESOURCE_CLAIMS} cannot be read at present; {advice}")
         fields = ", ".join(pod.unsupported)
-        sentence = f"Joinery does not support pods with {fields}, so no node is bought for it"
-        return Reason("UnsupportedConstraint", sentence)
+        message = f"Joinery does not support pods with {fields}, so no node is bought for it"
+        return Reason("UnsupportedConstraint", message)
 
 
-def _is_removed(pair: StateNode) -> bool:
-    """Return whether the node is being removed. The disruption taint alone does not count: it may be lifted again."""
-    if pair.claim is not None and (pair.claim.is_leaving or pair.claim.interruption is not None):
+def _is_being_removed(state_node: StateNode) -> bool:
+    """Return whether the node is deleted, interrupted, or has a NodeClaim that is marked for disruption.
+
+    Unlike in ``StateNode.is_leaving``, the disruption taint alone does not count, because it may be removed again.
+    """
+    claim = state_node.claim
+    if claim is not None and (claim.is_leaving or claim.interruption is not None):
         return True
-    return pair.node is not None and pair.node.meta.deleted_at is not None
+    return state_node.node is not None and state_node.node.meta.deleted_at is not None

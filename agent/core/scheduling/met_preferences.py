@@ -1,7 +1,11 @@
-"""Turns the preferences that are currently met for running pods into requirements for moving those pods.
+"""Keeps consolidation from breaking a scheduling preference that is met now.
 
-A pending pod takes what it can get. But a node may have been bought to meet a running pod's preference, and the pod
-should not lose that just to save the node. A preference that is not met now need not be met after the move.
+A pending pod's preferences are dropped if they cannot be met. But a node may have been launched to meet a running
+pod's preference, and the pod should not lose that just so that the node can be removed.
+
+So, before consolidation looks for other nodes for a running pod, each preference that is met on its current node
+becomes a requirement, and the others are dropped. For example, a pod that prefers zone A and runs there may only move
+within zone A. If it runs in zone B, it may move anywhere. Only Joinery's copy of the pod is changed.
 """
 
 from collections import Counter, defaultdict
@@ -14,139 +18,177 @@ from agent.core.scheduling.requirements import Requirements, normalized, normali
 from agent.core.scheduling.selectors import PodSelector, Selectors, known_namespaces
 from agent.core.state.cluster import ClusterState
 from agent.model import names
+from agent.model.ec2 import Offering
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
-from agent.model.scheduling_constraints import PodAffinityTerm, TopologySpread
+from agent.model.plan import Snapshot
+from agent.model.scheduling_constraints import PodAffinityTerm, Requirement, TopologySpread
 
 _Term = PodAffinityTerm | TopologySpread
+_Labels = Mapping[str, str]
 
 
 def met_preferences(cluster: ClusterState, pods: Iterable[Pod]) -> dict[PodKey, dict[str, object]]:
-    """Return changes to running pods, so that moving them cannot break a preference that is met now.
+    """Return, for each running pod that has preferences, the changes that make its met preferences required.
 
-    The result maps each pod to new values for its fields. In these, met preferences have become requirements and unmet
-    preferences are dropped. The result is empty unless the preference policy is ``Respect``.
+    The changes are new values by field name, to be applied with ``msgspec.structs.replace``. The result is empty unless
+    preferencePolicy is Respect.
     """
-    preferring = [pod for pod in pods if pod.node_name is not None and _has_preferences(pod)]
-    if not preferring or cluster.snapshot.settings.preference_policy != "Respect":
+    pods_with_preferences = [pod for pod in pods if pod.node_name is not None and _has_preferences(pod)]
+    if not pods_with_preferences or cluster.snapshot.settings.preference_policy != "Respect":
         return {}
-    inhabited = (pod.meta.namespace for pod in cluster.bound)
-    seen = _DomainCounts(cluster, Selectors(known_namespaces(cluster.snapshot.namespaces, inhabited)))
-    seen.count(preferring)
-    return {pod.key: seen.requirements(pod) for pod in preferring}
+    namespaces_with_pods = (pod.meta.namespace for pod in cluster.bound)
+    selectors = Selectors(known_namespaces(cluster.snapshot.namespaces, namespaces_with_pods))
+    checker = _PreferenceChecker(cluster, selectors)
+    checker.count_pods(pods_with_preferences)
+    return {pod.key: checker.changed_fields(pod) for pod in pods_with_preferences}
 
 
 def _has_preferences(pod: Pod) -> bool:
-    preferred = pod.preferred_terms or pod.preferred_affinity or pod.preferred_anti_affinity
-    return bool(preferred) or any(not spread.hard for spread in pod.spread)
+    if pod.preferred_terms or pod.preferred_affinity or pod.preferred_anti_affinity:
+        return True
+    return any(not spread.hard for spread in pod.spread)
 
 
-class _DomainCounts(msgspec.Struct):
-    """Counts of the running pods in each topology domain."""
+class _PreferenceChecker(msgspec.Struct):
+    """Finds out which preferences of running pods are met. Call ``count_pods`` once, before ``changed_fields``."""
 
     cluster: ClusterState
     selectors: Selectors
-    labels: dict[str, Mapping[str, str]] = {}
-    """By node."""
-    pods: defaultdict[tuple[str, int], Counter[str]] = msgspec.field(default_factory=lambda: defaultdict(Counter))
-    """By topology key and selector: how many pods are in each domain."""
+    """Gives a number to each pod selector."""
+    labels_by_node: dict[str, _Labels] = {}
+    pod_counts: defaultdict[tuple[str, int], Counter[str]] = msgspec.field(default_factory=lambda: defaultdict(Counter))
+    """By topology key and selector number, how many matching pods run in each domain."""
+    _domains_cache: dict[str, frozenset[str]] = {}
 
-    domains: dict[str, frozenset[str]] = {}
-    """By topology key."""
-
-    def count(self, preferring: Iterable[Pod]) -> None:
-        """Count the running pods in each domain, for every selector in the preferences of ``preferring``.
-
-        Also records the labels of all nodes.
-        """
-        counted = set[tuple[str, int]]()
-        for pod in preferring:
-            terms: list[_Term] = [*pod.preferred_affinity, *pod.preferred_anti_affinity, *_soft_spreads(pod)]
-            counted |= {(normalized(term.topology_key), self._selector_number(pod, term)) for term in terms}
-        keys = defaultdict[int, list[str]](list)
-        for key, number in sorted(counted):
-            keys[number].append(key)
+    def count_pods(self, pods_with_preferences: Iterable[Pod]) -> None:
+        """Record the labels of all nodes, and count the running pods that these pods' preferences select."""
+        keys_by_selector = self._register_selectors(pods_with_preferences)
         for node in self.cluster.snapshot.nodes:
-            self.labels[node.name] = normalized_labels(node.meta.labels) | {names.HOSTNAME: node.name}
-        for pod in self.cluster.bound if counted else ():
-            labels = self.labels.get(pod.node_name or "")
-            for number in self.selectors.matched(pod) if labels is not None and not pod.is_finished else ():
-                for key in keys[number]:
-                    if labels is not None and key in labels:
-                        self.pods[key, number][labels[key]] += 1
+            self.labels_by_node[node.name] = normalized_labels(node.meta.labels) | {names.HOSTNAME: node.name}
+        if not keys_by_selector:
+            return
 
-    def requirements(self, pod: Pod) -> dict[str, object]:
-        """Return new values for the pod's scheduling fields, by field name.
+        for pod in self.cluster.bound:
+            node_labels = self.labels_by_node.get(pod.node_name or "")
+            if node_labels is None or pod.is_finished:
+                continue
+            for selector in self.selectors.matched(pod):
+                for key in keys_by_selector[selector]:
+                    if key in node_labels:
+                        self.pod_counts[key, selector][node_labels[key]] += 1
 
-        Preferences that are met on the pod's current node become requirements. The others are dropped.
-        """
-        here = self.labels.get(pod.node_name or "", {})
-        suits = [term.requirements for term in pod.preferred_terms if Requirements.of(term.requirements).admits(here)]
-        liked = sorted(pod.preferred_affinity, key=attrgetter("weight"), reverse=True)
-        near = [_as_required(term) for term in liked if self._count_neighbours(pod, term, here)]
-        apart = [
-            _as_required(term) for term in pod.preferred_anti_affinity if self._count_neighbours(pod, term, here) == 0
-        ]
-        spread = [
-            msgspec.structs.replace(constraint, hard=True)
-            for constraint in _soft_spreads(pod)
-            if self._is_even(pod, constraint, here)
-        ]
-        more = tuple(entry for term in suits for entry in term)
+    def changed_fields(self, pod: Pod) -> dict[str, object]:
+        """Return new values for the pod's fields, in which met preferences are required and the others are dropped."""
+        node_labels = self.labels_by_node.get(pod.node_name or "", {})
+        node_affinity = _node_affinity_with_met_preferences(pod, node_labels)
+
+        met_affinity = []
+        for term in sorted(pod.preferred_affinity, key=attrgetter("weight"), reverse=True):
+            if self._count_neighbors(pod, term, node_labels):
+                met_affinity.append(_as_required(term))
+        met_anti_affinity = []
+        for term in pod.preferred_anti_affinity:
+            if self._count_neighbors(pod, term, node_labels) == 0:
+                met_anti_affinity.append(_as_required(term))
+        spreads = [spread for spread in pod.spread if spread.hard]
+        for spread in _soft_spreads(pod):
+            if self._is_within_max_skew(pod, spread, node_labels):
+                spreads.append(msgspec.structs.replace(spread, hard=True))
+
+        # Several required affinity terms must all select the same pod, whereas each preferred term has its own pods.
+        # So a preferred term can become required only if it is the only one.
+        affinity = pod.affinity or tuple(met_affinity[:1])
         return {
-            "affinity_terms": tuple((*term, *more) for term in pod.affinity_terms or ((),))
-            if more
-            else pod.affinity_terms,
+            "affinity_terms": node_affinity,
             "preferred_terms": (),
-            # Required terms are about pods that all of them select, preferred ones each about its own.
-            "affinity": pod.affinity or tuple(near[:1]),
-            "anti_affinity": (*pod.anti_affinity, *apart),
+            "affinity": affinity,
+            "anti_affinity": (*pod.anti_affinity, *met_anti_affinity),
             "preferred_affinity": (),
             "preferred_anti_affinity": (),
-            "spread": (*(constraint for constraint in pod.spread if constraint.hard), *spread),
+            "spread": tuple(spreads),
         }
 
-    def _count_neighbours(self, pod: Pod, term: PodAffinityTerm, here: Mapping[str, str]) -> int | None:
-        """Return how many other pods in the pod's topology domain match the term.
+    def _register_selectors(self, pods: Iterable[Pod]) -> dict[int, set[str]]:
+        """Register the selectors of the pods' preferences, and return the topology keys that each is used with."""
+        keys_by_selector: defaultdict[int, set[str]] = defaultdict(set)
+        for pod in pods:
+            terms: list[_Term] = [*pod.preferred_affinity, *pod.preferred_anti_affinity, *_soft_spreads(pod)]
+            for term in terms:
+                keys_by_selector[self._selector_number(pod, term)].add(normalized(term.topology_key))
+        return keys_by_selector
 
-        ``here`` holds the labels of the pod's node. Returns None if the node lacks the term's topology key.
-        """
-        key, number = normalized(term.topology_key), self._selector_number(pod, term)
-        if key not in here:
+    def _count_neighbors(self, pod: Pod, term: PodAffinityTerm, node_labels: _Labels) -> int | None:
+        """Return how many other pods in the pod's domain match the term, or None if its node lacks the topology key."""
+        key = normalized(term.topology_key)
+        selector = self._selector_number(pod, term)
+        if key not in node_labels:
             return None
-        return self.pods[key, number][here[key]] - (number in self.selectors.matched(pod))
+        count = self.pod_counts[key, selector][node_labels[key]]
+        matches_itself = selector in self.selectors.matched(pod)
+        return count - 1 if matches_itself else count
 
-    def _is_even(self, pod: Pod, spread: TopologySpread, here: Mapping[str, str]) -> bool:
+    def _is_within_max_skew(self, pod: Pod, spread: TopologySpread, node_labels: _Labels) -> bool:
         """Return whether the pod's domain is within maxSkew of the emptiest domain, existing or possible."""
-        key, number = normalized(spread.topology_key), self._selector_number(pod, spread)
-        if key not in here or spread.selector is None:
+        key = normalized(spread.topology_key)
+        selector = self._selector_number(pod, spread)
+        if key not in node_labels or spread.selector is None:
             return False
-        counts = self.pods[key, number]
-        # There could always be another node.
-        least = min(counts[value] for value in self._domains(key)) if key != names.HOSTNAME else 0
-        return counts[here[key]] - least <= spread.max_skew
+        counts = self.pod_counts[key, selector]
+        if key == names.HOSTNAME:
+            min_count = 0  # an empty node could always be launched
+        else:
+            min_count = min(counts[domain] for domain in self._domains(key))
+        return counts[node_labels[key]] - min_count <= spread.max_skew
 
     def _domains(self, key: str) -> frozenset[str]:
-        """Return the key's domains: those of existing nodes, and the zones in which nodes could be launched."""
-        if key not in self.domains:
-            kinds = (kind for listed in self.cluster.snapshot.instance_types.values() for kind in listed)
-            zones = {(o.zone, o.zone_id) for kind in kinds for o in kind.offerings}
-            possible = {names.ZONE: {str(zone) for zone, _ in zones}, names.ZONE_ID: {i for _, i in zones if i}}
-            there = {labels[key] for labels in self.labels.values() if key in labels}
-            self.domains[key] = frozenset(there | possible.get(key, set()))
-        return self.domains[key]
+        """Return the domains of a topology key: those of existing nodes, and the zones that nodes can launch in."""
+        if key not in self._domains_cache:
+            existing = {labels[key] for labels in self.labels_by_node.values() if key in labels}
+            self._domains_cache[key] = frozenset(existing | _launchable_domains(self.cluster.snapshot, key))
+        return self._domains_cache[key]
 
     def _selector_number(self, pod: Pod, term: _Term) -> int:
-        """Return the selector number of the pods that the term selects."""
+        """Return the number for the pods that the term selects, and register it if it is new."""
         namespace = pod.meta.namespace
         if isinstance(term, TopologySpread):
-            return self.selectors.number([PodSelector(term.selector, frozenset({namespace}))], ())
-        return self.selectors.number([self.selectors.pods_of(term, namespace)], ())
+            pod_selector = PodSelector(term.selector, frozenset({namespace}))
+        else:
+            pod_selector = self.selectors.pods_of(term, namespace)
+        return self.selectors.number([pod_selector], ())
+
+
+def _node_affinity_with_met_preferences(pod: Pod, node_labels: _Labels) -> tuple[tuple[Requirement, ...], ...]:
+    """Return the terms of the pod's required node affinity, each extended by the preferred terms that are met."""
+    met_requirements: list[Requirement] = []
+    for term in pod.preferred_terms:
+        if Requirements.of(term.requirements).admits(node_labels):
+            met_requirements += term.requirements
+    if not met_requirements:
+        return pod.affinity_terms
+    if not pod.affinity_terms:
+        return (tuple(met_requirements),)
+    return tuple((*required_term, *met_requirements) for required_term in pod.affinity_terms)
+
+
+def _launchable_domains(snapshot: Snapshot, key: str) -> set[str]:
+    """Return the zone names or zone IDs of all offerings, depending on the topology key. Other keys have none."""
+    if key not in {names.ZONE, names.ZONE_ID}:
+        return set()
+    offerings: list[Offering] = []
+    for instance_types in snapshot.instance_types.values():
+        for instance_type in instance_types:
+            offerings += instance_type.offerings
+    if key == names.ZONE:
+        return {offering.zone for offering in offerings}
+    return {offering.zone_id for offering in offerings if offering.zone_id}
 
 
 def _soft_spreads(pod: Pod) -> list[TopologySpread]:
+    """Return the pod's ScheduleAnyway spread constraints."""
     return [spread for spread in pod.spread if not spread.hard]
 
 
 def _as_required(term: PodAffinityTerm) -> PodAffinityTerm:
+    """Return a preferred term as a required one, which is marked by a weight of 0."""
     return msgspec.structs.replace(term, weight=0)

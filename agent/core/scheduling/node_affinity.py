@@ -1,36 +1,56 @@
-"""Which nodes a pod may run on regardless of other pods: by node selector, required node affinity and volumes."""
+"""Combines a pod's nodeSelector, required node affinity and volume topology into requirements on node labels.
 
-from collections.abc import Iterable
+Kubernetes ORs the terms of a node affinity, and ANDs everything else. So the result is a tuple of *alternatives*, of
+which a node must meet at least one. An empty tuple means that the pod can run on no node.
+
+For example, the nodeSelector ``arch=arm64`` and the affinity terms ``zone=a`` and ``zone=b`` give two alternatives:
+``arch=arm64, zone=a`` and ``arch=arm64, zone=b``. If the pod's volume is in zone b, only the second remains.
+"""
+
+from collections.abc import Iterable, Sequence
 
 from agent.core.scheduling.requirements import Requirements
 from agent.model.kubernetes import Pod
 
 
 def alternatives(pod: Pod) -> tuple[Requirements, ...]:
-    """Return the pod's node requirements, including those of its volumes, as a list of alternatives.
+    """Return the pod's alternative node requirements, including those of its volumes.
 
-    A node must meet at least one alternative, so an empty result means that the pod can run nowhere. The order
-    follows the pod's node affinity terms first, and its volumes' terms second.
+    Volumes count only after ``Storage.with_volume_needs`` has filled in ``pod.volume_terms``. The result is ordered by
+    node affinity term first, and by volume term second.
     """
-    of_pod = node_affinity(pod)
+    pod_alternatives = node_affinity(pod)
     if not pod.volume_terms:
-        return of_pod
-    places = tuple(Requirements.of(term) for term in pod.volume_terms)
-    both = (alternative & place for alternative in of_pod for place in places)
-    return tuple(alternative for alternative in both if alternative.conflict is None)
+        return pod_alternatives
+    volume_alternatives = [Requirements.of(term) for term in pod.volume_terms]
+    return intersect_alternatives(pod_alternatives, volume_alternatives)
 
 
 def node_affinity(pod: Pod) -> tuple[Requirements, ...]:
-    """Return the pod's alternative node requirements, ignoring its volumes. Empty if it can run nowhere.
+    """Return the pod's alternative node requirements, ignoring its volumes.
 
-    Each term of the required node affinity, combined with the nodeSelector, is one alternative. A term without
-    requirements matches nothing, as in Kubernetes.
+    Each term of the required node affinity, combined with the nodeSelector, is one alternative.
     """
-    selector = Requirements.from_labels(pod.node_selector)
+    node_selector = Requirements.from_labels(pod.node_selector)
     if not pod.affinity_terms:
-        return (selector,) if selector.conflict is None else ()
-    terms = (selector & Requirements.of(term) for term in pod.affinity_terms if term)
-    return tuple(alternative for alternative in terms if alternative.conflict is None)
+        return (node_selector,) if node_selector.conflict is None else ()
+    # In Kubernetes, an empty term matches no node.
+    combined = (node_selector & Requirements.of(term) for term in pod.affinity_terms if term)
+    return tuple(alternative for alternative in combined if alternative.conflict is None)
+
+
+def intersect_alternatives(first: Iterable[Requirements], second: Sequence[Requirements]) -> tuple[Requirements, ...]:
+    """Return the alternatives for a node that must meet one of ``first`` and also one of ``second``.
+
+    Combinations that contradict themselves are left out.
+    """
+    combinations = []
+    for first_alternative in first:
+        for second_alternative in second:
+            combination = first_alternative & second_alternative
+            if combination.conflict is None:
+                combinations.append(combination)
+    return tuple(combinations)
 
 
 def widest(alternatives: Iterable[Requirements]) -> tuple[Requirements, ...]:
@@ -39,11 +59,14 @@ def widest(alternatives: Iterable[Requirements]) -> tuple[Requirements, ...]:
     An alternative is redundant if another allows all the nodes that it allows. Of equal ones, the first is kept.
     """
     kept: list[Requirements] = []
-    for one in alternatives:
-        if not any(_implies(one, other) for other in kept):
-            kept = [*(other for other in kept if not _implies(other, one)), one]
+    for candidate in alternatives:
+        if any(_is_subset(candidate, other) for other in kept):
+            continue
+        kept = [other for other in kept if not _is_subset(other, candidate)]
+        kept.append(candidate)
     return tuple(kept)
 
 
-def _implies(one: Requirements, other: Requirements) -> bool:
-    return all(one.get(key) <= values for key, values in other)
+def _is_subset(narrow: Requirements, wide: Requirements) -> bool:
+    """Return whether every node that meets ``narrow`` also meets ``wide``."""
+    return all(narrow.get(key) <= values for key, values in wide)

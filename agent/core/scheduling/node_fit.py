@@ -1,7 +1,10 @@
-"""Says whether one pod could run on one existing node, for rules that need no whole scheduling run.
+"""Checks whether one pod could run on one existing node, for callers that do not need a whole scheduling run.
 
-It checks taints, node selectors and affinity, the location of volumes, and room. It leaves out the rules between pods,
-such as spread constraints and host ports. It also leaves out preemption.
+The checks cover taints, the nodeSelector, required node affinity, the topology of volumes, and free capacity. They do
+not cover rules between pods, such as spread constraints and host ports, or preemption.
+
+Free capacity has two meanings here. kube-scheduler counts only what pods request (``Pod.own_requests``). Joinery also
+counts the memory that pods were measured to use above their requests (``Pod.requests``).
 """
 
 from collections.abc import Sequence
@@ -17,44 +20,48 @@ from agent.model.resources import Resources
 
 
 def fits(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
-    """Return whether the node ``suits`` the pod, and has room for it now in the eyes of kube-scheduler."""
+    """Return whether kube-scheduler sees enough free capacity for the pod on the node, and ``suits`` is true too."""
     return pod.own_requests.fits_in(unrequested_on(cluster, node)) and suits(cluster, pod, node, taints)
 
 
 def suits(cluster: ClusterState, pod: Pod, node: Node, taints: Sequence[Taint] | None = None) -> bool:
-    """Return whether the node's labels and taints allow the pod and its volumes.
+    """Return whether the node's labels and taints allow the pod and its volumes. Capacity is not checked.
 
-    ``taints`` replaces the node's own, for a caller that is about to remove some.
+    If ``taints`` is given, it replaces the node's own taints. That is for callers that are about to remove some.
     """
     if not tolerates(pod.tolerations, node.taints if taints is None else taints):
         return False
-    if not (pod.node_selector or pod.affinity_terms or pod.volume_terms or pod.claims):
+    depends_on_labels = pod.node_selector or pod.affinity_terms or pod.volume_terms or pod.claims
+    if not depends_on_labels:
         return True
-    (pod_with_volumes,), obstacles = storage_of(cluster).with_volume_needs([pod])
-    if obstacles:
+
+    (pod_with_volumes,), volume_errors = storage_of(cluster).with_volume_needs([pod])
+    if volume_errors:
         return False
-    labels = cluster.once(as_requirements, tuple(node.meta.labels.items()))
-    return any(labels.incompatible(wanted) is None for wanted in alternatives(pod_with_volumes))
+    node_labels = cluster.once(as_requirements, tuple(node.meta.labels.items()))
+    return any(node_labels.incompatible(alternative) is None for alternative in alternatives(pod_with_volumes))
 
 
-def as_requirements(_: ClusterState, labels: tuple[tuple[str, str], ...]) -> Requirements:
-    """Return a node's labels as requirements. It is meant for ``ClusterState.once``."""
+def as_requirements(_cluster: ClusterState, labels: tuple[tuple[str, str], ...]) -> Requirements:
+    """Return a node's labels as requirements. The signature is made for ``ClusterState.once``, which caches it."""
     return Requirements.from_labels(normalized_labels(dict(labels)))
 
 
 def room_of(cluster: ClusterState, node: Node) -> Resources:
-    """Return what the node's pods leave free, if they count for their measured use."""
-    return node.allocatable - cluster.once(_counted_on, node.name)
+    """Return the node's free capacity as Joinery counts it: less its pods' requests and measured memory use."""
+    return node.allocatable - cluster.once(_total_effective_requests, node.name)
 
 
 def unrequested_on(cluster: ClusterState, node: Node) -> Resources:
-    """Return the room that kube-scheduler sees on the node. It knows nothing of what pods use."""
-    return node.allocatable - cluster.once(_requested_on, node.name)
+    """Return the node's free capacity as kube-scheduler counts it: less its pods' requests only."""
+    return node.allocatable - cluster.once(_total_own_requests, node.name)
 
 
-def _counted_on(cluster: ClusterState, node: NodeName) -> Resources:
-    return Resources.total(pod.requests for pod in cluster.pods_on.get(node, ()) if not pod.is_finished)
+def _total_effective_requests(cluster: ClusterState, node_name: NodeName) -> Resources:
+    pods = cluster.pods_on.get(node_name, ())
+    return Resources.total(pod.requests for pod in pods if not pod.is_finished)
 
 
-def _requested_on(cluster: ClusterState, node: NodeName) -> Resources:
-    return Resources.total(pod.own_requests for pod in cluster.pods_on.get(node, ()) if not pod.is_finished)
+def _total_own_requests(cluster: ClusterState, node_name: NodeName) -> Resources:
+    pods = cluster.pods_on.get(node_name, ())
+    return Resources.total(pod.own_requests for pod in pods if not pod.is_finished)

@@ -1,4 +1,13 @@
-"""Classifies pods: whether they need a node, may be evicted, and what moving them costs."""
+"""Answers the questions about a pod that provisioning, disruption and draining must all answer in the same way.
+
+* Does it need a node now? See ``pending``.
+* Will it need another node when its own is removed? See ``is_reschedulable`` and ``needs_place``.
+* May it be evicted? See ``may_be_evicted``, and the functions about PodDisruptionBudgets (PDBs).
+* How disruptive is its eviction? See ``eviction_cost``.
+
+A *gang* is a group of pods that their scheduler starts all together or not at all. A pod *goes with its node* if it
+serves only that node, as DaemonSet pods and static pods do.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -19,98 +28,14 @@ from agent.core.state.local_volumes import LocalVolume
 from agent.model import names
 from agent.model.durations import readable_duration
 from agent.model.kubernetes import Node, NodeClaim, Pod, PodDisruptionBudget, Taint
-from agent.model.names import PodKey
+from agent.model.names import NodeName, PodKey
 from agent.model.plan import Snapshot
 
 SLOW_VICTIM: Final = timedelta(minutes=2)
-"""A preempted pod that is still ending after this long is not waited for, because a new node may well come sooner."""
+"""How long Joinery waits for a preempted pod to terminate. After that, a new node may well be ready sooner."""
 
 
-def is_pending(pod: Pod) -> bool:
-    """Return whether the pod needs a node and the scheduler found none (Karpenter's provisionable pod).
-
-    Terminating pods do not count: room bought for them would never be used.
-    """
-    return (
-        pod.unschedulable
-        and pod.node_name is None
-        and not (pod.goes_with_node or pod.is_finished)
-        and pod.meta.deleted_at is None
-    )
-
-
-def pending(snapshot: Snapshot) -> tuple[Pod, ...]:
-    """Return the pods that need a node.
-
-    If one pod of a gang is unschedulable, the gang's other unbound pods are included too. Pods are left out while
-    kube-scheduler makes room for them by preemption.
-    """
-    waiting = tuple(filter(is_pending, [pod for pod in snapshot.pods if pod.unschedulable]))
-    if gangs := {(pod.meta.namespace, pod.gang) for pod in waiting if pod.gang}:
-        # A scheduler may stop at the first pod of a gang that does not fit, and say nothing about the others.
-        members = (pod for pod in snapshot.pods if (pod.meta.namespace, pod.gang) in gangs and not pod.unschedulable)
-        waiting += tuple(pod for pod in members if pod.node_name is None and is_active(pod))
-    provided = preempting(snapshot, waiting)
-    return tuple(pod for pod in waiting if pod.key not in provided) if provided else waiting
-
-
-def gang_sizes(pods: Iterable[Pod]) -> list[str]:
-    """Return ``namespace/gang/size`` for each gang among the pods.
-
-    The batch window treats each new string like a new pod, so it keeps waiting while a gang grows or shrinks.
-    Otherwise nodes would be bought for the last pods of a gang that is being deleted.
-    """
-    sizes = Counter((pod.meta.namespace, pod.gang) for pod in pods if pod.gang)
-    return [f"{namespace}/{gang}/{size}" for (namespace, gang), size in sizes.items()]
-
-
-def preempting(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey]:
-    """Return the pods for which kube-scheduler is making room by preemption.
-
-    These are the pods with a nominated node that still accepts them. Nominations that Joinery made itself, for nodes
-    that it bought or booked, do not count. Nor do those that wait for a slow victim, which may take hours or be stuck.
-    """
-    nominated = [pod for pod in pods if pod.nominated_node is not None]
-    if not nominated:
-        return frozenset()
-    wanted = {pod.nominated_node for pod in nominated}
-    ours = {(key, c.node_name) for c in snapshot.claims if c.node_name in wanted for key in promised_pods(c)}
-    booked = {claim.node_name for claim in snapshot.claims if names.BOOKED_FOR in claim.meta.annotations}
-    taints: dict[str | None, tuple[Taint, ...]] = {
-        node.name: node.taints
-        for node in snapshot.nodes
-        if node.meta.deleted_at is None and not node.unschedulable and node.name not in booked
-    }
-    slow = [pod for pod in snapshot.pods if pod.node_name in wanted and _ends_slowly(pod, snapshot.now)]
-    return frozenset(
-        pod.key
-        for pod in nominated
-        if (pod.key, pod.nominated_node) not in ours
-        and pod.nominated_node in taints
-        and tolerates(pod.tolerations, taints[pod.nominated_node])
-        and not any(victim.node_name == pod.nominated_node and victim.priority < pod.priority for victim in slow)
-    )
-
-
-def _ends_slowly(pod: Pod, now: datetime) -> bool:
-    """Return whether the pod's deletion was requested at least ``SLOW_VICTIM`` ago, and it still takes room."""
-    if pod.meta.deleted_at is None or pod.is_finished:
-        return False
-    return now - pod.meta.deleted_at + timedelta(seconds=pod.meta.deletion_grace_seconds or 0) >= SLOW_VICTIM
-
-
-def promised_pods(claim: NodeClaim | None) -> tuple[PodKey, ...]:
-    """Return the pods that the claim was bought for, from its annotation; empty if that is missing or unreadable."""
-    text = claim.meta.annotations.get(names.PODS) if claim is not None else None
-    try:
-        return msgspec.json.decode(text, type=tuple[PodKey, ...]) if text else ()
-    except msgspec.DecodeError:
-        return ()
-
-
-def name_stem(key: PodKey) -> str:
-    """Return the part of a pod's key that it shares with its successor: all but the suffix after the last hyphen."""
-    return key.rpartition("-")[0]
+# Pods that need a node now
 
 
 def is_active(pod: Pod) -> bool:
@@ -118,77 +43,158 @@ def is_active(pod: Pod) -> bool:
     return not pod.is_finished and pod.meta.deleted_at is None
 
 
-def is_reschedulable(pod: Pod) -> bool:
-    """Return whether the pod will need another node when its node is removed.
+def is_pending(pod: Pod) -> bool:
+    """Return whether the pod needs a node and kube-scheduler has found none. Karpenter calls this provisionable."""
+    return (
+        pod.unschedulable
+        and pod.node_name is None
+        and not pod.goes_with_node
+        and not pod.is_finished
+        and pod.meta.deleted_at is None  # a terminating pod would never use its new node
+    )
 
-    False for pods that go with their node, and for finished and terminating pods. A terminating pod of a StatefulSet is
-    the exception, because its successor is created only after the pod is gone.
+
+def pending(snapshot: Snapshot) -> tuple[Pod, ...]:
+    """Return the pods to launch nodes for. Pods are left out while kube-scheduler preempts other pods for them."""
+    # Testing ``unschedulable`` first saves a function call for each running pod.
+    pods = [pod for pod in snapshot.pods if pod.unschedulable and is_pending(pod)]
+
+    # A scheduler may stop at the first pod of a gang that does not fit, and never mark the others as unschedulable.
+    pending_gangs = {(pod.meta.namespace, pod.gang) for pod in pods if pod.gang}
+    if pending_gangs:
+        for pod in snapshot.pods:
+            is_unmarked_member = (pod.meta.namespace, pod.gang) in pending_gangs and not pod.unschedulable
+            if is_unmarked_member and pod.node_name is None and is_active(pod):
+                pods.append(pod)
+
+    preemptors = preempting(snapshot, pods)
+    if not preemptors:
+        return tuple(pods)
+    return tuple(pod for pod in pods if pod.key not in preemptors)
+
+
+def gang_sizes(pods: Iterable[Pod]) -> list[str]:
+    """Return ``namespace/gang/size`` for each gang among the pods, as input for the batch window.
+
+    The batch window treats each new string like a new pod, so it keeps waiting while a gang grows or shrinks.
+    Otherwise nodes would be launched for the last pods of a gang that is being deleted.
     """
+    sizes = Counter((pod.meta.namespace, pod.gang) for pod in pods if pod.gang)
+    return [f"{namespace}/{gang}/{size}" for (namespace, gang), size in sizes.items()]
+
+
+def preempting(snapshot: Snapshot, pods: Iterable[Pod]) -> frozenset[PodKey]:
+    """Return the keys of those pods that will soon get a node by preemption, and so need no new one.
+
+    kube-scheduler shows a preemption by setting the pod's ``nominatedNodeName``.
+    """
+    nominated_pods = [pod for pod in pods if pod.nominated_node is not None]
+    if not nominated_pods:
+        return frozenset()
+    nominated_nodes = {pod.nominated_node for pod in nominated_pods}
+    own_nominations = _own_nominations(snapshot, nominated_nodes)
+    taints_by_node = _taints_of_schedulable_nodes(snapshot)
+    slow_pods = [
+        pod for pod in snapshot.pods if pod.node_name in nominated_nodes and _is_slow_to_terminate(pod, snapshot.now)
+    ]
+
+    preemptors = []
+    for pod in nominated_pods:
+        node_name = pod.nominated_node
+        if (pod.key, node_name) in own_nominations:
+            continue
+        node_accepts_pod = node_name in taints_by_node and tolerates(pod.tolerations, taints_by_node[node_name])
+        if not node_accepts_pod:
+            continue
+        # A slow victim may take hours to terminate, or be stuck.
+        has_slow_victim = any(victim.node_name == node_name and victim.priority < pod.priority for victim in slow_pods)
+        if not has_slow_victim:
+            preemptors.append(pod.key)
+    return frozenset(preemptors)
+
+
+def _own_nominations(
+    snapshot: Snapshot, node_names: Collection[NodeName | None]
+) -> set[tuple[PodKey, NodeName | None]]:
+    """Return (pod, node) for each pod that Joinery nominates itself, because it launched one of these nodes for it."""
+    nominations = set()
+    for claim in snapshot.claims:
+        if claim.node_name in node_names:
+            nominations.update({(pod_key, claim.node_name) for pod_key in promised_pods(claim)})
+    return nominations
+
+
+def _taints_of_schedulable_nodes(snapshot: Snapshot) -> dict[str | None, tuple[Taint, ...]]:
+    """Return the taints of each node that is not deleted, cordoned, or reserved for a ProvisioningRequest."""
+    reserved_nodes = {claim.node_name for claim in snapshot.claims if names.BOOKED_FOR in claim.meta.annotations}
+    taints_by_node: dict[str | None, tuple[Taint, ...]] = {}
+    for node in snapshot.nodes:
+        if node.meta.deleted_at is None and not node.unschedulable and node.name not in reserved_nodes:
+            taints_by_node[node.name] = node.taints
+    return taints_by_node
+
+
+def _is_slow_to_terminate(pod: Pod, now: datetime) -> bool:
+    """Return whether the pod's deletion was requested at least ``SLOW_VICTIM`` ago, and it still uses resources."""
+    if pod.meta.deleted_at is None or pod.is_finished:
+        return False
+    # deletionTimestamp is the end of the grace period, not the time of the request.
+    grace_period = timedelta(seconds=pod.meta.deletion_grace_seconds or 0)
+    time_since_request = now - pod.meta.deleted_at + grace_period
+    return time_since_request >= SLOW_VICTIM
+
+
+def promised_pods(claim: NodeClaim | None) -> tuple[PodKey, ...]:
+    """Return the pods that the NodeClaim was launched for, or none if its annotation is missing or unreadable."""
+    if claim is None:
+        return ()
+    annotation = claim.meta.annotations.get(names.PODS)
+    if not annotation:
+        return ()
+    try:
+        return msgspec.json.decode(annotation, type=tuple[PodKey, ...])
+    except msgspec.DecodeError:
+        return ()
+
+
+def name_stem(key: PodKey) -> str:
+    """Return the part of a pod's key that its replacement pod will share: ``ns/web-5d8`` for ``ns/web-5d8-x7k2p``."""
+    return key.rpartition("-")[0]
+
+
+# Pods that need another node when theirs is removed
+
+
+def is_reschedulable(pod: Pod) -> bool:
+    """Return whether the pod would need another node if its node were removed, judging by the pod alone."""
     if pod.goes_with_node or pod.is_finished:
         return False
+    # Other controllers have already replaced a terminating pod. A StatefulSet does so only once the pod is gone.
     return pod.meta.deleted_at is None or pod.owner_kind == "StatefulSet"
 
 
-def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
-    """Return the pods that need room elsewhere before they are evicted, for a drain or a switchover.
-
-    Pods that will never be evicted are left out, since their room would stay empty: protected pods, pods whose budget
-    never allows an eviction, and pods with several budgets, which the Eviction API refuses.
-    """
-    leaving = (claim for claim in cluster.snapshot.claims if claim.is_leaving and not _stays_after_all(cluster, claim))
-    nodes = (*map(cluster.node_of, leaving), *cluster.replaced())
-    drained = (node for node in nodes if node is not None and node.name not in cluster.kept)
-    on = (pod for node in drained for pod in cluster.pods_to_drain(node.name))
-    moving = [pod for pod in on if is_reschedulable(pod) and needs_place(cluster, pod)]
-    for node in cluster.snapshot.nodes:
-        moving += standbys_beside_primary(cluster, node)
-    return tuple(moving)
-
-
-def standbys_beside_primary(cluster: ClusterState, node: Node) -> list[Pod]:
-    """Return the pods that must leave a node which Joinery has cordoned for a switchover. Other nodes have none.
-
-    CloudNativePG switches over only when no standby shares the primary's node. A primary is known by its closed
-    PodDisruptionBudget, and a standby by having the same owner and no closed budget.
-    """
-    claim = cluster.claim_of(node.name) if node.unschedulable else None
-    if claim is None or claim.is_leaving or closed_for(node, claim) is not Purpose.SWITCHOVER:
-        return []  # a drain moves all pods
-    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if not (pod.is_finished or pod.goes_with_node)]
-    primaries = [pod for pod in pods if is_active(pod) and budgets_refusing_eviction(cluster, pod)]
-    owners = {pod.owner_uid for pod in primaries if pod.owner_kind not in {"ReplicaSet", "Job"}}
-    # One that is ending still needs its room, because an operator creates it again only when it has ended.
-    return [pod for pod in pods if pod.owner_uid in owners and pod not in primaries and needs_place(cluster, pod)]
-
-
-def _stays_after_all(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the disruption of the claim's node is about to be cancelled, or is being cancelled just now."""
-    if claim.name in cluster.snapshot.busy and claim.meta.deleted_at is None and claim.interruption is None:
-        return bool(cluster.failed_replacements(claim))
-    return cluster.is_disruption_cancelled(claim)
-
-
 def needs_place(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether room must be found for the pod when its node is removed.
+    """Return whether Joinery must find capacity for the pod before it removes the pod's node.
 
-    That is so if the pod can be evicted and has an owner that will recreate it. On an unhealthy node, it need not be
-    evictable. Always False for expendable pods, for pods that must finish where they are, for pods whose local volume
-    is given up with the node, and for terminating pods that a repair no longer waits for.
+    That is so if the pod will be evicted, and its controller will recreate it. Check ``is_reschedulable`` too.
     """
-    if not pod.owner_kind or is_expendable(cluster.snapshot, pod) or must_finish(cluster.snapshot, pod):
+    if not pod.owner_kind or is_expendable(cluster.snapshot, pod):
         return False
+    if must_finish(cluster.snapshot, pod):  # it runs to completion where it is
+        return False
+    # The user has marked the pod's local volume as disposable, so the volume is lost together with the node.
     if any(volume.is_disposable for volume in local_volumes_of(cluster, pod)):
         return False
-    if pod.node_name in cluster.unhealthy:  # a repair deletes even protected pods, within minutes
-        return not _is_down_after_failed_replacement(cluster, pod)
+    if pod.node_name in cluster.unhealthy:  # a node repair deletes even protected pods, within minutes
+        return not _is_terminating_after_failed_replacement(cluster, pod)
     return may_be_evicted(cluster, pod)
 
 
-def _is_down_after_failed_replacement(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether the pod is terminating on a node that is not being drained, and whose replacement has failed.
+def _is_terminating_after_failed_replacement(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod is terminating on a node that is not being drained yet, and could not be replaced.
 
-    The next repair does not wait for such a pod: if its zone gets no nodes, it would hold up all the others. Room for
-    it is bought once the drain has begun.
+    The next attempt at a repair does not wait for capacity for such a pod: if its zone gets no nodes, it would block
+    all the node's other pods. A node is launched for it once the drain has begun.
     """
     claim = cluster.claim_of(pod.node_name or "")
     if claim is None or claim.meta.deleted_at is not None or pod.meta.deleted_at is None:
@@ -196,143 +202,109 @@ def _is_down_after_failed_replacement(cluster: ClusterState, pod: Pod) -> bool:
     return backoffs.last(cluster.snapshot, backoffs.BackoffKind.REPLACEMENT, claim.name) is not None
 
 
-def local_volumes_of(cluster: ClusterState, pod: Pod) -> list[LocalVolume]:
-    """Return the pod's volumes that are on the disks of its node."""
-    there = cluster.local_volumes.get(pod.node_name, ()) if pod.claims and pod.node_name is not None else ()
-    own = {f"{pod.meta.namespace}/{claim}" for claim in pod.claims} if there else set()
-    return [one for one in there if one.claim_key in own]
-
-
 def is_expendable(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether no node is bought or kept for the pod.
+    """Return whether the pod may only use spare capacity, so that no node is launched or kept for it.
 
-    That is so if its priority is so low that it may only use spare room, as in Cluster Autoscaler. It is also so for a
-    pod that runs only once and has never started.
+    That is so if its priority is below the cutoff, as in Cluster Autoscaler. It is also so for a pod that runs only
+    once and is stuck before its start.
     """
     return pod.priority < snapshot.settings.expendable_pods_priority_cutoff or never_started(snapshot, pod)
 
 
+def local_volumes_of(cluster: ClusterState, pod: Pod) -> list[LocalVolume]:
+    """Return the pod's volumes that are on the disks of its node."""
+    if not pod.claims or pod.node_name is None:
+        return []
+    node_volumes = cluster.local_volumes.get(pod.node_name)
+    if not node_volumes:
+        return []
+    pvc_keys = {f"{pod.meta.namespace}/{pvc_name}" for pvc_name in pod.claims}
+    return [volume for volume in node_volumes if volume.claim_key in pvc_keys]
+
+
+def displaced(cluster: ClusterState) -> tuple[Pod, ...]:
+    """Return the pods that need capacity elsewhere before they are evicted, in a drain or for a database switchover.
+
+    Pods that will never be evicted are left out, because their new capacity would remain unused.
+    """
+    pods = []
+    for node in _nodes_to_drain(cluster):
+        for pod in cluster.pods_to_drain(node.name):
+            if is_reschedulable(pod) and needs_place(cluster, pod):
+                pods.append(pod)
+    for node in cluster.snapshot.nodes:
+        pods += standbys_beside_primary(cluster, node)
+    return tuple(pods)
+
+
+def _nodes_to_drain(cluster: ClusterState) -> list[Node]:
+    """Return the nodes that are being disrupted, followed by those that `joinery replace` has marked."""
+    nodes = []
+    for claim in cluster.snapshot.claims:
+        if claim.is_leaving and not _is_disruption_being_canceled(cluster, claim):
+            node = cluster.node_of(claim)
+            if node is not None:
+                nodes.append(node)
+    nodes += cluster.replaced()
+    # Some nodes are retained although their NodeClaim is deleted, for example because they have data.
+    return [node for node in nodes if node.name not in cluster.kept]
+
+
+def _is_disruption_being_canceled(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether the disruption of the NodeClaim's node is about to be canceled, or is being canceled now."""
+    # ``is_disruption_cancelled`` is False while an action on the NodeClaim is in progress. If a replacement has failed,
+    # that action is the cancellation.
+    has_action_in_progress = claim.name in cluster.snapshot.busy
+    if has_action_in_progress and claim.meta.deleted_at is None and claim.interruption is None:
+        return bool(cluster.failed_replacements(claim))
+    return cluster.is_disruption_cancelled(claim)
+
+
+def standbys_beside_primary(cluster: ClusterState, node: Node) -> list[Pod]:
+    """Return the database standbys that must be evicted from a node that Joinery has cordoned for a switchover.
+
+    CloudNativePG moves its primary off a cordoned node, but only if no standby shares that node. A primary is
+    recognized by a PDB that allows no eviction, and a standby by having the same owner and no such PDB.
+    """
+    claim = cluster.claim_of(node.name) if node.unschedulable else None
+    if claim is None or claim.is_leaving:  # a drain evicts all pods anyway
+        return []
+    if closed_for(node, claim) is not Purpose.SWITCHOVER:
+        return []
+
+    # Terminating pods are included. They still need capacity, because the operator recreates them once they are gone.
+    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if not (pod.is_finished or pod.goes_with_node)]
+    primaries = [pod for pod in pods if is_active(pod) and budgets_refusing_eviction(cluster, pod)]
+    database_uids = {pod.owner_uid for pod in primaries if pod.owner_kind not in {"ReplicaSet", "Job"}}
+    standbys = (pod for pod in pods if pod.owner_uid in database_uids and pod not in primaries)
+    return [pod for pod in standbys if needs_place(cluster, pod)]
+
+
+# Whether a pod may be evicted
+
+
 def may_be_evicted(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether the pod can ever be evicted: no annotation protects it now, and no budget blocks it for good."""
+    """Return whether no annotation protects the pod now, and no PDB blocks its eviction permanently."""
     if protected_until(pod, cluster.snapshot.now) is not None:
         return False
-    budgets = budgets_of(cluster, pod)
-    return len(budgets) <= 1 and not any(budget.blocks and not _exempts_unready(budget, pod) for budget in budgets)
-
-
-def budgets_of(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
-    """Return the PodDisruptionBudgets that the Eviction API checks for the pod; none if its phase is Pending."""
-    if pod.phase == "Pending" or pod.meta.namespace not in cluster.budgets:
-        return []
-    return list(cluster.once_without_nodes(_budget_index).selecting(pod))
-
-
-def _budget_index(cluster: ClusterState) -> SelectorIndex[PodDisruptionBudget]:
-    return index_of(cluster.snapshot.pdbs)
-
-
-def pods_of_budget(cluster: ClusterState, budget_key: str) -> list[Pod]:
-    """Return all pods that the PodDisruptionBudget selects, whatever their phase."""
-    return cluster.once(_pods_by_budget).get(budget_key, [])
-
-
-def _pods_by_budget(cluster: ClusterState) -> dict[str, list[Pod]]:
-    return pods_by_budget(cluster.snapshot.pdbs, cluster.snapshot.pods)
-
-
-def pods_by_budget(budgets: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> dict[str, list[Pod]]:
-    """Return the pods that each budget selects, by the budget's key. A budget without pods is left out."""
-    index = index_of(budgets)
-    selected = dict[str, list[Pod]]()
-    for pod in pods:
-        for budget in index.selecting(pod):
-            selected.setdefault(budget.key, []).append(pod)
-    return selected
-
-
-def selects(budget: PodDisruptionBudget, pod: Pod) -> bool:
-    """Return whether the budget's selector matches the labels of a pod in its namespace."""
-    return budget.selector is not None and matches(budget.selector, pod.meta.labels)
-
-
-def budgets_refusing_eviction(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
-    """Return the PodDisruptionBudgets that prevent the pod's eviction now.
-
-    A single budget prevents it while that budget allows no disruption. If the pod has several budgets, all of them
-    are returned, because the Eviction API always refuses such a pod.
-    """
-    budgets = budgets_of(cluster, pod)
-    if len(budgets) > 1:
-        return budgets
-    return [budget for budget in budgets if not can_spare(budget, [pod])]
-
-
-def can_spare(budget: PodDisruptionBudget, pods: Collection[Pod]) -> bool:
-    """Return whether the budget lets all of these pods of its own be down at once, beside those that are down already.
-
-    Every rule about a budget's room asks this. A pod that is listed twice counts once.
-    """
-    return len({pod.key for pod in pods if not _exempts_unready(budget, pod)}) <= budget.disruptions_allowed
-
-
-def guarded_pods(cluster: ClusterState, pods: Iterable[Pod]) -> dict[str, list[Pod]]:
-    """Return those of the pods whose eviction is charged to a budget, by the budget's key."""
-    guarded = dict[str, list[Pod]]()
-    for pod in pods:
-        for budget in budgets_of(cluster, pod) if is_active(pod) else ():
-            if not _exempts_unready(budget, pod):
-                guarded.setdefault(budget.key, []).append(pod)
-    return guarded
-
-
-def overspent_budget(
-    cluster: ClusterState, pods: Iterable[Pod], others: Mapping[str, list[Pod]] | None = None
-) -> tuple[PodDisruptionBudget, list[Pod]] | None:
-    """Return a budget of the pods that cannot spare them all at once, with the pods that it would lose; or None.
-
-    ``others`` are the ``guarded_pods`` that go at the same time.
-    """
-    for key, own in guarded_pods(cluster, pods).items():
-        budget = next(one for one in budgets_of(cluster, own[0]) if one.key == key)
-        lost = [*own, *(others or {}).get(key, ())]
-        if not can_spare(budget, lost):
-            return budget, lost
-    return None
-
-
-def budgets_ahead_of_pods(cluster: ClusterState) -> set[str]:
-    """Return the keys of the PodDisruptionBudgets that have counted an eviction which their pods do not show yet.
-
-    The API server writes the budget first, and the pod up to seconds later. The watch of pods may lag too.
-    """
-    found = set[str]()
-    for budget in cluster.snapshot.pdbs:
-        ready = sum(pod.ready and is_active(pod) for pod in pods_of_budget(cluster, budget.key))
-        if budget.healthy is not None and budget.healthy < ready:
-            found.add(budget.key)
-    return found
-
-
-def _exempts_unready(budget: PodDisruptionBudget, pod: Pod) -> bool:
-    """Return whether the pod is not ready and the budget lets unready pods be evicted now.
-
-    Any other pod is charged to the budget, ready or not. Source:
-    kubernetes.io/docs/tasks/run-application/configure-pdb/#unhealthy-pod-eviction-policy
-    """
-    return not pod.ready and (budget.always_allow_unhealthy or budget.is_met)
+    pdbs = budgets_of(cluster, pod)
+    if len(pdbs) > 1:  # the Eviction API always rejects such a pod
+        return False
+    return not any(pdb.blocks and not _is_exempt_as_unready(pdb, pod) for pdb in pdbs)
 
 
 def protected_until(pod: Pod, now: datetime) -> datetime | None:
     """Return until when an annotation protects the pod from disruption, or None if it is not protected now.
 
-    ``datetime.max`` means for ever. Only active pods are protected. ``karpenter.sh/do-not-disrupt`` may be a Go
-    duration, counted from the pod's start; an unreadable value protects nothing.
+    ``datetime.max`` means forever. Only active pods are protected.
     """
     if not pod.meta.annotations or not is_active(pod):
         return None
     forever = datetime.max.replace(tzinfo=now.tzinfo)
     if mark_of(pod) is not None:
         return forever
+
+    # do-not-disrupt may also be a Go duration, which counts from the pod's start. An invalid value protects nothing.
     seconds = readable_duration(pod.meta.annotations.get(names.DO_NOT_DISRUPT))
     if not seconds:
         return None
@@ -345,21 +317,128 @@ def protected_until(pod: Pod, now: datetime) -> datetime | None:
     return until if until > now else None
 
 
-def eviction_cost(pod: Pod) -> float:
-    """Return the cost of moving a pod, from -10 to 10, as in Karpenter. An ordinary pod costs 1.
+def budgets_of(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
+    """Return the PDBs that the Eviction API checks for the pod. It checks none if the pod's phase is Pending."""
+    if pod.phase == "Pending" or pod.meta.namespace not in cluster.budgets:
+        return []
+    return list(cluster.once_without_nodes(_pdb_index).selecting(pod))
 
-    The cost grows with the pod's priority and its disruption-cost annotation. Without that annotation, the
-    deletion-cost annotation is used. A value that is not a 32-bit integer counts as 0.
+
+def _pdb_index(cluster: ClusterState) -> SelectorIndex[PodDisruptionBudget]:
+    return index_of(cluster.snapshot.pdbs)
+
+
+def pods_of_budget(cluster: ClusterState, pdb_key: str) -> list[Pod]:
+    """Return all pods that the PDB with this ``namespace/name`` selects, whatever their phase."""
+    return cluster.once(_all_pods_by_pdb).get(pdb_key, [])
+
+
+def _all_pods_by_pdb(cluster: ClusterState) -> dict[str, list[Pod]]:
+    return pods_by_budget(cluster.snapshot.pdbs, cluster.snapshot.pods)
+
+
+def pods_by_budget(pdbs: Iterable[PodDisruptionBudget], pods: Iterable[Pod]) -> dict[str, list[Pod]]:
+    """Return the pods that each PDB selects, by the PDB's key. A PDB without pods is left out."""
+    index = index_of(pdbs)
+    selected_pods: dict[str, list[Pod]] = {}
+    for pod in pods:
+        for pdb in index.selecting(pod):
+            selected_pods.setdefault(pdb.key, []).append(pod)
+    return selected_pods
+
+
+def selects(pdb: PodDisruptionBudget, pod: Pod) -> bool:
+    """Return whether the PDB's selector matches the pod's labels. The caller must compare the namespaces."""
+    return pdb.selector is not None and matches(pdb.selector, pod.meta.labels)
+
+
+def budgets_refusing_eviction(cluster: ClusterState, pod: Pod) -> list[PodDisruptionBudget]:
+    """Return the PDBs that prevent the pod's eviction now."""
+    pdbs = budgets_of(cluster, pod)
+    if len(pdbs) > 1:  # the Eviction API always rejects such a pod
+        return pdbs
+    return [pdb for pdb in pdbs if not can_spare(pdb, [pod])]
+
+
+def can_spare(pdb: PodDisruptionBudget, pods: Collection[Pod]) -> bool:
+    """Return whether the PDB allows evicting all these pods at once, in addition to those that are already down.
+
+    The PDB must select the pods. A pod that is listed twice counts once. Every check of a PDB's allowed disruptions
+    should use this function.
+    """
+    counted_pods = {pod.key for pod in pods if not _is_exempt_as_unready(pdb, pod)}
+    return len(counted_pods) <= pdb.disruptions_allowed
+
+
+def guarded_pods(cluster: ClusterState, pods: Iterable[Pod]) -> dict[str, list[Pod]]:
+    """Return those of the pods whose eviction would count against a PDB, by the PDB's key."""
+    counted_pods: dict[str, list[Pod]] = {}
+    for pod in pods:
+        if not is_active(pod):
+            continue
+        for pdb in budgets_of(cluster, pod):
+            if not _is_exempt_as_unready(pdb, pod):
+                counted_pods.setdefault(pdb.key, []).append(pod)
+    return counted_pods
+
+
+def overspent_budget(
+    cluster: ClusterState, pods: Iterable[Pod], also_evicted: Mapping[str, list[Pod]] | None = None
+) -> tuple[PodDisruptionBudget, list[Pod]] | None:
+    """Return a PDB that evicting all these pods at once would violate, with the pods that it would lose, or None.
+
+    ``also_evicted`` are other pods that are evicted at the same time, in the form that ``guarded_pods`` returns.
+    """
+    also_evicted = also_evicted or {}
+    for pdb_key, counted_pods in guarded_pods(cluster, pods).items():
+        pdb = next(pdb for pdb in budgets_of(cluster, counted_pods[0]) if pdb.key == pdb_key)
+        lost_pods = [*counted_pods, *also_evicted.get(pdb_key, ())]
+        if not can_spare(pdb, lost_pods):
+            return pdb, lost_pods
+    return None
+
+
+def budgets_ahead_of_pods(cluster: ClusterState) -> set[str]:
+    """Return the keys of the PDBs that have already counted an eviction which their pods do not show yet.
+
+    The API server updates the PDB first, and the pod up to seconds later. The watch of pods may lag too.
+    """
+    pdb_keys: set[str] = set()
+    for pdb in cluster.snapshot.pdbs:
+        ready_count = sum(pod.ready and is_active(pod) for pod in pods_of_budget(cluster, pdb.key))
+        if pdb.healthy is not None and pdb.healthy < ready_count:
+            pdb_keys.add(pdb.key)
+    return pdb_keys
+
+
+def _is_exempt_as_unready(pdb: PodDisruptionBudget, pod: Pod) -> bool:
+    """Return whether the pod is not ready, and the PDB lets unready pods be evicted now without counting them.
+
+    Source: kubernetes.io/docs/tasks/run-application/configure-pdb/#unhealthy-pod-eviction-policy
+    """
+    return not pod.ready and (pdb.always_allow_unhealthy or pdb.is_met)
+
+
+# The cost of evictions
+
+
+def eviction_cost(pod: Pod) -> float:
+    """Return how disruptive the pod's eviction is, from -10 to 10, by Karpenter's formula. An ordinary pod costs 1.
+
+    The cost grows with the pod's priority, and with its disruption-cost annotation or else its pod-deletion-cost.
     """
     annotations = pod.meta.annotations
+    annotation = annotations.get(names.DISRUPTION_COST, annotations.get(names.DELETION_COST, "0"))
     try:
-        cost = int(annotations.get(names.DISRUPTION_COST, annotations.get(names.DELETION_COST, "0")))
+        annotated_cost = int(annotation)
     except ValueError:
-        cost = 0
-    cost = cost if -(2**31) <= cost < 2**31 else 0
-    return max(-10.0, min(10.0, 1.0 + cost / 2**27 + pod.priority / 2**25))
+        annotated_cost = 0
+    if not -(2**31) <= annotated_cost < 2**31:  # only 32-bit integers are valid
+        annotated_cost = 0
+    cost = 1.0 + annotated_cost / 2**27 + pod.priority / 2**25
+    return max(-10.0, min(10.0, cost))
 
 
 def moving_cost(pods: Iterable[Pod]) -> float:
-    """Return the cost of moving all pods off a node. An ordinary pod costs 1, and the node itself adds 1."""
+    """Return how disruptive it is to drain a node with these pods: 1 for the node, plus each positive eviction cost."""
     return 1.0 + sum(max(0.0, eviction_cost(pod)) for pod in pods)

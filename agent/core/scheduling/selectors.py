@@ -1,6 +1,10 @@
-"""Gives a number to each distinct set of pods that an affinity, anti-affinity or spread term selects.
+"""Gives a number to each distinct pod selector in affinity, anti-affinity and spread constraints.
 
-Pods are then compared by the numbers that they match and not by their labels, which keeps pod groups few.
+Scheduling is fast only if it can handle equal pods as one group, but labels often differ from pod to pod. What matters
+is only which selectors match a pod. So each selector gets a number, and a pod is described by the numbers that match
+it. For example, if ``app=web`` is selector 0, all web pods are described by ``(0,)``, whatever other labels they have.
+
+Host ports get numbers from the same sequence, so that a port conflict can be handled like an anti-affinity.
 """
 
 from collections.abc import Iterable, Mapping
@@ -14,143 +18,182 @@ from agent.model import names
 from agent.model.kubernetes import Pod
 from agent.model.scheduling_constraints import HostPort, PodAffinityTerm, Requirement, Selector
 
-_NAMESPACE: Final = "kubernetes.io/metadata.name"
-"""The label with its own name that every namespace carries."""
-_ANYWHERE: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - compared with, not bound to
+_NAMESPACE_NAME_LABEL: Final = "kubernetes.io/metadata.name"
+"""Kubernetes sets this label on every namespace, with the namespace's name as its value."""
+_WILDCARD_ADDRESSES: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - compared with, not bound to
 
 
 class PodSelector(msgspec.Struct, frozen=True):
-    """Pods with certain labels in certain namespaces."""
+    """Selects the pods that have certain labels and are in one of certain namespaces."""
 
     selector: Selector | None
+    """None selects no pod."""
     namespaces: frozenset[str]
 
 
 class Selectors(msgspec.Struct):
-    """Gives a number to each set of pods that a rule selects.
+    """Numbers the pod selectors of one scheduling run, and matches pods against them.
 
-    Register all sets before matching any pod, because matches are cached.
+    Register all selectors with ``number`` before the first call of ``matched``. That call builds an index, which is
+    never updated.
     """
 
     namespaces: Mapping[str, Mapping[str, str]]
-    """Labels of each namespace."""
+    """The labels of each namespace."""
     at_host: set[int] = set()
-    """The numbers that per-node rules use."""
+    """The numbers whose pods are counted per node: those of host ports, and of rules about the hostname."""
     keys_of: dict[int, set[str]] = {}
-    """Per number: the topology keys, other than the host name, whose domains are counted for it."""
+    """For each number, the topology keys other than the hostname by which its pods are counted."""
     _numbers: dict[object, int] = {}
-    _selected: dict[int, tuple[PodSelector, ...]] = {}
+    """The number of each set of ``PodSelector``, and of each use of a host port."""
+    _selectors_by_number: dict[int, tuple[PodSelector, ...]] = {}
     _index: SelectorIndex[int] | None = None
-    _labels: tuple[str, ...] = ()
-    _memo: dict[tuple[str, tuple[str | None, ...]], tuple[int, ...]] = {}
+    _selected_label_keys: tuple[str, ...] = ()
+    """The label keys that appear in any selector. They are collected when the index is built."""
+    _match_cache: dict[tuple[str, tuple[str | None, ...]], tuple[int, ...]] = {}
 
-    def number(self, together: Iterable[PodSelector], keys: Iterable[str]) -> int:
-        """Return a number that stands for the pods that match all the selectors in ``together``.
+    def number(self, selectors: Iterable[PodSelector], topology_keys: Iterable[str]) -> int:
+        """Return the number for the pods that match all these selectors, and record the keys to count them by.
 
-        Also records that these pods have to be counted by each topology key in ``keys``. Several selectors are combined
-        for a required pod affinity, where kube-scheduler counts a pod only if every term selects it.
+        There is usually one selector. A required pod affinity has one for each term, because kube-scheduler counts a
+        pod only if every term selects it.
         """
-        selected = tuple(dict.fromkeys(together))
-        number = self._number_for(frozenset(selected))
-        self._selected[number] = selected
-        for key in keys:
+        unique_selectors = tuple(dict.fromkeys(selectors))
+        number = self._number_for(frozenset(unique_selectors))
+        self._selectors_by_number[number] = unique_selectors
+        for key in topology_keys:
             if key == names.HOSTNAME:
                 self.at_host.add(number)
             else:
                 self.keys_of.setdefault(number, set()).add(key)
         return number
 
-    def pods_of(self, term: PodAffinityTerm, namespace: str) -> PodSelector:
-        """Return the pod selector of an affinity term.
+    def pods_of(self, term: PodAffinityTerm, own_namespace: str) -> PodSelector:
+        """Return the pod selector of an affinity term, with its namespaces resolved.
 
-        It applies to the namespaces that the term names or selects. If there are none, it applies to ``namespace``.
+        A term that has neither ``namespaces`` nor a ``namespaceSelector`` applies to its pod's ``own_namespace``.
         """
         namespaces = set(term.namespaces)
         if term.namespace_selector is not None:
-            namespaces |= {n for n, labels in self.namespaces.items() if matches(term.namespace_selector, labels)}
+            for name, labels in self.namespaces.items():
+                if matches(term.namespace_selector, labels):
+                    namespaces.add(name)
         elif not namespaces:
-            namespaces = {namespace}
+            namespaces = {own_namespace}
         return PodSelector(term.selector, frozenset(namespaces))
 
     def matched(self, pod: Pod) -> tuple[int, ...]:
         """Return the numbers of the selectors that match the pod, in ascending order.
 
-        The numbers that stand for host ports are not included; ``ports`` returns those.
+        The numbers of host ports are not included: ``ports`` returns those.
         """
-        if not self._selected:
+        if not self._selectors_by_number:
             return ()
         if self._index is None:
-            entries = [(number, *_all_of(together)) for number, together in self._selected.items()]
-            self._index = SelectorIndex(entries)
-            self._labels = tuple({requirement.key for _, selector, _ in entries for requirement in selector or ()})
-        # Pods that differ only in labels which nothing selects share their answer.
-        key = (pod.meta.namespace, tuple(map(pod.meta.labels.get, self._labels)))
-        numbers = self._memo.get(key)
+            self._index, self._selected_label_keys = _build_index(self._selectors_by_number)
+
+        # Pods share a cache entry if they differ only in labels that no selector reads.
+        cache_key = (pod.meta.namespace, tuple(map(pod.meta.labels.get, self._selected_label_keys)))
+        numbers = self._match_cache.get(cache_key)
         if numbers is None:
-            numbers = self._memo[key] = self._index.selecting(pod)
+            numbers = self._index.selecting(pod)
+            self._match_cache[cache_key] = numbers
         return numbers
 
     @property
     def select_any(self) -> bool:
         """Whether any selector has been registered."""
-        return bool(self._selected)
+        return bool(self._selectors_by_number)
 
     def text(self, number: int) -> str:
-        """Return the label requirements behind a selector number as readable text."""
-        written = [entry for together in self._selected.get(number, ()) for entry in together.selector or ()]
-        return ",".join(map(as_written, written)) or "any labels"
+        """Return the label requirements behind a number for use in a message, such as ``app=web,tier=front``."""
+        requirements: list[Requirement] = []
+        for pod_selector in self._selectors_by_number.get(number, ()):
+            requirements += pod_selector.selector or ()
+        return ",".join(map(as_written, requirements)) or "any labels"
 
     def ports(self, host_ports: tuple[HostPort, ...]) -> tuple[dict[int, int], frozenset[int]]:
-        """Convert a pod's host ports into selector numbers, so that port conflicts work like anti-affinity.
+        """Express a pod's host ports as selector numbers, so that port conflicts work like anti-affinity.
 
-        Returns (caps, matches). ``caps`` gives, for each number, how many pods with that number a node may have.
-        ``matches`` are the numbers that this pod has.
+        Two pods conflict if they use the same port and protocol, and either their addresses are equal or one of them
+        is the wildcard address.
 
-        Two pods conflict if they use the same port and protocol, either on the same address or on the wildcard address.
+        Returns:
+            The pod's caps, which say for each number how many matching pods its node may have, and the numbers that
+            match the pod itself.
         """
-        matches: set[int] = set()
-        others: set[int] = set()
+        own_numbers: set[int] = set()
+        conflicting_numbers: set[int] = set()
         for port in host_ports:
-            every = port.address in _ANYWHERE
-            taken, greedy = self._port_number(port, "taken"), self._port_number(port, "every")
-            address = taken if every else self._port_number(port, port.address)
-            matches |= {taken, greedy} if every else {taken, address}
-            others |= {taken} if every else {address, greedy}
-        return {number: int(number in matches) for number in others}, frozenset(matches)
+            on_any_address = self._port_number(port, "taken")
+            on_wildcard = self._port_number(port, "every")
+            if port.address in _WILDCARD_ADDRESSES:
+                own_numbers |= {on_any_address, on_wildcard}
+                conflicting_numbers |= {on_any_address}
+            else:
+                on_this_address = self._port_number(port, port.address)
+                own_numbers |= {on_any_address, on_this_address}
+                conflicting_numbers |= {on_this_address, on_wildcard}
 
-    def _port_number(self, port: HostPort, what: str) -> int:
-        number = self._number_for((port.protocol, port.port, what))
+        # A cap includes the pod itself.
+        caps = {number: 1 if number in own_numbers else 0 for number in conflicting_numbers}
+        return caps, frozenset(own_numbers)
+
+    def _port_number(self, port: HostPort, scope: str) -> int:
+        """Return the number for the pods that use the port in a scope: one IP address, or a class of addresses."""
+        number = self._number_for((port.protocol, port.port, scope))
         self.at_host.add(number)
         return number
 
-    def _number_for(self, name: object) -> int:
-        return self._numbers.setdefault(name, len(self._numbers))
+    def _number_for(self, identity: object) -> int:
+        """Return the number of a hashable value. A new value gets the next unused number."""
+        return self._numbers.setdefault(identity, len(self._numbers))
 
 
-def known_namespaces(labels: Mapping[str, Mapping[str, str]], inhabited: Iterable[str]) -> dict[str, Mapping[str, str]]:
+def known_namespaces(
+    labels_by_namespace: Mapping[str, Mapping[str, str]], namespaces_with_pods: Iterable[str]
+) -> dict[str, Mapping[str, str]]:
     """Return the labels of each namespace, always including the label with its own name.
 
-    ``inhabited`` names the namespaces that have pods. Any that are missing from ``labels`` get only the name label.
+    A namespace that has pods but is missing from ``labels_by_namespace`` gets only that label.
     """
-    named: dict[str, Mapping[str, str]] = {name: {_NAMESPACE: name} for name in dict.fromkeys(inhabited)}
-    return named | {name: {_NAMESPACE: name, **known} for name, known in labels.items()}
+    namespaces: dict[str, Mapping[str, str]] = {}
+    for name in dict.fromkeys(namespaces_with_pods):
+        namespaces[name] = {_NAMESPACE_NAME_LABEL: name}
+    for name, labels in labels_by_namespace.items():
+        namespaces[name] = {_NAMESPACE_NAME_LABEL: name, **labels}
+    return namespaces
 
 
-def as_written(entry: Requirement) -> str:
+def as_written(requirement: Requirement) -> str:
     """Return the requirement as readable text, such as ``app=web`` or ``tier In [a, b]``."""
-    if entry.operator == "In" and len(entry.values) == 1:
-        return f"{entry.key}={entry.values[0]}"
-    values = f" [{', '.join(entry.values)}]" if entry.values else ""
-    return f"{entry.key} {entry.operator}{values}"
+    if requirement.operator == "In" and len(requirement.values) == 1:
+        return f"{requirement.key}={requirement.values[0]}"
+    values = f" [{', '.join(requirement.values)}]" if requirement.values else ""
+    return f"{requirement.key} {requirement.operator}{values}"
 
 
-def _all_of(together: Iterable[PodSelector]) -> tuple[Selector | None, frozenset[str]]:
-    """Return the selector and the namespaces of the pods that all of these select."""
-    requirements = list[Requirement]()
+def _build_index(
+    selectors_by_number: Mapping[int, Iterable[PodSelector]],
+) -> tuple[SelectorIndex[int], tuple[str, ...]]:
+    """Return an index that finds the numbers that match a pod, and the label keys that the selectors read."""
+    entries = []
+    label_keys: set[str] = set()
+    for number, selectors in selectors_by_number.items():
+        selector, namespaces = _intersect(selectors)
+        entries.append((number, selector, namespaces))
+        for requirement in selector or ():
+            label_keys.add(requirement.key)
+    return SelectorIndex(entries), tuple(label_keys)
+
+
+def _intersect(selectors: Iterable[PodSelector]) -> tuple[Selector | None, frozenset[str]]:
+    """Return the label selector and the namespaces of the pods that match all these selectors."""
+    requirements: list[Requirement] = []
     namespaces = None
-    for part in together:
-        if part.selector is None:
+    for pod_selector in selectors:
+        if pod_selector.selector is None:
             return None, frozenset()
-        requirements += part.selector
-        namespaces = part.namespaces if namespaces is None else namespaces & part.namespaces
+        requirements += pod_selector.selector
+        namespaces = pod_selector.namespaces if namespaces is None else namespaces & pod_selector.namespaces
     return tuple(requirements), namespaces or frozenset()

@@ -1,6 +1,10 @@
-"""Taints and tolerations (kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration).
+"""Matches tolerations against taints, and recognizes the taints that a node has only while it starts.
 
-NoSchedule and NoExecute keep a pod off a node. PreferNoSchedule does so only while the pod has another option.
+Matching follows kubernetes.io/docs/concepts/scheduling-eviction/taint-and-toleration. NoSchedule and NoExecute keep a
+pod off a node. PreferNoSchedule, the *soft* effect, does so only while the pod has another option.
+
+A new node has taints such as not-ready, which its agents (the network plugin or a CSI driver) remove once they run.
+Planning has to ignore those taints. Otherwise Joinery would launch another node for the pods that wait for this one.
 """
 
 import re
@@ -14,37 +18,9 @@ from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Taint, Toleration
 
 SOFT: Final = "PreferNoSchedule"
-_COMPARED: Final = frozenset({"Gt", "Lt"})
-"""Operators by which a taint's number must be greater or less than the toleration's (Kubernetes 1.35)."""
-_INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
-_EPHEMERAL: Final = frozenset(
-    {
-        ("node.kubernetes.io/not-ready", "NoSchedule"),
-        ("node.kubernetes.io/not-ready", "NoExecute"),
-        ("node.kubernetes.io/unreachable", "NoSchedule"),
-        ("node.cloudprovider.kubernetes.io/uninitialized", "NoSchedule"),
-        (names.UNREGISTERED_TAINT, "NoExecute"),
-        (names.UNREGISTERED_TAINT, "NoSchedule"),
-    }
-)
-_STARTUP_PREFIXES: Final = (
-    "readiness.k8s.io/",
-    "startup-taint.cluster-autoscaler.kubernetes.io/",
-    "ignore-taint.cluster-autoscaler.kubernetes.io/",
-)
-"""Of the Node Readiness Controller, and Cluster Autoscaler's present and former prefix for startup taints."""
-_STARTUP_SUFFIXES: Final = ("/agent-not-ready", "cni.istio.io/not-ready")
-"""The first is used by Cilium and by the CSI drivers for EBS, EFS, FSx and S3."""
-
-STARTING: Final = timedelta(minutes=15)
-"""How long after it has joined a node may still be waiting for an agent to remove a startup taint."""
-REJOINS_WITHIN: Final = timedelta(minutes=5)
-"""An adopted instance that has no node after this long is not just booting, and needs a person."""
-NEVER_READY: Final = timedelta(minutes=30)
-"""How long a joined node may take to become ready. A network plugin that is missing by then hardly ever starts."""
 
 UNSCHEDULABLE: Final = Taint("node.kubernetes.io/unschedulable", "NoSchedule")
-"""What ``spec.unschedulable`` means."""
+"""The taint of a cordoned node."""
 
 DAEMON_TOLERATIONS: Final = tuple(
     Toleration(f"node.kubernetes.io/{key}", "Exists", effect=effect)
@@ -57,19 +33,58 @@ DAEMON_TOLERATIONS: Final = tuple(
         ("unschedulable", "NoSchedule"),
     )
 )
-"""What the DaemonSet controller adds to every pod that it makes."""
+"""The tolerations that the DaemonSet controller adds to every pod that it creates."""
+
+STARTING: Final = timedelta(minutes=15)
+"""How long after joining a node may still be waiting for an agent to remove a startup taint."""
+REJOINS_WITHIN: Final = timedelta(minutes=5)
+"""How long an adopted instance (one whose NodeClaim was rebuilt from its tags) may take to register its node.
+
+After that, it is not just booting, and a user has to act.
+"""
+NEVER_READY: Final = timedelta(minutes=30)
+"""How long a joined node may take to become ready. A network plugin that is missing by then hardly ever starts."""
+
+_NUMERIC_OPERATORS: Final = frozenset({"Gt", "Lt"})
+"""The toleration operators that compare the taint's value as a number (since Kubernetes 1.35)."""
+_INTEGER_PATTERN: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
+
+_EPHEMERAL_TAINTS: Final = frozenset(
+    {
+        ("node.kubernetes.io/not-ready", "NoSchedule"),
+        ("node.kubernetes.io/not-ready", "NoExecute"),
+        ("node.kubernetes.io/unreachable", "NoSchedule"),
+        ("node.cloudprovider.kubernetes.io/uninitialized", "NoSchedule"),
+        (names.UNREGISTERED_TAINT, "NoExecute"),
+        (names.UNREGISTERED_TAINT, "NoSchedule"),
+    }
+)
+"""The key and effect of the taints that Kubernetes or Joinery removes from a starting node."""
+_STARTUP_PREFIXES: Final = (
+    "readiness.k8s.io/",  # Node Readiness Controller
+    "startup-taint.cluster-autoscaler.kubernetes.io/",
+    "ignore-taint.cluster-autoscaler.kubernetes.io/",  # the former name of the prefix above
+)
+_STARTUP_SUFFIXES: Final = (
+    "/agent-not-ready",  # Cilium, and the CSI drivers for EBS, EFS, FSx and S3
+    "cni.istio.io/not-ready",
+)
 
 
 def tolerates(tolerations: Iterable[Toleration], taints: Iterable[Taint]) -> bool:
-    """Return whether a pod with these tolerations may run on a node with these taints."""
+    """Return whether the tolerations cover all NoSchedule and NoExecute taints."""
     return untolerated(tolerations, taints) is None
 
 
 def untolerated(tolerations: Iterable[Toleration], taints: Iterable[Taint], *, soft: bool = False) -> Taint | None:
-    """Return the first taint that is not tolerated, or None. PreferNoSchedule counts only with ``soft``."""
-    kept = tuple(tolerations)
-    minded = (t for t in taints if (soft or t.effect != SOFT) and not any(_matches(k, t) for k in kept))
-    return next(minded, None)
+    """Return the first taint that is not tolerated, or None. PreferNoSchedule taints count only if ``soft`` is set."""
+    tolerations = tuple(tolerations)
+    for taint in taints:
+        if not soft and taint.effect == SOFT:
+            continue
+        if not any(_matches(toleration, taint) for toleration in tolerations):
+            return taint
+    return None
 
 
 def is_startup_taint(key: str) -> bool:
@@ -79,7 +94,7 @@ def is_startup_taint(key: str) -> bool:
 
 def is_ephemeral(taint: Taint) -> bool:
     """Return whether a starting node loses the taint by itself, so that pods can already be planned for the node."""
-    return (taint.key, taint.effect) in _EPHEMERAL or is_startup_taint(taint.key)
+    return (taint.key, taint.effect) in _EPHEMERAL_TAINTS or is_startup_taint(taint.key)
 
 
 def is_new(node: Node, now: datetime) -> bool:
@@ -89,48 +104,61 @@ def is_new(node: Node, now: datetime) -> bool:
 
 def awaits_agent(node: Node, now: datetime) -> bool:
     """Return whether the node is new and still has a taint that is about to be removed."""
-    return bool(node.taints) and is_new(node, now) and any(is_passing(taint, node) for taint in node.taints)
+    if not node.taints or not is_new(node, now):
+        return False
+    return any(is_passing(taint, node) for taint in node.taints)
 
 
 def is_passing(taint: Taint, node: Node) -> bool:
     """Return whether a taint of a new node is about to be removed: a startup taint, or not-ready on a ready node.
 
-    Even an initialized node can get one. Cilium's operator sets its taint only once it sees the node, and
+    Even an initialized node can get such a taint. Cilium's operator sets its taint only once it sees the node, and
     kube-controller-manager may taint a node as not ready some seconds after it has become ready.
     """
-    return is_startup_taint(taint.key) or (taint.key == "node.kubernetes.io/not-ready" and node.ready == "True")
+    if is_startup_taint(taint.key):
+        return True
+    return taint.key == "node.kubernetes.io/not-ready" and node.ready == "True"
 
 
 def lasting_taints(taints: Iterable[Taint], claim: NodeClaim) -> tuple[Taint, ...]:
-    """Return the taints that remain once the claim's node is initialised: all but ephemeral and startup taints."""
-    startup = {(t.key, t.effect) for t in claim.startup_taints}
-    return tuple(t for t in taints if not is_ephemeral(t) and (t.key, t.effect) not in startup)
+    """Return the taints that remain once the node is initialized: all except ephemeral ones and ``startupTaints``."""
+    startup_taints = {(taint.key, taint.effect) for taint in claim.startup_taints}
+    return tuple(
+        taint for taint in taints if not is_ephemeral(taint) and (taint.key, taint.effect) not in startup_taints
+    )
 
 
 def without_starting_cordon(node: Node) -> Node:
-    """Return a starting node without the cordon that Joinery has put on it until it can take its pods.
+    """Return a starting node as it will be once Joinery uncordons it.
 
-    The cordon's taint is left out too, also if it only lags behind a cordon that is gone.
+    Joinery cordons a new node until the pods that it was launched for can be bound to it. A node that somebody else
+    has cordoned is returned unchanged.
     """
-    if node.unschedulable and names.STARTING not in node.meta.annotations:
+    is_cordoned_by_others = node.unschedulable and names.STARTING not in node.meta.annotations
+    if is_cordoned_by_others:
         return node
+    # The cordon's taint lags behind ``spec.unschedulable``, so it is also dropped from a node that is uncordoned
+    # already. A taint with this key and a value is not a cordon's: see ``booking_taint``.
     taints = tuple(taint for taint in node.taints if taint.key != UNSCHEDULABLE.key or taint.value)
     return replace(node, unschedulable=False, taints=taints)
 
 
-def booking_taint(request: str) -> Taint:
-    """Return the taint that stands for the cordon of a node that is booked for this ProvisioningRequest.
+def booking_taint(request_key: str) -> Taint:
+    """Return the taint that reserves a node for the ProvisioningRequest with this ``namespace/name``.
 
-    The taint exists only in plans. Its key is that of a cordon, so DaemonSets tolerate it. Its value is the request's
-    ``namespace/name``.
+    The real node is cordoned ("booked") until the request's pods arrive. In plans, this taint stands for the cordon,
+    so that only the request's pods tolerate it. It has a cordon's key, so DaemonSet pods tolerate it too.
     """
-    return Taint(UNSCHEDULABLE.key, UNSCHEDULABLE.effect, request)
+    return Taint(UNSCHEDULABLE.key, UNSCHEDULABLE.effect, request_key)
 
 
 def booking_of(entries: Iterable[Taint | Toleration]) -> str:
-    """Return the request named by a ``booking_taint`` or by its toleration, or "" if there is none among these."""
-    # The API server accepts no slash in the value of a real taint or toleration.
-    return next((entry.value for entry in entries if entry.key == UNSCHEDULABLE.key and "/" in entry.value), "")
+    """Return the ProvisioningRequest that a ``booking_taint`` or its toleration names, or "" if there is neither."""
+    for entry in entries:
+        # The API server accepts no slash in the value of a real taint or toleration.
+        if entry.key == UNSCHEDULABLE.key and "/" in entry.value:
+            return entry.value
+    return ""
 
 
 def describe(taint: Taint) -> str:
@@ -146,17 +174,20 @@ def _matches(toleration: Toleration, taint: Taint) -> bool:
         return False
     if toleration.operator == "Exists":
         return True
-    if not toleration.key:
+    if not toleration.key:  # an empty key is a wildcard only with Exists
         return False
-    if toleration.operator in _COMPARED:
-        mine, other = _parse_integer(toleration.value), _parse_integer(taint.value)
-        return (
-            mine is not None and other is not None and (other > mine if toleration.operator == "Gt" else other < mine)
-        )
+    if toleration.operator in _NUMERIC_OPERATORS:
+        bound = _parse_int64(toleration.value)
+        value = _parse_int64(taint.value)
+        if bound is None or value is None:
+            return False
+        return value > bound if toleration.operator == "Gt" else value < bound
     return toleration.operator in {"", "Equal"} and toleration.value == taint.value
 
 
-def _parse_integer(text: str) -> int | None:
-    """Parse a 64-bit integer without leading zeros or a plus sign; return None for any other text."""
-    number = int(text) if _INTEGER.fullmatch(text) else None
-    return number if number is not None and -(1 << 63) <= number < 1 << 63 else None
+def _parse_int64(text: str) -> int | None:
+    """Parse a 64-bit integer without leading zeros or a plus sign. Return None for any other text."""
+    if not _INTEGER_PATTERN.fullmatch(text):
+        return None
+    number = int(text)
+    return number if -(1 << 63) <= number < (1 << 63) else None

@@ -1,4 +1,11 @@
-"""Identifies pods whose work would be lost for good if they were evicted."""
+"""Identifies the pods whose work would be lost for good if they were evicted.
+
+An evicted Deployment pod is simply recreated. But a CI runner, or a step of Spark, Argo or Tekton, runs once: after an
+eviction, nothing runs it again. Joinery lets such a pod finish before it removes the node. It recognizes the pod by a
+restartPolicy other than Always, unless a Job would retry it.
+
+So that the wait can end, it excludes pods that are stuck before their start, and pods that arrive while it lasts.
+"""
 
 import re
 from datetime import timedelta
@@ -12,65 +19,78 @@ from agent.model.plan import Snapshot
 from agent.model.times import parse_time
 
 STARTS_WITHIN: Final = timedelta(hours=1)
-"""A pod whose containers have not started this long after its kubelet took it has no work to lose."""
-WORTH_KEEPING: Final = timedelta(minutes=10)
-"""Work of this length is worth more than the saving for which it would be thrown away."""
-_IMPLICIT: Final = re.compile(r"podgroup-[0-9a-f-]{36}")
-"""Matches the groups that Volcano creates for every pod owner, named after its UID. Their pods start one by one."""
+"""A pod whose containers have not started this long after its kubelet accepted it is stuck, and has no work to lose."""
+_LONG_RUN: Final = timedelta(minutes=10)
+"""Work of this length is worth more than what a consolidation would save by restarting it."""
+_IMPLICIT_POD_GROUP: Final = re.compile(r"podgroup-[0-9a-f-]{36}")
+"""Matches the PodGroups that Volcano creates for every pod owner, named after its UID. Their pods start one by one."""
 
 
 def must_finish(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether evicting the pod would lose its work for good.
-
-    That is assumed for an active pod whose ``restartPolicy`` is not Always, such as a CI runner or a step of Spark,
-    Argo or Tekton. It is False for pods that never started, static pods, node pods, pods of a Job with retries left,
-    pods annotated ``safe-to-evict: "true"``, and pods of an expendable priority.
-    """
-    return pod.restart_policy != "Always" and _runs_once(snapshot, pod) and not _is_stuck(snapshot, pod)
-
-
-def has_run_long(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether the pod has run for ``WORTH_KEEPING``, and belongs to a Job that counts evictions."""
-    job = snapshot.jobs.get(pod.owner_uid)
-    if job is None or job.retries is None or pod.phase != "Running" or may_be_lost(pod.meta):
-        return False
-    return pod.started_at is not None and snapshot.now - pod.started_at >= WORTH_KEEPING
+    """Return whether evicting the pod would lose its work for good."""
+    return pod.restart_policy != "Always" and _eviction_would_lose_work(snapshot, pod) and not _is_stuck(snapshot, pod)
 
 
 def never_started(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether a run-once pod has been stuck before its start for ``STARTS_WITHIN``."""
-    return pod.restart_policy != "Always" and _is_stuck(snapshot, pod) and _runs_once(snapshot, pod)
+    """Return whether ``must_finish`` would be true for the pod, if it were not stuck before its start."""
+    return pod.restart_policy != "Always" and _is_stuck(snapshot, pod) and _eviction_would_lose_work(snapshot, pod)
+
+
+def has_run_long(snapshot: Snapshot, pod: Pod) -> bool:
+    """Return whether the pod belongs to a Job, and has run for so long that restarting it would be wasteful.
+
+    It is False if the user has accepted evictions, by the Job's failure policy or by ``safe-to-evict: "true"``.
+    """
+    job = snapshot.jobs.get(pod.owner_uid)
+    if job is None or job.retries is None:  # None retries: the failure policy ignores evictions
+        return False
+    if pod.phase != "Running" or may_be_lost(pod.meta):
+        return False
+    return pod.started_at is not None and snapshot.now - pod.started_at >= _LONG_RUN
 
 
 def came_too_late(pod: Pod, node: Node) -> bool:
-    """Return whether the pod came after its node was closed to let the work on it finish.
+    """Return whether the pod was created after its node got the taint ``joinery.sh/finishing``, and tolerates it.
 
-    Only pods that tolerate every taint can. If they were waited for, the node might never go.
+    That taint keeps new pods away while the node's work finishes. Pods that tolerate every taint still arrive. If
+    Joinery waited for them too, the node might never be removed.
     """
+    # With this value, the taint keeps only long-running pods away. The node is meant to take further Jobs.
     if Taint(names.FINISHING_TAINT, "NoSchedule", names.FOR_JOBS) in node.taints:
-        return False  # this node is closed only to servers
-    since = parse_time(node.meta.annotations.get(names.FINISHING_SINCE, ""))
-    is_later = since is not None and pod.meta.created_at is not None and pod.meta.created_at > since
-    return is_later and tolerates(pod.tolerations, (Taint(names.FINISHING_TAINT, "NoSchedule"),))
+        return False
+    tainted_at = parse_time(node.meta.annotations.get(names.FINISHING_SINCE, ""))
+    created_at = pod.meta.created_at
+    if tainted_at is None or created_at is None or created_at <= tainted_at:
+        return False
+    return tolerates(pod.tolerations, (Taint(names.FINISHING_TAINT, "NoSchedule"),))
 
 
 def stated_min_count(snapshot: Snapshot, pod: Pod) -> int | None:
-    """Return how many pods of the pod's group must start together, or None if its PodGroup is not known."""
-    stated = snapshot.min_counts.get(f"{pod.meta.namespace}/{pod.gang}")
-    return 1 if stated is None and _IMPLICIT.fullmatch(pod.gang) else stated
+    """Return how many pods of the pod's PodGroup (its gang) must start together, or None if that is unknown."""
+    min_count = snapshot.min_counts.get(f"{pod.meta.namespace}/{pod.gang}")
+    if min_count is None and _IMPLICIT_POD_GROUP.fullmatch(pod.gang):
+        return 1
+    return min_count
 
 
 def _is_stuck(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether the pod has been waiting to start for long. An init container that runs may be doing work."""
-    if pod.phase != "Pending" or pod.started_at is None or (pod.is_initializing and not pod.waiting):
+    """Return whether the kubelet accepted the pod at least ``STARTS_WITHIN`` ago, and has still not started it."""
+    if pod.phase != "Pending" or pod.started_at is None:
+        return False
+    # The phase is also Pending while an init container runs, and that container may be doing the work.
+    if pod.is_initializing and not pod.waiting:
         return False
     return snapshot.now - pod.started_at >= STARTS_WITHIN
 
 
-def _runs_once(snapshot: Snapshot, pod: Pod) -> bool:
-    """Return whether the pod is active and wanted, and nothing would run it again after an eviction."""
-    if pod.is_finished or pod.meta.deleted_at is not None or pod.is_mirror or pod.belongs_to_node:
+def _eviction_would_lose_work(snapshot: Snapshot, pod: Pod) -> bool:
+    """Return whether a run-once pod has work that matters, and that nothing would repeat after an eviction."""
+    if pod.is_finished or pod.meta.deleted_at is not None:
         return False
+    # Static pods, and pods that an operator runs for their node, are not needed without that node.
+    if pod.is_mirror or pod.belongs_to_node:
+        return False
+    # The user has accepted the loss, by ``safe-to-evict: "true"`` or by a very low priority.
     if may_be_lost(pod.meta) or pod.priority < snapshot.settings.expendable_pods_priority_cutoff:
         return False
     job = snapshot.jobs.get(pod.owner_uid)
@@ -78,12 +98,15 @@ def _runs_once(snapshot: Snapshot, pod: Pod) -> bool:
 
 
 def _would_retry(snapshot: Snapshot, job: Job, pod: Pod) -> bool:
-    """Return whether the Job would create the pod again even if all its pods were evicted at once."""
-    if job.retries is None:
+    """Return whether the Job would recreate the pod, even if all the Job's pods were evicted at once."""
+    if job.retries is None:  # the failure policy ignores evictions
         return True
+    # The whole gang would have to start again, and only if all its pods find nodes.
     if pod.gang and stated_min_count(snapshot, pod) != 1:
-        return False  # the whole gang would begin again, if all of it finds room
-    failures = pod.meta.annotations.get(names.INDEX_FAILURES, "0")
-    if job.retries_per_index is not None and not (failures.isdecimal() and int(failures) < job.retries_per_index):
         return False
+    if job.retries_per_index is not None:
+        index_failures = pod.meta.annotations.get(names.INDEX_FAILURES, "0")
+        index_has_retries = index_failures.isdecimal() and int(index_failures) < job.retries_per_index
+        if not index_has_retries:
+            return False
     return job.retries >= max(job.active, 1)
