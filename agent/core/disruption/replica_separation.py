@@ -38,7 +38,7 @@ from agent.core.scheduling.input_and_result import SchedulingResult
 from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState, target
-from agent.core.state.failing_pods import workload_key
+from agent.core.state.pod_owners import workload_key
 from agent.model import names
 from agent.model.actions import HandOverPod, Launch, SetMoveTaint
 from agent.model.kubernetes import Node, Pod

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from agent.core.memory_usage.workload_peaks import MIB, fixed_leaks, outgrows_nodes, pods_by_workload
 from agent.core.state.backoffs import BackoffKind, Backoffs, keyed, of_kind, stored
-from agent.core.state.failing_pods import victims_by_workload, workload_key
+from agent.core.state.kubelet_evictions import victims_by_workload
+from agent.core.state.pod_owners import workload_key
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 from agent.model.plan import Backoff, KubeletEviction, Snapshot

@@ -16,7 +16,7 @@ from agent.core.memory_usage.full_nodes import free_bytes
 from agent.core.scheduling.node_fit import suits
 from agent.core.scheduling.taints import tolerates, untolerated
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import usable_bytes
+from agent.core.state.kubelet_evictions import usable_bytes
 from agent.model import names
 from agent.model.kubernetes import Meta, Node, Pod, Taint
 from agent.model.names import NodeName

@@ -22,7 +22,7 @@ from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.pod_classification import is_pending, preempting
 from agent.core.state.cluster import ClusterState, StateNode
 from agent.core.state.cron_windows import Window, window_open, windows
-from agent.core.state.failing_pods import workload_key
+from agent.core.state.pod_owners import workload_key
 from agent.model import names
 from agent.model.actions import DisruptNode, Launch
 from agent.model.kubernetes import Budget, Meta, NodePool, Pod, Toleration

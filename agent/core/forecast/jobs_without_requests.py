@@ -10,7 +10,7 @@ from agent.core.forecast.low_memory_requests import NOT_RECURRING, low_requests,
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload, is_place
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import top_owner
+from agent.core.state.pod_owners import top_owner
 from agent.model.kubernetes import Pod
 
 _MOST_NAMES: Final = 3

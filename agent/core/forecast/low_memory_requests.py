@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.memory_usage.workload_peaks import MIB, most_counted_mib, pods_by_workload, updated_peaks
-from agent.core.state.failing_pods import TopOwner, recent_evictions, top_owner, workload_key
+from agent.core.state.kubelet_evictions import recent_evictions
+from agent.core.state.pod_owners import TopOwner, top_owner, workload_key
 from agent.model.kubernetes import Pod
 from agent.model.plan import Peak, Snapshot
 

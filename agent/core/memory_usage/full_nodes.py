@@ -15,7 +15,8 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import usable_bytes, works
+from agent.core.state.failing_pods import works
+from agent.core.state.kubelet_evictions import usable_bytes
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName
 

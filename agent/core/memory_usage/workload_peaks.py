@@ -20,15 +20,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, timedelta
 from typing import Final
 
-from agent.core.state.failing_pods import (
-    EVICTIONS_WITHIN,
-    is_for_memory,
-    revision_of,
-    usable_bytes,
-    victims_by_workload,
-    workload_key,
-    works,
-)
+from agent.core.state.failing_pods import works
+from agent.core.state.kubelet_evictions import EVICTIONS_WITHIN, is_for_memory, usable_bytes, victims_by_workload
+from agent.core.state.pod_owners import revision_of, workload_key
 from agent.model.kubernetes import Pod
 from agent.model.plan import KubeletEviction, Peak, Peaks, Snapshot
 

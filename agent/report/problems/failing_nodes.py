@@ -8,7 +8,7 @@ from typing import Final
 from agent.core.scheduling.node_fit import room_of
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import EVICTIONS_WITHIN, is_for_memory
+from agent.core.state.kubelet_evictions import EVICTIONS_WITHIN, is_for_memory
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Plan

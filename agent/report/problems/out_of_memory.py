@@ -11,7 +11,8 @@ from agent.core.forecast.low_memory_requests import LowRequest, low_requests
 from agent.core.memory_usage.workload_peaks import MIB, fixed_leaks, pods_by_workload, request_to_set
 from agent.core.scheduling.offerings import price_of
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import EVICTIONS_WITHIN, OOM_KILLED, is_for_memory, workload_key
+from agent.core.state.kubelet_evictions import EVICTIONS_WITHIN, OOM_KILLED, is_for_memory
+from agent.core.state.pod_owners import workload_key
 from agent.model.names import ClaimName, NodeName
 from agent.model.plan import KubeletEviction, Plan, Snapshot
 from agent.model.reasons import count

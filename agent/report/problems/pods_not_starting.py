@@ -8,15 +8,8 @@ from typing import Final, NamedTuple
 from agent.core.provisioning import failing_workloads
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import (
-    TopOwner,
-    failure,
-    has_start_error,
-    is_crash_looping,
-    revision_of,
-    top_owner,
-    works,
-)
+from agent.core.state.failing_pods import failure, has_start_error, is_crash_looping, works
+from agent.core.state.pod_owners import TopOwner, revision_of, top_owner
 from agent.model.kubernetes import Node, Pod
 from agent.model.plan import Plan
 from agent.model.reasons import count

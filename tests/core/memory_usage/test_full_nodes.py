@@ -9,7 +9,7 @@ from agent.core.decide import decide
 from agent.core.forecast.low_memory_requests import low_requests
 from agent.core.memory_usage.workload_peaks import MIB
 from agent.core.state.cluster import ClusterState
-from agent.core.state.failing_pods import recent_evictions
+from agent.core.state.kubelet_evictions import recent_evictions
 from agent.model import names
 from agent.model.actions import EvictPod, SetMemoryFull
 from agent.model.kubernetes import Job

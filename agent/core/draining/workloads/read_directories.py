@@ -11,8 +11,8 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disposable_marks import DataOwner
-from agent.core.state.failing_pods import top_owner
 from agent.core.state.local_volumes import mark_of_read_directory, needs_directory_of
+from agent.core.state.pod_owners import top_owner
 from agent.model import names
 from agent.model.kubernetes import Node, NodePool, Pod
 from agent.model.plan import Notice
