@@ -1,39 +1,54 @@
-"""Keeps a database's standbys running while EC2 takes their primary's machine.
+"""Keeps a database's standbys running while EC2 reclaims the instance of their primary.
 
-A primary acknowledges writes until it ends, even while it shuts down. A standby that has left may not be back by then,
-and its operator would promote it without those writes. If both end with their machines, both volumes have them.
+A primary acknowledges writes until it stops, even during its shutdown. An evicted standby may not be running again by
+then, and its operator would promote it without those writes. So the database's pods are not evicted in this case. If
+they all run until their instances are terminated, all their volumes have the writes.
 """
 
 from agent.core.draining.workloads.workload_replicas import replicas_of
 from agent.core.scheduling.pod_classification import budgets_refusing_eviction, is_active, selects
 from agent.core.state.cluster import ClusterState
 from agent.model.kubernetes import Pod
+from agent.model.names import NodeName
 
 
 def databases_at_risk(cluster: ClusterState) -> set[str]:
-    """Return the UIDs of the owners whose primary ends within minutes, while a standby is away or has to leave too.
+    """Return the owner UIDs of the databases whose primary is being reclaimed while a standby is not safe.
 
-    No drain stops their pods until the primary's deadline, or until their operator has switched over.
+    A standby is safe if it is ready on a node that is not being removed. No drain stops the pods of these databases
+    until the primary's deadline, or until their operator has switched over.
     """
-    leaving = {node.name for _, node in cluster.departures()}
-    owners = set[str]()
-    for departure, node in cluster.departures():
-        has_time = departure.deadline is not None and cluster.snapshot.now < departure.deadline
-        if not departure.is_reclaimed or departure.is_hurried or not has_time:
+    disrupted_nodes = {node.name for _, node in cluster.departures()}
+    owner_uids: set[str] = set()
+    for disruption, node in cluster.departures():
+        is_before_deadline = disruption.deadline is not None and cluster.snapshot.now < disruption.deadline
+        # A primary on a dead node (``is_hurried``) acknowledges no more writes.
+        if not disruption.is_reclaimed or disruption.is_hurried or not is_before_deadline:
             continue
         for pod in cluster.pods_on.get(node.name, ()):
-            if _is_guarded_primary(cluster, pod):
-                members = replicas_of(cluster, pod.owner_uid)
-                safe = sum(one.ready and is_active(one) and one.node_name not in leaving for one in members.pods)
-                if safe < members.size - 1:
-                    owners.add(pod.owner_uid)
-    return owners
+            if _is_primary(cluster, pod) and _has_unsafe_standby(cluster, pod, disrupted_nodes):
+                owner_uids.add(pod.owner_uid)
+    return owner_uids
 
 
-def _is_guarded_primary(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether the pod has a volume, and a closed PodDisruptionBudget that selects no other pod of its owner."""
+def _is_primary(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod looks like the primary of a database that an operator runs.
+
+    The signs are a PVC, and a PodDisruptionBudget that forbids its eviction and selects no other pod of its owner.
+    """
     if not pod.claims or pod.is_finished or pod.owner_kind in {"ReplicaSet", "Job"} or pod.goes_with_node:
         return False
     members = replicas_of(cluster, pod.owner_uid).pods
-    budgets = budgets_refusing_eviction(cluster, pod)
-    return any(sum(selects(budget, member) for member in members) == 1 for budget in budgets)
+    for pdb in budgets_refusing_eviction(cluster, pod):
+        selected_count = sum(selects(pdb, member) for member in members)
+        if selected_count == 1:
+            return True
+    return False
+
+
+def _has_unsafe_standby(cluster: ClusterState, primary: Pod, disrupted_nodes: set[NodeName]) -> bool:
+    """Return whether one of the primary's standbys is missing, unready, or on a node that is being removed."""
+    database = replicas_of(cluster, primary.owner_uid)
+    safe_count = sum(pod.ready and is_active(pod) and pod.node_name not in disrupted_nodes for pod in database.pods)
+    standby_count = database.size - 1
+    return safe_count < standby_count

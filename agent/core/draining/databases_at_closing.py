@@ -1,6 +1,10 @@
-"""Says which pods are databases at closing time, and which unfinished work they must outlast.
+"""Keeps a database running after its NodePool has closed, for as long as unfinished work may need it.
 
-Nothing shows which database a pod uses. So work counts if it runs in a closed pool, or in the database's namespace.
+A NodePool can have closed hours, such as nights, during which its nodes are removed. Pods whose work cannot be
+repeated, such as a nightly dump, are allowed to finish first. They would fail if their database were evicted.
+
+Nothing in Kubernetes shows which database a pod uses. So a database waits for all work in its own namespace, and for
+all work that runs in a closed pool.
 """
 
 from collections.abc import Iterable
@@ -18,58 +22,87 @@ from agent.model.names import PoolName
 
 LATE_WORK_WITHIN: Final = timedelta(minutes=15)
 """Work that is created this soon after closing time still counts, such as a nightly dump. Later work does not, because
-Jobs that follow one another would keep the database all night."""
-_OF_APPLICATIONS: Final = frozenset({"ReplicaSet", "ReplicationController", "Job"})
+Jobs that follow one another would keep the database running all night."""
+_APPLICATION_OWNER_KINDS: Final = frozenset({"ReplicaSet", "ReplicationController", "Job"})
+"""The controllers of ordinary applications. Any other owner may be a database operator."""
+_ALL_NAMESPACES: Final = None
+"""The key, in ``_work_by_namespace``, of work that the databases of every namespace wait for."""
 
 
 def is_database(pod: Pod) -> bool:
-    """Return whether the pod is a StatefulSet's, or has a volume and is an operator's or looks like a store."""
+    """Return whether the pod is treated as a database.
+
+    That is any pod of a StatefulSet, and a pod with a PVC that has a data store's image or port, or an unusual owner.
+    """
     if pod.restart_policy != "Always":
         return False  # a dump often runs the database's own image
-    is_store = bool(pod.sign_of_store) or pod.owner_kind not in _OF_APPLICATIONS
-    return pod.owner_kind == "StatefulSet" or (bool(pod.claims) and is_store)
+    if pod.owner_kind == "StatefulSet":
+        return True
+    may_be_data_store = bool(pod.sign_of_store) or pod.owner_kind not in _APPLICATION_OWNER_KINDS
+    return bool(pod.claims) and may_be_data_store
 
 
 def why_database_stays(cluster: ClusterState, pool: NodePool, pods: Iterable[Pod]) -> str:
-    """Return a sentence if one of these pods of a closed pool is a database that work may still need, else ""."""
-    work = cluster.once(_work_by_namespace, pool.name)
-    for pod in pods if work else ():
-        is_store = is_database(pod) or (pod.restart_policy == "Always" and bool(pod.sign_of_store))
-        if is_store and (client := work.get(pod.meta.namespace) or work.get(None)):
+    """Return a message if one of these pods of a closed pool is a database that work may still need, else ""."""
+    work_by_namespace = cluster.once(_work_by_namespace, pool.name)
+    if not work_by_namespace:
+        return ""
+    for pod in pods:
+        # A cache or a broker without a volume counts too.
+        is_data_store = is_database(pod) or (pod.restart_policy == "Always" and bool(pod.sign_of_store))
+        if not is_data_store:
+            continue
+        client = work_by_namespace.get(pod.meta.namespace) or work_by_namespace.get(_ALL_NAMESPACES)
+        if client is not None:
             return f"pod {pod.key} may be the database of pod {client.key}, and stays until that has finished"
     return ""
 
 
-def wait_for_work(cluster: ClusterState, drain: Drain, pod: Pod) -> Wait | None:
-    """Return a wait for a database on a closing node while work may need it, else None. A deadline ends the wait."""
-    claim = drain.departure.claim
-    pool = cluster.pool_of(claim) if claim is not None and drain.departure.reason.code == CLOSED else None
-    why = why_database_stays(cluster, pool, (pod,)) if pool is not None and not drain.departure.is_hurried else ""
-    return Wait(why) if why else None
+def unfinished_work_blocker(cluster: ClusterState, drain: Drain, pod: Pod) -> Wait | None:
+    """Return a blocker if the pod is a database that work may still need, in a drain for closing time; else None.
+
+    The drain's deadline overrides this blocker like any other.
+    """
+    disruption = drain.departure
+    if disruption.claim is None or disruption.reason.code != CLOSED:
+        return None
+    pool = cluster.pool_of(disruption.claim)
+    if pool is None or disruption.is_hurried:
+        return None
+    message = why_database_stays(cluster, pool, (pod,))
+    return Wait(message) if message else None
 
 
-def is_in_closed_pool(cluster: ClusterState, node: str) -> bool:
-    """Return whether the named node belongs to a pool that is closed now."""
-    claim = cluster.claim_of(node)
+def is_in_closed_pool(cluster: ClusterState, node_name: str) -> bool:
+    """Return whether the named node belongs to a NodePool that is closed now."""
+    claim = cluster.claim_of(node_name)
     return claim is not None and claim.pool in cluster.once(_closed_pools)
 
 
 def _closed_pools(cluster: ClusterState) -> set[str]:
+    # Only a closed pool has a time at which it launches nodes again.
     return {pool.name for pool in cluster.snapshot.pools if next_buying_time(pool, cluster.snapshot.now)}
 
 
 def _work_by_namespace(cluster: ClusterState, pool_name: PoolName) -> dict[str | None, Pod]:
-    """Return, by namespace, a pod with unfinished work from before the pool closed. Endless pods are left out.
+    """Return, for each namespace, one pod with unfinished work that the closed pool's databases wait for.
 
-    Work that runs in a closed pool has the key None, because it counts for every namespace.
+    Work that itself runs in a closed pool has the key ``_ALL_NAMESPACES``. Pods that have run for days are left out.
     """
-    now, pool = cluster.snapshot.now, cluster.pool[pool_name]
-    opens = next_buying_time(pool, now)
-    found = dict[str | None, Pod]()
+    now = cluster.snapshot.now
+    pool = cluster.pool[pool_name]
+    opens_at = next_buying_time(pool, now)
+
+    work_by_namespace: dict[str | None, Pod] = {}
     for pod in cluster.bound:
         if not must_finish(cluster.snapshot, pod) or may_never_end((pod,), now):
             continue
-        key = None if is_in_closed_pool(cluster, pod.node_name or "") else pod.meta.namespace
-        if key not in found and next_buying_time(pool, (pod.meta.created_at or now) - LATE_WORK_WITHIN) != opens:
-            found[key] = pod
-    return found
+        namespace = _ALL_NAMESPACES if is_in_closed_pool(cluster, pod.node_name or "") else pod.meta.namespace
+        if namespace in work_by_namespace:
+            continue
+        # Two times lie in the same closed period if the pool's next opening is the same for both.
+        created_at = pod.meta.created_at or now
+        was_created_too_late = next_buying_time(pool, created_at - LATE_WORK_WITHIN) == opens_at
+        if not was_created_too_late:
+            work_by_namespace[namespace] = pod
+    return work_by_namespace

@@ -1,11 +1,14 @@
-"""Says when a drain's deadline ends a pod's waits.
+"""Computes when a drain's deadline forces a pod's eviction.
 
-A deadline cuts care short at the last moment; it does not turn it off. That holds for the two minutes of a spot notice
-too. A pod waits for its place, its turn and its load balancers as in any drain, until there is just time left for it to
-shut down.
+Some drains have a deadline, such as a spot interruption, a maintenance event or terminationGracePeriod. Evicting all
+pods at once would cause needless outages. So a pod waits as in any drain (for a target node, for other replicas, for
+load balancers) until just enough time is left for it to shut down. This also applies to a two-minute spot notice.
 
-Pods without a place are stopped together with those of DaemonSets, so a log shipper can miss their last lines unless it
-tolerates all NoSchedule taints.
+Example: with a deadline at 12:02:00, a web server with a grace period of 30 seconds is evicted at 12:01:25 at the
+latest. The other five seconds are for the eviction itself.
+
+Known limit: pods without a target node are stopped together with DaemonSet pods. So a log shipper can miss their last
+lines, unless it tolerates all NoSchedule taints.
 """
 
 from datetime import datetime, timedelta
@@ -20,56 +23,67 @@ from agent.model.names import NodeName
 
 
 def waits_end_at(cluster: ClusterState, drain: Drain, pod: Pod) -> datetime | None:
-    """Return when a pod that has to move is evicted whatever it waits for, or None if the drain has no deadline."""
+    """Return when the pod is evicted regardless of what it waits for.
+
+    Returns None if the drain has no deadline, or if the pod only serves its node, as a DaemonSet's does.
+    """
     deadline = drain.departure.deadline
     if deadline is None or pod.goes_with_node:
         return None
-    whole_drain = deadline - drain.since
+    drain_duration = deadline - drain.since
     is_reclaimed = drain.departure.is_reclaimed
-    needed = _time_to_stop(cluster, pod, whole_drain, is_reclaimed)
-    if not (services_of(cluster, pod) or is_single_database(cluster, pod)):
-        # No request fails if a worker leaves earlier, and its last writes then reach the database beside it.
-        for_databases = cluster.once(_time_to_stop_databases, drain.node.name, whole_drain, is_reclaimed)
-        # Except after a spot notice, half of the rest is kept for the workers' turns. CloudNativePG's half hour would
-        # else use it up: stopDelay in https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0.
-        needed += for_databases if is_reclaimed else min(for_databases, max(whole_drain - needed, timedelta()) / 2)
-    return deadline - needed - EVICTED_WITHIN
+    lead_time = _time_to_stop(cluster, pod, drain_duration, is_reclaimed)
+
+    is_background_worker = not (services_of(cluster, pod) or is_single_database(cluster, pod))
+    if is_background_worker:
+        # It stops before the node's databases do, so that its last writes reach them. No request fails because of that.
+        database_time = cluster.once(_time_to_stop_databases, drain.node.name, drain_duration, is_reclaimed)
+        if not is_reclaimed:
+            # Keep half of the spare time, so that workers can still be evicted one by one. CloudNativePG's half hour
+            # would use it all: stopDelay in https://github.com/cloudnative-pg/cloudnative-pg/releases/tag/v1.21.0.
+            spare_time = max(drain_duration - lead_time, timedelta())
+            database_time = min(database_time, spare_time / 2)
+        lead_time += database_time
+    return deadline - lead_time - EVICTED_WITHIN
 
 
 def is_out_of_time(cluster: ClusterState, drain: Drain, pod: Pod) -> bool:
-    """Return whether the pod has just time left to shut down, and so waits for nothing any more."""
-    end = waits_end_at(cluster, drain, pod)
-    return end is not None and end <= cluster.snapshot.now
+    """Return whether the pod has just enough time left to shut down, and so must not wait any longer."""
+    evict_at = waits_end_at(cluster, drain, pod)
+    return evict_at is not None and evict_at <= cluster.snapshot.now
 
 
 def has_time_to_save_data(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the node has data, and EC2 has announced its end with more time left than a spot notice gives.
+    """Return whether the node has local data, and EC2 has announced its termination well ahead.
 
-    That happens when a reservation ends. The node is not ended early, so that its data can still be copied.
+    That happens when a capacity reservation expires. Such a node is not terminated early, so that the user can still
+    copy the data. Volumes that the user has marked as disposable do not count.
     """
-    departure = drain.departure
-    if departure.claim is None or departure.claim.interruption is None or departure.deadline is None:
+    disruption = drain.departure
+    if disruption.claim is None or disruption.claim.interruption is None or disruption.deadline is None:
         return False
-    if departure.is_reclaimed or departure.is_hurried or departure.reason.code == DELETED:
+    # A reclaimed instance has only minutes left, a dead one cannot be copied from, and a deleted one is not wanted.
+    if disruption.is_reclaimed or disruption.is_hurried or disruption.reason.code == DELETED:
         return False
     return any(not volume.is_disposable for volume in cluster.local_volumes.get(drain.node.name, ()))
 
 
-def _time_to_stop(cluster: ClusterState, pod: Pod, whole_drain: timedelta, is_reclaimed: bool) -> timedelta:
-    """Return the pod's ``shutdown_time``, or half of the drain if its grace period does not fit into the whole.
-
-    Many charts set a grace period of minutes or days, and stop within seconds. Their replicas must still take turns.
-    Only a worker gets all of a spot notice, which is too short to share.
-    """
-    fits = timedelta(seconds=pod.termination_grace_seconds or 0) <= whole_drain + EVICTED_WITHIN
-    if fits or (is_reclaimed and not services_of(cluster, pod)):
+def _time_to_stop(cluster: ClusterState, pod: Pod, drain_duration: timedelta, is_reclaimed: bool) -> timedelta:
+    """Return how much of the drain's time is reserved for the pod's shutdown."""
+    grace_period = timedelta(seconds=pod.termination_grace_seconds or 0)
+    if grace_period <= drain_duration + EVICTED_WITHIN:
         return shutdown_time(pod)
-    return whole_drain / 2
+    if is_reclaimed and not services_of(cluster, pod):
+        return shutdown_time(pod)  # a spot notice is too short to share, so a background worker gets all of it
+    # Many charts set a grace period of minutes or days, and stop within seconds. Reserve only half of the drain, so
+    # that their replicas are still evicted one by one in the other half.
+    return drain_duration / 2
 
 
 def _time_to_stop_databases(
-    cluster: ClusterState, node: NodeName, whole_drain: timedelta, is_reclaimed: bool
+    cluster: ClusterState, node_name: NodeName, drain_duration: timedelta, is_reclaimed: bool
 ) -> timedelta:
-    """Return the longest time that one of the node's single databases needs to stop; zero if it has none."""
-    databases = (pod for pod in cluster.pods_on.get(node, ()) if is_single_database(cluster, pod))
-    return max((_time_to_stop(cluster, pod, whole_drain, is_reclaimed) for pod in databases), default=timedelta())
+    """Return the longest time that a single-replica database on the node needs to stop, or zero if there is none."""
+    databases = (pod for pod in cluster.pods_on.get(node_name, ()) if is_single_database(cluster, pod))
+    stop_times = (_time_to_stop(cluster, pod, drain_duration, is_reclaimed) for pod in databases)
+    return max(stop_times, default=timedelta())

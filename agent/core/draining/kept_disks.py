@@ -1,8 +1,11 @@
-"""Decides which disks outlive their instance: all of a node's own, for as long as they hold data.
+"""Keeps a node's EBS volumes from being deleted with its instance, for as long as they hold data.
 
-EC2 remembers that, so it still holds when etcd is restored or a finalizer is removed. Only volumes that the claim notes
-are released again, and only while its Node shows that they hold no data. What EC2 would have kept anyway, such as the
-volume of a pod, is never touched.
+Joinery does not remove a node that has local data, but EC2 or a user can still terminate the instance. So while a node
+has data, DeleteOnTermination is turned off for all its own volumes. EC2 stores that setting, so it survives a restore
+of etcd or the removal of a finalizer.
+
+An annotation on the NodeClaim lists the volumes that were changed. Only those are changed back, and only while the Node
+shows that they hold no data. A volume that EC2 would have kept anyway, such as a pod's, is never touched.
 """
 
 from agent.core.draining.workloads.local_data_tracking import has_data_on_disks
@@ -14,17 +17,21 @@ from agent.model.reasons import Reason
 
 
 def disk_update(cluster: ClusterState, claim: NodeClaim) -> KeepDisks | ReleaseDisks | None:
-    """Return the action that keeps the disks of the claim's instance or releases them, or None if none is due."""
-    node, machine = cluster.node_of(claim), cluster.machine_of(claim)
-    if node is None or machine is None or not machine.alive:
+    """Return the action that updates DeleteOnTermination for the NodeClaim's instance, or None if nothing changes."""
+    node = cluster.node_of(claim)
+    instance = cluster.machine_of(claim)
+    if node is None or instance is None or not instance.alive:
         return None
-    noted = tuple(claim.meta.annotations.get(names.KEPT_DISKS, "").split())
+    retained_volume_ids = tuple(claim.meta.annotations.get(names.KEPT_DISKS, "").split())
+
     if not has_data_on_disks(cluster, claim, node):
-        if not noted:
+        if not retained_volume_ids:
             return None
         reason = Reason("DisksReleased", f"the disks of node {node.name} hold no data any more")
-        return ReleaseDisks(reason, target(claim.meta), machine.id, noted)
-    if not machine.ending_volumes:
-        return None
+        return ReleaseDisks(reason, target(claim.meta), instance.id, retained_volume_ids)
+
+    if not instance.ending_volumes:
+        return None  # no volume has DeleteOnTermination any more
     reason = Reason("DisksKept", f"the disks of node {node.name} hold data")
-    return KeepDisks(reason, target(claim.meta), machine.id, tuple(sorted({*noted, *machine.ending_volumes})))
+    volume_ids = sorted({*retained_volume_ids, *instance.ending_volumes})
+    return KeepDisks(reason, target(claim.meta), instance.id, tuple(volume_ids))

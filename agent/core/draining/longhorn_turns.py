@@ -1,8 +1,11 @@
-"""Keeps drained nodes from waiting for each other's Longhorn replicas.
+"""Breaks the deadlock of draining nodes that wait for each other's Longhorn replicas.
 
-Longhorn lets go of a node only for a replica on a node that is not cordoned. If all nodes with a volume's replicas are
-drained at once, as when they expire together, none can go, and nothing is rebuilt because the volume is healthy. So
-one of them is uncordoned until the others have gone. Its taint still keeps pods off.
+Longhorn allows a node's drain only if its volumes have a replica on a node that is not cordoned. If all nodes with a
+volume's replicas are drained at once, as when they expire together, none of them can finish. Nothing is rebuilt either,
+because the volume is healthy.
+
+So one of these nodes is uncordoned, which lets the others finish. Its taint still keeps pods off. The nodes take turns,
+because the first choice may not be the one that helps.
 """
 
 from datetime import timedelta
@@ -15,28 +18,36 @@ from agent.core.draining.workloads.longhorn_replicas import may_have_last_replic
 from agent.core.state.cluster import ClusterState
 
 FIRST_TURN: Final = timedelta(minutes=2)
-"""Longhorn gets this long without help. Each further turn is twice as long as the one before."""
+"""How long Longhorn gets without help, and the length of the first turn. Each further turn is twice as long."""
 
 
 def has_turn(cluster: ClusterState, drains: Drains, drain: Drain) -> bool:
-    """Return whether the draining node is the one that goes without a cordon for now."""
-    return _only_waits(cluster, drain) and _whose_turn(cluster, drains) is drain
+    """Return whether this draining node is the one to be uncordoned for now."""
+    return _waits_only_for_longhorn(cluster, drain) and _drain_to_uncordon(cluster, drains) is drain
 
 
-def _whose_turn(cluster: ClusterState, drains: Drains) -> Drain | None:
-    """Return the drain whose node is to be uncordoned, or None. They take turns, because one may never be let go."""
-    waiting = [drain for _, drain in sorted(drains.by_node.items()) if _only_waits(cluster, drain)]
-    if len(waiting) <= 1:
+def _drain_to_uncordon(cluster: ClusterState, drains: Drains) -> Drain | None:
+    """Return the drain whose turn it is, or None if no node needs to be uncordoned."""
+    stuck_drains = [drain for _, drain in sorted(drains.by_node.items()) if _waits_only_for_longhorn(cluster, drain)]
+    if len(stuck_drains) <= 1:
         return None
-    turn = (max(cluster.snapshot.now - max(one.since for one in waiting), timedelta()) // FIRST_TURN).bit_length()
-    return waiting[turn % len(waiting)] if turn else None
+    newest_began_at = max(drain.since for drain in stuck_drains)
+    elapsed = max(cluster.snapshot.now - newest_began_at, timedelta())
+    # Turn 1 begins after 1 FIRST_TURN, turn 2 after 2, turn 3 after 4, and so on.
+    turn = (elapsed // FIRST_TURN).bit_length()
+    if turn == 0:
+        return None
+    return stuck_drains[turn % len(stuck_drains)]
 
 
-def _only_waits(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the node is one of Joinery's that is sound and empty, and Longhorn has not let go of it."""
-    departure = drain.departure
-    if departure.claim is None or departure.is_hurried or departure.is_reclaimed or drain.moving or drain.work:
+def _waits_only_for_longhorn(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether this is a healthy, empty node of Joinery's that may have a volume's last Longhorn replica."""
+    disruption = drain.departure
+    # A node that is dead, or that EC2 reclaims within minutes, must not become the one that keeps the data.
+    if disruption.claim is None or disruption.is_hurried or disruption.is_reclaimed:
+        return False
+    if drain.moving or drain.work:
         return False
     if drain.node.name in cluster.partly_kept or not may_have_last_replica(cluster, drain.node.name):
         return False
-    return load_balancer_draining.keeps_traffic(cluster, drain) is None
+    return load_balancer_draining.exclusion_blocker(cluster, drain) is None

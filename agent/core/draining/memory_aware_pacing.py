@@ -1,8 +1,11 @@
-"""Lets a drain move pods that use more than they request a few at a time.
+"""Makes drains evict only a few at a time of the pods that use more memory than they request.
 
-kube-scheduler may send all of them to one node, and does so if the others are tainted. So no more memory is on its way
-than any untainted node has free. The taints are brought up to date before the next pods follow. That ends
-handOverSeconds after the pods could begin to move, and does not hold on a dead or a reclaimed machine.
+kube-scheduler sees only requests. It may send all such pods to one node, and does so if the other nodes have the taint
+of ``full_node_taints``. So the memory of the pods in transit is limited to what the fullest untainted target node has
+free. A pod is in transit from its eviction until its replacement has a node. The taints are then updated before the
+next pods follow.
+
+Pacing ends handOverSeconds after the pods could begin to move. It does not apply to a dead or a reclaimed instance.
 """
 
 from collections.abc import Sequence
@@ -18,73 +21,115 @@ from agent.core.scheduling.node_fit import suits
 from agent.core.scheduling.pod_classification import budgets_refusing_eviction
 from agent.core.state.cluster import ClusterState
 from agent.model import names
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import Node, Pod
+from agent.model.names import NodeName
 from agent.model.plan import Placement
 from agent.model.times import parse_time
 
 SCHEDULED_WITHIN: Final = timedelta(seconds=5)
-"""How long it may take until the successor of a Deployment's pod is created and bound."""
+"""How long it may take until the replacement of a Deployment's pod is created and bound."""
 
 
 class MemoryTurns:
-    """The memory that all drains of one cycle have sent on its way."""
+    """Limits the memory in transit, over all drains of one cycle.
 
-    def __init__(self, cluster: ClusterState, placements: tuple[Placement, ...], places: Places) -> None:
-        self._cluster, self._places = cluster, places
-        pods = [pod for _, node in cluster.departures() for pod in cluster.pods_on.get(node.name, ())]
-        moving = [pod for pod in pods if pod.excess_bytes and not pod.goes_with_node]
-        self._under_way = sum(pod.requests.memory_bytes for pod in moving if self._is_under_way(pod))
-        nodes = {places.ready[pod.key].name: places.ready[pod.key] for pod in moving if pod.key in places.ready}
-        for node in full_node_taints.open_fixed_nodes(cluster) if nodes else ():
-            if any(suits(cluster, pod, node) for pod in moving):
-                nodes[node.name] = node
-        self._room = min((free_bytes(cluster, node) for node in nodes.values() if not node.is_full), default=0)
-        changing = full_node_taints.due_changes(cluster, placements) if nodes else ()
-        self._awaits_taints = any(node.name in nodes for node in changing)
+    Here a pod's ``requests`` include its ``excess_bytes``, which is the memory that it uses without requesting it.
+    """
 
-    def split(self, drain: Drain, pods: Sequence[Pod]) -> tuple[list[Pod], list[Wait]]:
-        """Return those of the due pods that may leave now, the largest first, and a wait if others stay."""
-        cluster, departure = self._cluster, drain.departure
-        if departure.is_hurried or departure.is_reclaimed or cluster.snapshot.now >= self._turns_end_at(drain):
-            return list(pods), []
-        staying = list[Pod]()
-        for pod in sorted((pod for pod in pods if self._takes_turns(drain, pod)), key=lambda p: -p.excess_bytes):
-            is_too_much = self._under_way and self._under_way + pod.requests.memory_bytes > self._room
-            if self._awaits_taints or is_too_much:
-                staying.append(pod)
-            else:
-                self._under_way += pod.requests.memory_bytes
-        if not staying:
-            return list(pods), []
-        clause = (
-            f"pod {staying[0].key} uses more memory than it requests, and follows once the pods before it have nodes"
-        )
-        return [pod for pod in pods if pod not in staying], [Wait(clause, cluster.snapshot.now + SCHEDULED_WITHIN)]
+    def __init__(self, cluster: ClusterState, planned: tuple[Placement, ...], placements: Places) -> None:
+        self._cluster = cluster
+        self._placements = placements
 
-    def _turns_end_at(self, drain: Drain) -> datetime:
-        """Return when the drain's turns end, because a webhook may refuse an eviction or a taint for ever.
+        pods = _under_requesting_pods(cluster)
+        self._bytes_in_transit = sum(pod.requests.memory_bytes for pod in pods if self._is_in_transit(pod))
 
-        The time counts from when the newest destination opened, so that a slow boot does not use it up.
+        target_nodes = self._possible_target_nodes(pods)
+        untainted_targets = (node for node in target_nodes.values() if not node.is_full)
+        self._limit_bytes = min((free_bytes(cluster, node) for node in untainted_targets), default=0)
+
+        outdated_nodes = full_node_taints.nodes_with_outdated_taint(cluster, planned) if target_nodes else ()
+        self._awaits_taints = any(node.name in target_nodes for node in outdated_nodes)
+
+    def admit(self, drain: Drain, pods: Sequence[Pod]) -> tuple[list[Pod], list[Wait]]:
+        """Return those of the pods that may be evicted now, and a list with one blocker if others have to wait.
+
+        The returned pods count as in transit from now on. Those with the most unrequested memory get priority.
         """
-        began = drain.since
-        for node in filter(None, (self._places.ready.get(pod.key) for pod in drain.moving)):
-            claim = self._cluster.claim_of(node.name)
-            opened = claim.changed_at("Initialized") if claim is not None else None
-            began = max(began, opened or node.meta.created_at or began)
-        return began + patience(self._cluster)
+        now = self._cluster.snapshot.now
+        if drain.departure.is_hurried or drain.departure.is_reclaimed or now >= self._pacing_ends_at(drain):
+            return list(pods), []
 
-    def _takes_turns(self, drain: Drain, pod: Pod) -> bool:
-        if not pod.excess_bytes or pod.key not in self._places.ready or pod.released_from:
+        paced_pods = [pod for pod in pods if self._is_paced(drain, pod)]
+        deferred_pods: list[Pod] = []
+        for pod in sorted(paced_pods, key=lambda pod: -pod.excess_bytes):
+            bytes_with_pod = self._bytes_in_transit + pod.requests.memory_bytes
+            # With nothing in transit, a pod of any size may move, so that the drain makes progress.
+            exceeds_limit = self._bytes_in_transit != 0 and bytes_with_pod > self._limit_bytes
+            if self._awaits_taints or exceeds_limit:
+                deferred_pods.append(pod)
+            else:
+                self._bytes_in_transit = bytes_with_pod
+        if not deferred_pods:
+            return list(pods), []
+
+        admitted_pods = [pod for pod in pods if pod not in deferred_pods]
+        message = (
+            f"pod {deferred_pods[0].key} uses more memory than it requests, "
+            "and follows once the pods before it have nodes"
+        )
+        return admitted_pods, [Wait(message, next_at=now + SCHEDULED_WITHIN)]
+
+    def _possible_target_nodes(self, pods: Sequence[Pod]) -> dict[NodeName, Node]:
+        """Return the nodes on which the pods may land, by name. Empty if none of them has a ready target node."""
+        planned_targets = (self._placements.ready[pod.key] for pod in pods if pod.key in self._placements.ready)
+        nodes = {node.name: node for node in planned_targets}
+        if not nodes:
+            return nodes
+        # kube-scheduler does not know the plan, and prefers fixed workers (those that Joinery did not launch).
+        for node in full_node_taints.schedulable_fixed_workers(self._cluster):
+            if any(suits(self._cluster, pod, node) for pod in pods):
+                nodes[node.name] = node
+        return nodes
+
+    def _pacing_ends_at(self, drain: Drain) -> datetime:
+        """Return when pacing ends. It has to, because a webhook may reject an eviction or a taint forever.
+
+        The time counts from when the newest target node became ready, so that a slow boot does not use it up.
+        """
+        began_at = drain.since
+        for pod in drain.moving:
+            node = self._placements.ready.get(pod.key)
+            if node is None:
+                continue
+            claim = self._cluster.claim_of(node.name)
+            initialized_at = claim.changed_at("Initialized") if claim is not None else None
+            ready_at = initialized_at or node.meta.created_at
+            if ready_at is not None:
+                began_at = max(began_at, ready_at)
+        return began_at + patience(self._cluster)
+
+    def _is_paced(self, drain: Drain, pod: Pod) -> bool:
+        # A pod that was released from its ReplicaSet (in a hand-over) already has its replacement.
+        if not pod.excess_bytes or pod.key not in self._placements.ready or pod.released_from:
             return False
+        # A pod whose eviction will be rejected must not use up the limit, and one at its deadline cannot wait.
         return not (budgets_refusing_eviction(self._cluster, pod) or is_out_of_time(self._cluster, drain, pod))
 
-    def _is_under_way(self, pod: Pod) -> bool:
-        """Return whether the pod has been evicted or handed over, and its successor may not count on its node yet."""
+    def _is_in_transit(self, pod: Pod) -> bool:
+        """Return whether the pod has been evicted or handed over, and its replacement may not have a node yet."""
         now = self._cluster.snapshot.now
         if pod.released_from:
             released_at = parse_time(pod.meta.annotations.get(names.HANDED_OVER, ""))
             return released_at is not None and now - released_at < SCHEDULED_WITHIN
         if pod.meta.deleted_at is None:
             return False
-        # A StatefulSet creates the successor only when its pod has ended.
+        # A StatefulSet creates the replacement only when the old pod is gone.
         return pod.owner_kind == "StatefulSet" or now - deletion_requested_at(pod, now) < SCHEDULED_WITHIN
+
+
+def _under_requesting_pods(cluster: ClusterState) -> list[Pod]:
+    """Return the pods that use more memory than they request, and have to move off a node that is being removed."""
+    pods = []
+    for _, node in cluster.departures():
+        pods += [pod for pod in cluster.pods_on.get(node.name, ()) if pod.excess_bytes and not pod.goes_with_node]
+    return pods

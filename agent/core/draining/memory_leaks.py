@@ -1,6 +1,10 @@
-"""Finds the workloads that seem to leak memory, and keeps refusals from advising more room for them.
+"""Finds the workloads that seem to leak memory, so that no message advises giving them more.
 
-A leak fills any node, so a larger request or a higher limit of its pool would only raise the bill.
+When the kubelet evicts a pod for its memory, Joinery normally finds it a larger node. A leak fills any node, so a
+larger request or a higher NodePool limit would only raise the bill. A workload counts as leaking once it has outgrown
+node after node. That ends when it gets a memory limit or a sufficient request, or is otherwise found to be fixed.
+
+A "victim" (``KubeletEviction``) is the record of a pod that was evicted or killed for lack of memory.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -19,97 +23,121 @@ from agent.model.plan import Backoff, KubeletEviction, Snapshot
 from agent.model.reasons import Reason, Refusal
 
 LEAK: Final = BackoffKind.MEMORY_LEAK
-FILLS: Final = 0.5
-"""The share of its node that a victim must have used. A smaller one may only be the neighbour of a pod that grows."""
+"""The kind of back-off record as which a leak is stored."""
+MIN_SHARE_OF_NODE: Final = 0.5
+"""The share of its node that a victim must have used. A smaller one may only be the neighbor of a pod that grows."""
 REMEDY: Final = "roll it back or set a memory limit; if its pods need that much, set their request as well"
 CAPS: Final = frozenset({"LimitExceeded", "MaxNodes", "MaxPricePerHour"})
-"""The codes of refusals that end when somebody raises a limit."""
+"""The codes of scheduling failures that end when the user raises a limit."""
 
 
 def leaks(snapshot: Snapshot) -> dict[str, datetime]:
-    """Return the workloads that seem to leak, each with the time at which it last filled a node."""
-    found = {key: one.ended_at for key, one in _records(snapshot).items()}
-    victims = victims_by_workload(snapshot)
-    for key, series in victims.items():
-        if _has_filled_node(snapshot, series[-1]) and (key in found or outgrows_nodes(series)):
-            found[key] = series[-1].at
-    if not found:
+    """Return the keys of the workloads that seem to leak, each with the time at which it last filled a node."""
+    filled_node_at = {workload: record.ended_at for workload, record in _active_records(snapshot).items()}
+    victims_of = victims_by_workload(snapshot)
+    for workload, victims in victims_of.items():
+        latest_victim = victims[-1]
+        if _has_filled_node(snapshot, latest_victim) and (workload in filled_node_at or outgrows_nodes(victims)):
+            filled_node_at[workload] = latest_victim.at
+    if not filled_node_at:
         return {}
-    workloads = pods_by_workload(snapshot)
-    fixed = fixed_leaks(snapshot, workloads)
-    return {
-        key: at
-        for key, at in found.items()
-        if key not in fixed and not _states_its_need(workloads.get(key, ()), victims.get(key, ()))
-    }
+
+    pods_of = pods_by_workload(snapshot)
+    fixed_workloads = fixed_leaks(snapshot, pods_of)
+    current_leaks: dict[str, datetime] = {}
+    for workload, filled_at in filled_node_at.items():
+        if workload in fixed_workloads:
+            continue
+        if not _declares_its_memory(pods_of.get(workload, ()), victims_of.get(workload, ())):
+            current_leaks[workload] = filled_at
+    return current_leaks
 
 
 def leak_records(snapshot: Snapshot) -> Backoffs:
-    """Return the records to store: one for each leak, and an ended one for each leak that is over.
+    """Return the records to store: one for each leak, and an expired one for each leak that is over.
 
-    Evictions are remembered only by the daemon and only for a day, but a slow leak takes longer to fill a large node.
+    Leaks must be stored, because victims are remembered only in the daemon's process and only for a day. A slow leak
+    takes longer than that to fill a large node.
     """
-    records = {key: replace(one, until=snapshot.now) for key, one in _records(snapshot).items()}
-    for key, at in leaks(snapshot).items():
-        records[key] = Backoff(1, at, at + LEAK.first, Reason(LEAK.code, describe(key)))
+    # Expire all records, and then renew those of the leaks that continue.
+    records = {workload: replace(record, until=snapshot.now) for workload, record in _active_records(snapshot).items()}
+    for workload, filled_at in leaks(snapshot).items():
+        reason = Reason(LEAK.code, describe(workload))
+        records[workload] = Backoff(tries=1, ended_at=filled_at, until=filled_at + LEAK.first, reason=reason)
     return keyed(LEAK, records)
 
 
 def describe(workload: str) -> str:
-    """Return the clause that says why the workload counts as a leak."""
+    """Return the message fragment that says why the workload counts as leaking."""
     return f"{workload} outgrows node after node, as a leak or a heap that is sized by the node does"
 
 
-def with_leaks_named(snapshot: Snapshot, pods: Iterable[Pod], refusals: Sequence[Refusal]) -> tuple[Refusal, ...]:
-    """Return the refusals of these pods, with the leak's remedy in place of any advice to allow a leak more room.
+def with_leaks_named(snapshot: Snapshot, pods: Iterable[Pod], failures: Sequence[Refusal]) -> tuple[Refusal, ...]:
+    """Return these pods' scheduling failures, with advice to fix a leak instead of any advice to give it more memory.
 
-    That includes other pods at a limit that also stops a leak, because the leak would take what is added.
+    That includes other pods at a limit which also stops a leak, because the leak would take whatever is added.
     """
-    leaking = leaks(snapshot) if refusals else {}
-    if not leaking:
-        return tuple(refusals)
-    leak_of = {pod.key: key for pod in pods if (key := workload_key(snapshot, pod)) in leaking}
-    stopped = {
-        (pool, why.code): leak_of[refusal.pod]
-        for refusal in refusals
-        for pool, why in refusal.reasons
-        if refusal.pod in leak_of and why.code in CAPS
-    }
+    if not failures:
+        return ()
+    leaking_workloads = leaks(snapshot)
+    if not leaking_workloads:
+        return tuple(failures)
 
-    def named(pod: PodKey, pool: str, why: Reason) -> Reason:
-        leak = leak_of.get(pod) or stopped.get((pool, why.code))
-        return why if leak is None else naming_leak(why, pool, leak)
+    leak_by_pod: dict[PodKey, str] = {}
+    for pod in pods:
+        workload = workload_key(snapshot, pod)
+        if workload in leaking_workloads:
+            leak_by_pod[pod.key] = workload
+    leak_by_limit = _leaks_by_limit(failures, leak_by_pod)
 
-    return tuple(
-        replace(refusal, reasons=tuple((pool, named(refusal.pod, pool, why)) for pool, why in refusal.reasons))
-        for refusal in refusals
-    )
+    rewritten_failures = []
+    for failure in failures:
+        reasons = []
+        for pool, reason in failure.reasons:
+            leak = leak_by_pod.get(failure.pod) or leak_by_limit.get((pool, reason.code))
+            reasons.append((pool, reason if leak is None else naming_leak(reason, pool, leak)))
+        rewritten_failures.append(replace(failure, reasons=tuple(reasons)))
+    return tuple(rewritten_failures)
 
 
-def naming_leak(why: Reason, pool: str, workload: str) -> Reason:
-    """Return the reason with the leak's remedy if it is about a limit or the pod's size, and otherwise unchanged."""
-    if why.code in CAPS:
-        cause = why.brief or why.message.partition("; ")[0]
-    elif why.mismatch == "types":
+def _leaks_by_limit(failures: Sequence[Refusal], leak_by_pod: dict[PodKey, str]) -> dict[tuple[str, str], str]:
+    """Return the leaking workload that each limit stops, by the NodePool's name and the limit's failure code."""
+    leak_by_limit: dict[tuple[str, str], str] = {}
+    for failure in failures:
+        if failure.pod not in leak_by_pod:
+            continue
+        for pool, reason in failure.reasons:
+            if reason.code in CAPS:
+                leak_by_limit[pool, reason.code] = leak_by_pod[failure.pod]
+    return leak_by_limit
+
+
+def naming_leak(reason: Reason, pool: str, workload: str) -> Reason:
+    """Return the reason with advice about the leak if it concerns a limit or the pod's size, else unchanged."""
+    if reason.code in CAPS:
+        cause = reason.brief or reason.message.partition("; ")[0]  # the advice follows the first semicolon
+    elif reason.mismatch == "types":
         cause = f"NodePool {pool} has no instance type that suits the pod"
     else:
-        return why
-    return replace(why, code=LEAK.code, message=f"{cause}; {describe(workload)}; {REMEDY}", brief=cause)
+        return reason
+    return replace(reason, code=LEAK.code, message=f"{cause}; {describe(workload)}; {REMEDY}", brief=cause)
 
 
-def _records(snapshot: Snapshot) -> dict[str, Backoff]:
-    return {key: one for key, one in of_kind(stored(snapshot), LEAK).items() if one.until > snapshot.now}
+def _active_records(snapshot: Snapshot) -> dict[str, Backoff]:
+    """Return the stored leaks that have not expired, by workload key."""
+    records = of_kind(stored(snapshot), LEAK)
+    return {workload: record for workload, record in records.items() if record.until > snapshot.now}
 
 
 def _has_filled_node(snapshot: Snapshot, victim: KubeletEviction) -> bool:
-    """Return whether the victim used most of its node. If the node's size is not known, any use counts."""
+    """Return whether the victim used most of its node's memory. If the node's size is not known, any usage counts."""
     if victim.node_mib.isdecimal():
-        return victim.used_bytes >= FILLS * int(victim.node_mib) * MIB
-    size = next((node.capacity.memory_bytes for node in snapshot.nodes if node.name == victim.node), 0)
-    return victim.used_bytes >= FILLS * size
+        return victim.used_bytes >= MIN_SHARE_OF_NODE * int(victim.node_mib) * MIB
+    node_bytes = next((node.capacity.memory_bytes for node in snapshot.nodes if node.name == victim.node), 0)
+    return victim.used_bytes >= MIN_SHARE_OF_NODE * node_bytes
 
 
-def _states_its_need(pods: Collection[Pod], victims: Sequence[KubeletEviction]) -> bool:
-    """Return whether the workload has pods, and each has a memory limit or requests what all victims used."""
-    most = max((one.used_bytes for one in victims), default=0)
-    return bool(pods) and all(pod.limit_bytes or 0 < most <= pod.requested_bytes for pod in pods)
+def _declares_its_memory(pods: Collection[Pod], victims: Sequence[KubeletEviction]) -> bool:
+    """Return whether the workload has pods, and each has a memory limit or requests as much as any victim used."""
+    peak_bytes = max((victim.used_bytes for victim in victims), default=0)
+    return bool(pods) and all(pod.limit_bytes or 0 < peak_bytes <= pod.requested_bytes for pod in pods)

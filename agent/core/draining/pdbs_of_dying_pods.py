@@ -1,6 +1,11 @@
-"""Charges PodDisruptionBudgets for pods that end with their machine, without an eviction.
+"""Enforces PodDisruptionBudgets (PDBs) for pods that stop with their instance, without an eviction.
 
-A budget's status goes on counting such a pod until Kubernetes notices. Its allowance would be spent twice meanwhile.
+Some pods are not evicted during a drain, because their replacements would come back to the same node. They die when
+the instance is terminated. A PDB's status goes on counting such a pod as healthy until Kubernetes notices, so the PDB
+would allow one disruption too many meanwhile.
+
+This module counts these dying pods against their PDBs. Evictions of the PDB's other pods wait for them, and so does the
+termination of another node that would exceed the PDB.
 """
 
 from collections import defaultdict
@@ -15,77 +20,92 @@ from agent.model.names import NodeName
 
 
 class EndingPods:
-    """The ready pods on machines that have ended or end now, and what has to wait for them."""
+    """The ready pods on instances that are terminated, or will be in this cycle, and what has to wait for them."""
 
     def __init__(self, cluster: ClusterState, drains: Collection[Drain]) -> None:
         self._cluster = cluster
-        self._ending = defaultdict[str, list[Pod]](list)
-        """Those pods, by budget."""
-        self.node_waits = dict[NodeName, Wait]()
-        """The wait of each drained node whose end would overspend a budget."""
-        ended = {drain.node.name for drain in drains if _has_ended(cluster, drain)}
-        deleted = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
-        for name in sorted(ended | deleted):
-            self._charge(name)
-        # Nodes that cannot wait are charged first, so that the others wait for them.
+        self._dying_pods_by_pdb: dict[str, list[Pod]] = defaultdict(list)
+        self.node_blockers: dict[NodeName, Wait] = {}
+        """The blocker of each drained node whose termination would exceed a PDB."""
+
+        terminated_nodes = {drain.node.name for drain in drains if _is_terminated(cluster, drain)}
+        deleted_nodes = cluster.pods_on.keys() - {node.name for node in cluster.snapshot.nodes}
+        for node_name in sorted(terminated_nodes | deleted_nodes):
+            self._count_as_dying(node_name)
+
+        # Nodes that cannot wait are counted first (False sorts before True), so that the others wait for them.
         for drain in sorted(drains, key=lambda drain: (_may_wait(cluster, drain), drain.node.name)):
-            if drain.node.name in ended or not _ends_now(cluster, drain):
+            if drain.node.name in terminated_nodes or not _is_about_to_be_terminated(cluster, drain):
                 continue
-            if (budget := self._overspent(drain)) is not None:
-                self.node_waits[drain.node.name] = self._wait(budget)
+            exceeded_pdb = self._exceeded_pdb(drain)
+            if exceeded_pdb is not None:
+                self.node_blockers[drain.node.name] = self._blocker(exceeded_pdb)
             else:
-                self._charge(drain.node.name)
+                self._count_as_dying(drain.node.name)
 
-    def wait_of(self, drain: Drain, pod: Pod) -> Wait | None:
-        """Return a wait if another pod of this pod's budget is ending, else None."""
-        if not self._ending or not _serves(pod) or drain.departure.is_hurried:
+    def eviction_blocker(self, drain: Drain, pod: Pod) -> Wait | None:
+        """Return a blocker if one of the pod's PDBs has a dying pod, else None."""
+        if not self._dying_pods_by_pdb or not _is_serving(pod) or drain.departure.is_hurried:
             return None
-        charged = (budget for budget in budgets_of(self._cluster, pod) if budget.key in self._ending)
-        return next((self._wait(budget) for budget in charged), None)
+        for pdb in budgets_of(self._cluster, pod):
+            if pdb.key in self._dying_pods_by_pdb:
+                return self._blocker(pdb)
+        return None
 
-    def _guarded_on(self, node: NodeName) -> dict[str, list[Pod]]:
-        return guarded_pods(self._cluster, filter(_serves, self._cluster.pods_on.get(node, ())))
+    def _serving_pods_by_pdb(self, node_name: NodeName) -> dict[str, list[Pod]]:
+        serving_pods = filter(_is_serving, self._cluster.pods_on.get(node_name, ()))
+        return guarded_pods(self._cluster, serving_pods)
 
-    def _charge(self, node: NodeName) -> None:
-        for key, pods in self._guarded_on(node).items():
-            self._ending[key] += pods
+    def _count_as_dying(self, node_name: NodeName) -> None:
+        for pdb_key, pods in self._serving_pods_by_pdb(node_name).items():
+            self._dying_pods_by_pdb[pdb_key] += pods
 
-    def _overspent(self, drain: Drain) -> PodDisruptionBudget | None:
-        """Return a budget that cannot spare the node's pods besides those that end already, or None."""
-        guarded = self._guarded_on(drain.node.name) if _may_wait(self._cluster, drain) else {}
-        shared = (pod for key, pods in guarded.items() if key in self._ending for pod in pods)
-        overspent = overspent_budget(self._cluster, shared, self._ending)
-        return overspent[0] if overspent and overspent[0].key in self._ending else None
+    def _exceeded_pdb(self, drain: Drain) -> PodDisruptionBudget | None:
+        """Return a PDB that cannot spare the node's pods in addition to its dying ones, or None."""
+        if not _may_wait(self._cluster, drain):
+            return None
+        # PDBs without dying pods are left to ``eviction_order``, because their status is accurate.
+        affected_pods = []
+        for pdb_key, pods in self._serving_pods_by_pdb(drain.node.name).items():
+            if pdb_key in self._dying_pods_by_pdb:
+                affected_pods += pods
+        overspent = overspent_budget(self._cluster, affected_pods, self._dying_pods_by_pdb)
+        if overspent is None:
+            return None
+        pdb = overspent[0]
+        return pdb if pdb.key in self._dying_pods_by_pdb else None
 
-    def _wait(self, budget: PodDisruptionBudget) -> Wait:
-        """Return the wait for the budget's ending pod. If that takes long, the drain of its node tells why."""
-        node = self._ending[budget.key][0].node_name
-        return Wait(f"PodDisruptionBudget {budget.key} still counts a pod that ends with node {node}")
+    def _blocker(self, pdb: PodDisruptionBudget) -> Wait:
+        # It never becomes overdue. If it lasts long, the drain of the dying pod's own node says why.
+        node_name = self._dying_pods_by_pdb[pdb.key][0].node_name
+        return Wait(f"PodDisruptionBudget {pdb.key} still counts a pod that ends with node {node_name}")
 
 
-def _serves(pod: Pod) -> bool:
+def _is_serving(pod: Pod) -> bool:
     """Return whether the pod is ready. DaemonSet pods and mirror pods serve only their node, and do not count."""
     return pod.ready and is_active(pod) and not (pod.is_daemon or pod.is_mirror)
 
 
 def _may_wait(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the drain is in no hurry, and its deadline has not come."""
+    """Return whether the node still works, and its drain's deadline has not come."""
     deadline = drain.departure.deadline
     return not drain.departure.is_hurried and (deadline is None or cluster.snapshot.now < deadline)
 
 
-def _has_ended(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the node's machine has been terminated, or is shutting down."""
+def _is_terminated(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the node's instance has been terminated, or is shutting down."""
     claim = drain.departure.claim
     if claim is None:
         return False
-    machine = cluster.machine_of(claim)
-    return claim.is_true("InstanceTerminating") or (machine is not None and not machine.alive)
+    instance = cluster.machine_of(claim)
+    return claim.is_true("InstanceTerminating") or (instance is not None and not instance.alive)
 
 
-def _ends_now(cluster: ClusterState, drain: Drain) -> bool:
-    """Return whether the node is drained, and has a machine that Joinery terminates next."""
+def _is_about_to_be_terminated(cluster: ClusterState, drain: Drain) -> bool:
+    """Return whether the node's drain is complete, and Joinery terminates its instance next."""
     claim = drain.departure.claim
-    if drain.waiting or claim is None or cluster.machine_of(claim) is None or cluster.untagged_machine_of(claim):
+    if drain.waiting or claim is None or cluster.machine_of(claim) is None:
         return False
-    return load_balancer_draining.wait_of(cluster, drain) is None
+    if cluster.untagged_machine_of(claim):
+        return False  # Joinery never terminates an instance that has lost its tags
+    return load_balancer_draining.termination_blocker(cluster, drain) is None

@@ -1,7 +1,12 @@
-"""Decides which drains evict pods that have no other place. Such pods are pending afterwards.
+"""Decides which drains evict pods that have no other node. Such pods are Pending afterwards.
 
-Normally a pod stays until its place is ready. The exceptions are a node that a person has ordered to go, and a node
-whose replacement is refused by maxNodes or maxPricePerHour until the node itself has ended.
+Normally a pod is evicted only when its target node is ready. There are two exceptions:
+
+* The user has ordered the node's removal, as by deleting its NodeClaim or with a NodePool's closed hours.
+* A cluster-wide cap (maxNodes or maxPricePerHour) prevents the node's replacement until the node itself is terminated.
+  Waiting would be a deadlock, so its pods are evicted if their workloads keep serving from other nodes.
+
+Below, a pod is "stranded" if the plan has no node for it, and waiting will not bring one.
 """
 
 from collections.abc import Collection, Sequence
@@ -17,49 +22,86 @@ from agent.model.names import NodeName
 
 
 def nodes_leaving_pods_pending(cluster: ClusterState, drains: Sequence[Drain]) -> set[NodeName]:
-    """Return the nodes whose pods leave even without another place. That is so for all pods of a node, or for none."""
-    draining = {drain.node.name for drain in drains}
-    unhurried = [drain for drain in drains if not drain.departure.is_hurried]
-    candidates = [drain for drain in unhurried if not has_time_to_save_data(cluster, drain)]
-    # No successor becomes ready, so a budget will not open again. A drain would get stuck with half the pods down.
-    away = guarded_pods(cluster, (pod for drain in drains for pod in placeless_pods(drain)))
-    nodes = set[NodeName]()
-    for drain in candidates:
-        must_go = drain.departure.is_ordered or _frees_cap(cluster, drain, draining)
-        if must_go and not overspent_budget(cluster, placeless_pods(drain), away):
-            nodes.add(drain.node.name)
+    """Return the nodes whose stranded pods are evicted. That applies to all stranded pods of a node, or to none."""
+    # The pods of a dead node wait for nothing anyway. A node whose data can still be copied is not removed early.
+    candidates = [
+        drain for drain in drains if not drain.departure.is_hurried and not has_time_to_save_data(cluster, drain)
+    ]
+    nodes = _nodes_that_can_drain_together(cluster, drains, candidates)
     if nodes:
         return nodes
+    first_node = _node_to_free_cap_first(cluster, drains, candidates)
+    return set() if first_node is None else {first_node}
 
-    # Ordered nodes, or a renamed pool's, may fill the cap together. One makes room, while the others' replicas serve.
-    ending = {drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline}
+
+def _nodes_that_can_drain_together(
+    cluster: ClusterState, drains: Sequence[Drain], candidates: Sequence[Drain]
+) -> set[NodeName]:
+    """Return the candidates' nodes whose stranded pods can be evicted even if those of all other drains are too."""
+    draining_nodes = {drain.node.name for drain in drains}
+    # No replacement pod will become ready, so a PodDisruptionBudget never recovers from these evictions. It must allow
+    # them all, or a drain would get stuck with half the pods down.
+    all_stranded_pods = []
+    for drain in drains:
+        all_stranded_pods += stranded_pods(drain)
+    stranded_by_pdb = guarded_pods(cluster, all_stranded_pods)
+
+    nodes: set[NodeName] = set()
     for drain in candidates:
-        must_go = (drain.departure.is_ordered or drain.departure.has_lost_pool) and _frees_cap(cluster, drain, ending)
-        if must_go and not overspent_budget(cluster, placeless_pods(drain)):
-            return {drain.node.name}
-    return set()
+        must_proceed = drain.departure.is_ordered or _frees_cap(cluster, drain, draining_nodes)
+        if must_proceed and not overspent_budget(cluster, stranded_pods(drain), stranded_by_pdb):
+            nodes.add(drain.node.name)
+    return nodes
 
 
-def placeless_pods(drain: Drain) -> list[Pod]:
-    """Return the node's pods for which no other place will come by itself."""
+def _node_to_free_cap_first(
+    cluster: ClusterState, drains: Sequence[Drain], candidates: Sequence[Drain]
+) -> NodeName | None:
+    """Return one node to remove first when the draining nodes fill a cap together, or None.
+
+    That happens when the user has ordered the removal of several nodes, or has renamed their NodePool. Removing one
+    allows a launch, while the replicas on the other draining nodes keep serving.
+    """
+    nodes_that_cannot_wait = {
+        drain.node.name for drain in drains if drain.departure.is_hurried or drain.departure.deadline
+    }
+    for drain in candidates:
+        is_unwanted = drain.departure.is_ordered or drain.departure.has_lost_pool
+        must_proceed = is_unwanted and _frees_cap(cluster, drain, nodes_that_cannot_wait)
+        if must_proceed and not overspent_budget(cluster, stranded_pods(drain)):
+            return drain.node.name
+    return None
+
+
+def stranded_pods(drain: Drain) -> list[Pod]:
+    """Return the node's pods that have no target node, and will not get one by waiting."""
     return [pod for pod in drain.moving if pod.key in drain.places.nowhere]
 
 
-def _frees_cap(cluster: ClusterState, drain: Drain, leaving: Collection[NodeName]) -> bool:
-    """Return whether the node's end would get its placeless pods a node, without an outage meanwhile.
+def _frees_cap(cluster: ClusterState, drain: Drain, unreliable_nodes: Collection[NodeName]) -> bool:
+    """Return whether terminating the node would get its stranded pods a new node, without an outage meanwhile.
 
-    Each of them must wait at a cap, and have a replica that serves on another node which is not ``leaving``.
+    Each of them must be stopped by a cap, and have a replica that serves on another node. Replicas on the
+    ``unreliable_nodes`` do not count.
     """
-    pods = placeless_pods(drain)
-    if not pods or drain.departure.claim is None:  # a fixed node counts against no cap
+    pods = stranded_pods(drain)
+    if not pods:
         return False
+    if drain.departure.claim is None:
+        return False  # a node that Joinery did not launch counts against no cap
+    # Unfinished work, or a pod that serves until its replacement is ready (a hand-over), would keep the node running.
+    # The evicted pods would stay Pending for that long.
     if drain.work or any(pod.released_from for pod in drain.moving):
-        return False  # work or a hand-over would keep the node, so the evicted pods would stay pending
+        return False
+
     for pod in pods:
         if pod.key not in drain.places.capped:
             return False
-        replicas = replicas_of(cluster, pod.owner_uid).pods
-        staying = (other for other in replicas if other.node_name != pod.node_name and other.node_name not in leaving)
-        if not any(available_at(cluster, other, drain.node) for other in staying):
+        other_replicas = (
+            replica
+            for replica in replicas_of(cluster, pod.owner_uid).pods
+            if replica.node_name != pod.node_name and replica.node_name not in unreliable_nodes
+        )
+        if not any(available_at(cluster, replica, drain.node) for replica in other_replicas):
             return False
     return True

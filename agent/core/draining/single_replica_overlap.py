@@ -1,7 +1,11 @@
 """Finds the pods that must not be evicted, because two copies would then write to one volume.
 
-A ReplicaSet creates the successor as soon as the old pod begins to stop. Only a rollout with the strategy Recreate
-waits until that pod is gone: kubernetes.io/docs/concepts/workloads/controllers/deployment/#recreate-deployment.
+A Deployment with one replica and the strategy Recreate says that its pod must never run twice. But only a rollout
+respects that: kubernetes.io/docs/concepts/workloads/controllers/deployment/#recreate-deployment. After an eviction,
+the ReplicaSet creates the replacement as soon as the old pod begins to stop.
+
+With an EBS volume that is harmless, because the replacement has to wait until the volume is detached. With a shared
+volume, such as NFS or EFS, both pods would write at once. So Joinery asks the user to move such a pod by a rollout.
 """
 
 from datetime import timedelta
@@ -18,23 +22,28 @@ from agent.model import names
 from agent.model.commands import allow_eviction
 from agent.model.kubernetes import Pod
 from agent.model.user_messages import shell
+from agent.model.volumes import Volume
 
-ENDED_WITHIN: Final = timedelta(minutes=2)
-"""How long after its deadline an instance that EC2 takes back may still run its pods."""
+TERMINATED_WITHIN: Final = timedelta(minutes=2)
+"""How long after its deadline an instance that EC2 reclaims may still run its pods."""
 
 
 def why_not_evicted(cluster: ClusterState, pod: Pod) -> str:
-    """Return a sentence with the safe way to move the pod if an eviction would run it twice on a volume, else ""."""
-    if not (pod.claims or pod.writes_to_network_volume) or not is_active(pod) or pod.phase != "Running":
+    """Return a message, with the safe way to move the pod, if an eviction would run it twice on a volume; else ""."""
+    has_volume = pod.claims or pod.writes_to_network_volume
+    if not has_volume or not is_active(pod) or pod.phase != "Running":
         return ""
     owner = topmost_owner(pod, cluster.snapshot.workloads)
-    if owner is None or not owner.recreates or owner.replicas != 1 or may_be_lost(pod.meta):
+    if owner is None or not owner.recreates or owner.replicas != 1:
         return ""
-    shared = [name for name in pod.claims if _is_shared(cluster, f"{pod.meta.namespace}/{name}")]
-    if not (shared or pod.writes_to_network_volume):
-        return ""
-    volume = f"PersistentVolumeClaim {shared[0]}" if shared else "its network volume"
+    if may_be_lost(pod.meta):
+        return ""  # the user has annotated it as safe to evict
+
     namespace = pod.meta.namespace
+    shared_pvcs = [name for name in pod.claims if _allows_two_writers(cluster, f"{namespace}/{name}")]
+    if not (shared_pvcs or pod.writes_to_network_volume):
+        return ""
+    volume = f"PersistentVolumeClaim {shared_pvcs[0]}" if shared_pvcs else "its network volume"
     return (
         f"Deployment {namespace}/{owner.meta.name} has the strategy Recreate, but after an eviction its new "
         f"pod would write to {volume} before the old one has stopped; to move it safely, which takes it down until "
@@ -44,33 +53,43 @@ def why_not_evicted(cluster: ClusterState, pod: Pod) -> str:
     )
 
 
-def left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
-    """Return the pods that run until EC2 takes their instance. No hold keeps that node, so the drain spares them."""
-    claim, deadline = drain.departure.claim, drain.departure.deadline
-    if claim is None or claim.interruption is None or drain.departure.is_hurried:
+def pods_left_to_ec2(cluster: ClusterState, drain: Drain) -> list[Pod]:
+    """Return the pods that the drain leaves running until EC2 terminates their instance.
+
+    Such a pod normally blocks its node's disruption. Nothing can block an interruption, so the drain has to skip it.
+    """
+    disruption = drain.departure
+    if disruption.claim is None or disruption.claim.interruption is None or disruption.is_hurried:
         return []
-    if deadline is None or cluster.snapshot.now >= deadline + ENDED_WITHIN:
+    if disruption.deadline is None or cluster.snapshot.now >= disruption.deadline + TERMINATED_WITHIN:
         return []
     return [pod for pod in drain.waiting if why_not_evicted(cluster, pod)]
 
 
-def _is_shared(cluster: ClusterState, key: str) -> bool:
-    """Return whether two nodes can write to the claim's volume at once.
-
-    ReadWriteOnce is enforced only when a volume is attached, and one such as NFS or EFS never is.
-    """
+def _allows_two_writers(cluster: ClusterState, pvc_key: str) -> bool:
+    """Return whether two nodes can write to the volume of the PVC ``namespace/name`` at once."""
     storage = storage_of(cluster)
-    claim = storage.claims.get(key)
-    if claim is None or claim.single_pod or claim.traits.access_modes == ("ReadOnlyMany",):
+    pvc = storage.claims.get(pvc_key)
+    if pvc is None or pvc.single_pod or pvc.traits.access_modes == ("ReadOnlyMany",):
         return False
-    volume = storage.volumes.get(claim.volume)
+    volume = storage.volumes.get(pvc.volume)
     if volume is None:
-        return "ReadWriteMany" in claim.traits.access_modes
-    if any(term.key == names.HOSTNAME and len(term.values) == 1 for terms in volume.terms for term in terms):
+        return "ReadWriteMany" in pvc.traits.access_modes
+    if _is_bound_to_one_host(volume):
         return False
-    if "ReadWriteMany" in (*claim.traits.access_modes, *volume.traits.access_modes) or volume.nfs_server:
+    if "ReadWriteMany" in (*pvc.traits.access_modes, *volume.traits.access_modes) or volume.nfs_server:
         return True
-    return volume.driver not in {"", EBS} and volume.meta.name not in cluster.once(_attached_volumes)
+    # ReadWriteOnce is enforced only when a volume is attached. A CSI driver such as that of EFS never attaches any.
+    has_other_csi_driver = volume.driver not in {"", EBS}
+    return has_other_csi_driver and volume.meta.name not in cluster.once(_attached_volumes)
+
+
+def _is_bound_to_one_host(volume: Volume) -> bool:
+    """Return whether the volume's node affinity names a single host, as that of a local volume does."""
+    for term in volume.terms:
+        if any(requirement.key == names.HOSTNAME and len(requirement.values) == 1 for requirement in term):
+            return True
+    return False
 
 
 def _attached_volumes(cluster: ClusterState) -> set[str]:

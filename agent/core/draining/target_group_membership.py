@@ -1,4 +1,11 @@
-"""Registers Joinery's nodes in the target groups that their classes name, and deregisters them."""
+"""Registers Joinery's instances in the ELB target groups that their EC2NodeClass names, and deregisters them.
+
+An Auto Scaling group does this for its instances, so a cluster that moves to Joinery needs a substitute. Each cycle
+compares three things for every NodeClaim: the groups that its EC2NodeClass names, those that are recorded on the
+NodeClaim, and those in which AWS lists the instance.
+
+``load_balancer_draining`` decides when a draining node may leave its groups. It then gets the exclusion label.
+"""
 
 from collections.abc import Mapping
 
@@ -12,65 +19,74 @@ from agent.model.target_groups import TargetGroup, group_name, target_groups_in
 
 
 def target_group_changes(cluster: ClusterState) -> tuple[SetTargetGroups, ...]:
-    """Return the actions that put initialized nodes into their classes' target groups, and take excluded ones out."""
+    """Return the actions that register initialized nodes in their target groups, and deregister excluded ones."""
     groups = cluster.snapshot.target_groups
     if groups is None:
         return ()
-    changes = (_change_of(cluster, claim, groups) for claim in cluster.snapshot.claims)
+    changes = (_change_for(cluster, claim, groups) for claim in cluster.snapshot.claims)
     return tuple(change for change in changes if change is not None)
 
 
-def _change_of(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, TargetGroup]) -> SetTargetGroups | None:
-    """Return the action that brings the target groups of the claim's instance up to date, or None."""
-    wanted = cluster.target_groups_of(claim)
-    recorded = target_groups_in(claim.meta)
-    if not (wanted or recorded) or not claim.is_true("Initialized") or claim.name in cluster.snapshot.busy:
+def _change_for(cluster: ClusterState, claim: NodeClaim, groups: Mapping[str, TargetGroup]) -> SetTargetGroups | None:
+    """Return the action that updates the target groups of the NodeClaim's instance, or None if nothing changes.
+
+    ``groups`` are the target groups that have been read from AWS, by ARN.
+    """
+    desired_arns = cluster.target_groups_of(claim)
+    recorded_arns = target_groups_in(claim.meta)
+    if not (desired_arns or recorded_arns):
+        return None
+    if not claim.is_true("Initialized") or claim.name in cluster.snapshot.busy:
         return None
     node = cluster.node_of(claim)
-    machine = cluster.machine_of(claim)
-    if node is None or machine is None:
+    instance = cluster.machine_of(claim)
+    if node is None or instance is None:
         return None
-    # A last target stays in its groups until its machine ends. It would then get requests until its checks have failed.
-    has_ended = machine.state == "shutting-down" and claim.meta.deleted_at is not None
-    if machine.state != "running" and not has_ended:
+    is_terminating = instance.state == "shutting-down" and claim.meta.deleted_at is not None
+    if instance.state != "running" and not is_terminating:
         return None
-    readable = [arn for arn in wanted if arn in groups and not groups[arn].fault]
-    registered = [arn for arn in readable if machine.id in groups[arn].registered]
 
-    join = list[str]()
-    leave = list[str]()
-    if has_ended:
-        leave += recorded
+    readable_arns = [arn for arn in desired_arns if arn in groups and not groups[arn].fault]
+    registered_arns = [arn for arn in readable_arns if instance.id in groups[arn].registered]
+    to_join: list[str] = []
+    to_leave: list[str] = []
+    if is_terminating:
+        # A group's last target is not deregistered before this. It would now get requests until its health checks fail.
+        to_leave += recorded_arns
     elif is_excluded(node):
-        leave += recorded
+        to_leave += recorded_arns
         if claim.meta.deleted_at is not None:
-            leave += registered  # a process may have died between a registration and its record
-    elif (departure := cluster.departure(claim)) is not None and departure.is_reclaimed:
-        # Load balancers need minutes to let go. So no group waits for another, in which the node is the last target.
-        leave += [arn for arn in recorded if arn in groups and has_other_target(cluster, node, groups[arn])]
+            to_leave += registered_arns  # the daemon may have died between a registration and its record
+    elif (disruption := cluster.departure(claim)) is not None and disruption.is_reclaimed:
+        # EC2 takes the instance within minutes, and deregistration takes as long. So leave each group as soon as it has
+        # another healthy target, without waiting for the other groups.
+        to_leave += [arn for arn in recorded_arns if arn in groups and has_other_target(cluster, node, groups[arn])]
     else:
-        removed = set(readable) - set(registered)
-        missing = [arn for arn in wanted if arn not in recorded or arn in removed]
-        join += [arn for arn in missing if arn not in groups or not groups[arn].is_gone]
-        # It leaves an old group only once it is in all new ones, so that a mistyped ARN empties nothing.
-        if not missing and claim.node_class in cluster.node_class:
-            leave += [arn for arn in recorded if arn not in wanted]
-    if not (join or leave):
+        unregistered_arns = set(readable_arns) - set(registered_arns)
+        missing_arns = [arn for arn in desired_arns if arn not in recorded_arns or arn in unregistered_arns]
+        to_join += [arn for arn in missing_arns if arn not in groups or not groups[arn].is_gone]
+        # Leave an old group only once the instance is in all new ones, so that a mistyped ARN empties nothing.
+        # A missing EC2NodeClass names no groups, which is no reason to leave any either.
+        if not missing_arns and claim.node_class in cluster.node_class:
+            to_leave += [arn for arn in recorded_arns if arn not in desired_arns]
+    if not (to_join or to_leave):
         return None
-    leave = list(dict.fromkeys(leave))
-    verb = "joins" if join else "leaves"
-    reason = Reason("TargetGroups", f"node {node.name} {verb} target group {', '.join(map(group_name, join or leave))}")
-    return SetTargetGroups(reason, target(claim.meta), machine.id, tuple(join), tuple(leave))
+
+    to_leave = list(dict.fromkeys(to_leave))  # without duplicates, in order
+    verb = "joins" if to_join else "leaves"
+    group_names = ", ".join(group_name(arn) for arn in to_join or to_leave)
+    reason = Reason("TargetGroups", f"node {node.name} {verb} target group {group_names}")
+    return SetTargetGroups(reason, target(claim.meta), instance.id, tuple(to_join), tuple(to_leave))
 
 
 def notices(cluster: ClusterState) -> tuple[Notice, ...]:
-    """Return a warning for each target group of a class that cannot be read."""
+    """Return a warning for each target group of an EC2NodeClass that cannot be read."""
     groups = cluster.snapshot.target_groups or {}
-    warnings = list[Notice]()
+    warnings: list[Notice] = []
     for node_class in cluster.snapshot.classes:
         for arn in node_class.target_groups:
             if arn in groups and groups[arn].fault:
-                sentence = f"target group {group_name(arn)} cannot be read: {groups[arn].fault}"
-                reason = Reason("TargetGroupUnreadable", f"{sentence}; to test its ARN and the rights: `joinery check`")
+                message = f"target group {group_name(arn)} cannot be read: {groups[arn].fault}"
+                reason = Reason("TargetGroupUnreadable", f"{message}; to test its ARN and the rights: `joinery check`")
                 warnings.append(Notice("EC2NodeClass", node_class.name, reason, uid=node_class.meta.uid))
     return tuple(warnings)

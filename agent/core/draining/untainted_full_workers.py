@@ -1,12 +1,16 @@
-"""Finds the full workers that get no taint, because kube-scheduler would then put all replicas on the only other one.
+"""Exempts full workers from the memory taint where the taint would put all replicas on one node.
 
-The taint outweighs its spreading of replicas. Fixed machines alone would have kept those apart. Beside a node that
-Joinery has bought, the taint stays: that node was sized for pods that would otherwise overfill the worker.
+``full_node_taints`` gives nodes that are short of memory a PreferNoSchedule taint. That taint outweighs
+kube-scheduler's spreading of replicas. With two fixed workers (nodes that Joinery did not launch), of which one is
+tainted, all new replicas would land on the other. Without Joinery they would have been kept apart.
+
+So where some pods would have exactly one untainted node to choose from, one full worker gets no taint. There is no
+exemption for pods that can use a node of Joinery's: it was sized for pods that would otherwise overfill the worker.
 """
 
 from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,116 +25,168 @@ from agent.model import names
 from agent.model.kubernetes import Meta, Node, Pod, Taint
 from agent.model.names import NodeName
 
-FULL: Final = Taint(names.MEMORY_TAINT, "PreferNoSchedule")
-CLEARLY_ROOMIER: Final = 0.1
-"""The share of its memory by which a tainted worker must be roomier than a spared one to take its place."""
+MEMORY_FULL_TAINT: Final = Taint(names.MEMORY_TAINT, "PreferNoSchedule")
+EXEMPTION_HYSTERESIS: Final = 0.1
+"""How much more free memory a tainted worker needs to take over an exemption, as a share of the exempt one's memory."""
+
+
+class _SchedulableNodes(NamedTuple):
+    fixed: list[Node]
+    launched: list[Node]
+    """The nodes that Joinery has launched."""
 
 
 def spared_workers(
-    cluster: ClusterState, full: Collection[NodeName], going: Collection[str] = (), moving: Sequence[Pod] = ()
+    cluster: ClusterState,
+    full_nodes: Collection[NodeName],
+    draining_nodes: Collection[str] = (),
+    moving_pods: Sequence[Pod] = (),
 ) -> set[NodeName]:
-    """Return those of the ``full`` nodes without which some pods would have only one fixed node to choose from.
+    """Return those of the full nodes that get no taint, so that all replicas have two nodes to choose from.
 
-    The ``going`` nodes are no choice. The roomiest worker is spared, but none that the ``moving`` pods could overfill.
+    Args:
+        cluster: The current state.
+        full_nodes: The names of the nodes that would get the taint.
+        draining_nodes: The names of nodes that are being drained, and so cannot be chosen.
+        moving_pods: Pods that are about to be rescheduled. A worker that they could overfill is not exempted.
     """
-    fixed, _ = cluster.once(open_nodes)
-    tainted = [node for node in fixed if node.name in full and node.name not in going]
-    choices = list[list[Node]]()
-    for kind, pod in enumerate(cluster.once(_kinds_of_replicas) if tainted else ()):
-        if any(name not in going for name in cluster.once(_bought_choices, kind, len(going) + 1)):
+    node_groups = _scarce_node_groups(cluster, full_nodes, draining_nodes)
+    exempt_nodes: set[NodeName] = set()
+    # Start again after each exemption. The exempted worker may be the only untainted one of another group.
+    while (node := _next_exemption(cluster, node_groups, full_nodes, exempt_nodes, moving_pods)) is not None:
+        exempt_nodes.add(node.name)
+    return exempt_nodes
+
+
+def _scarce_node_groups(
+    cluster: ClusterState, full_nodes: Collection[NodeName], draining_nodes: Collection[str]
+) -> list[list[Node]]:
+    """Return the fixed nodes that a kind of replica may use, for each kind that has fewer than two untainted ones."""
+    fixed_nodes = cluster.once(_schedulable_nodes).fixed
+    full_workers = [node for node in fixed_nodes if node.name in full_nodes and node.name not in draining_nodes]
+    if not full_workers:
+        return []
+
+    node_groups: list[list[Node]] = []
+    for sample_index, pod in enumerate(cluster.once(_sample_replicas)):
+        # One more than are draining is enough to find one that is not, if there is any.
+        launched_nodes = cluster.once(_launched_nodes_for, sample_index, len(draining_nodes) + 1)
+        if any(name not in draining_nodes for name in launched_nodes):
             continue
-        others = (node for node in fixed if node.name not in full and node.name not in going)
-        # With two untainted nodes the replicas are apart, so further ones need no look.
-        untainted = list(islice((node for node in others if may_choose(cluster, pod, node)), 2))
+        other_workers = (
+            node for node in fixed_nodes if node.name not in full_nodes and node.name not in draining_nodes
+        )
+        # Two untainted nodes keep the replicas apart, so stop searching there.
+        untainted = list(islice((node for node in other_workers if may_choose(cluster, pod, node)), 2))
         if len(untainted) <= 1:
-            choices.append(untainted + [node for node in tainted if may_choose(cluster, pod, node)])
-    spared = set[NodeName]()
-
-    def spare_one(nodes: Sequence[Node]) -> bool:
-        avoided = [node for node in nodes if node.name in full and node.name not in spared]
-        if len(nodes) - len(avoided) != 1:
-            return False
-        roomy = [node for node in avoided if _has_room(cluster, node, moving)]
-        if roomy:
-            spared.add(max(roomy, key=lambda node: (_room_with_lead(cluster, node), node.name)).name)
-        return bool(roomy)
-
-    while any(map(spare_one, choices)):
-        pass  # a worker that is spared for some pods may be the only untainted one for others
-    return spared
+            node_groups.append(untainted + [node for node in full_workers if may_choose(cluster, pod, node)])
+    return node_groups
 
 
-def open_nodes(cluster: ClusterState) -> tuple[list[Node], list[Node]]:
-    """Return the fixed nodes and Joinery's nodes that take new pods and stay. For ``ClusterState.once``.
+def _next_exemption(
+    cluster: ClusterState,
+    node_groups: Sequence[Sequence[Node]],
+    full_nodes: Collection[NodeName],
+    exempt_nodes: Collection[NodeName],
+    moving_pods: Sequence[Pod],
+) -> Node | None:
+    """Return the tainted worker with the most free memory in a group that has exactly one untainted node, or None."""
+    for nodes in node_groups:
+        tainted = [node for node in nodes if node.name in full_nodes and node.name not in exempt_nodes]
+        # If all nodes are tainted, none is preferred, and kube-scheduler spreads replicas as usual.
+        if len(nodes) - len(tainted) != 1:
+            continue
+        candidates = [node for node in tainted if _has_memory_for(cluster, node, moving_pods)]
+        if candidates:
+            return max(candidates, key=lambda node: (_free_bytes_with_hysteresis(cluster, node), node.name))
+    return None
 
-    A node of the control plane counts if it is open to all pods. A new node of Joinery's counts before it is ready.
-    """
-    fixed, bought = list[Node](), list[Node]()
+
+def _has_memory_for(cluster: ClusterState, node: Node, moving_pods: Iterable[Pod]) -> bool:
+    """Return whether the node has memory for all those pods that could land on it, and none of them is leaving it."""
+    arriving_pods = [pod for pod in moving_pods if suits(cluster, pod, node)]
+    if any(pod.node_name == node.name for pod in arriving_pods):
+        return False
+    return sum(pod.requests.memory_bytes for pod in arriving_pods) <= max(free_bytes(cluster, node), 0)
+
+
+def _free_bytes_with_hysteresis(cluster: ClusterState, node: Node) -> float:
+    """Return the node's free bytes, with a bonus if it has no taint now, so that similar workers do not swap it."""
+    bonus = 0 if node.is_full else EXEMPTION_HYSTERESIS * usable_bytes(node)
+    return free_bytes(cluster, node) + bonus
+
+
+def _schedulable_nodes(cluster: ClusterState) -> _SchedulableNodes:
+    """Return the nodes that accept new pods, and are not being removed."""
+    fixed_nodes: list[Node] = []
+    launched_nodes: list[Node] = []
     for node in cluster.snapshot.nodes:
-        if (claim := cluster.claim_of(node.name)) is not None:
-            if not claim.is_true("Initialized") and not claim.is_leaving:
-                bought.append(replace(node, taints=claim.taints))
-            elif _is_open(node) and not claim.is_leaving:
-                bought.append(node)
-        elif _is_open(node) and (not cluster.is_control_plane(node) or tolerates((), node.taints)):
-            fixed.append(node)
-    return fixed, bought
+        claim = cluster.claim_of(node.name)
+        if claim is None:
+            # A control-plane node counts only if it accepts pods without any toleration.
+            if _is_schedulable(node) and (not cluster.is_control_plane(node) or tolerates((), node.taints)):
+                fixed_nodes.append(node)
+        elif claim.is_leaving:
+            continue
+        elif not claim.is_true("Initialized"):
+            # A starting node counts already, with the taints that it will have once it is ready.
+            launched_nodes.append(replace(node, taints=claim.taints))
+        elif _is_schedulable(node):
+            launched_nodes.append(node)
+    return _SchedulableNodes(fixed_nodes, launched_nodes)
+
+
+def _is_schedulable(node: Node) -> bool:
+    is_being_removed = node.is_disrupted or node.meta.deleted_at is not None or names.REPLACE in node.meta.labels
+    return node.ready == "True" and not node.unschedulable and not is_being_removed
+
+
+def _sample_replicas(cluster: ClusterState) -> list[Pod]:
+    """Return a pod without any scheduling rules, and one pod for each set of rules that Services' replicas have."""
+    ready_pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound if pod.ready}
+    sample_by_rules: dict[object, Pod] = {}
+    for pod in ready_pod_by_owner.values():
+        if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and _avoids_full_nodes(pod):
+            rules = (pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms)
+            # Each replica has volumes of its own, so this pod's say nothing about the others.
+            sample_by_rules.setdefault(rules, replace(pod, claims=(), volume_terms=()))
+    pod_without_rules = Pod(Meta(""))
+    return [pod_without_rules, *sample_by_rules.values()]
+
+
+def _launched_nodes_for(cluster: ClusterState, sample_index: int, limit: int) -> list[NodeName]:
+    """Return up to ``limit`` of Joinery's nodes that one of the ``_sample_replicas`` may use.
+
+    The pod is given by its index, because the arguments are the key of ``ClusterState.once``.
+    """
+    pod = cluster.once(_sample_replicas)[sample_index]
+    launched_nodes = cluster.once(_schedulable_nodes).launched
+    return list(islice((node.name for node in launched_nodes if may_choose(cluster, pod, node)), limit))
 
 
 def may_choose(cluster: ClusterState, pod: Pod, node: Node) -> bool:
-    """Return whether the node suits the pod, and no soft taint of somebody else's steers the pod away."""
+    """Return whether the node suits the pod, and no PreferNoSchedule taint other than Joinery's steers the pod away."""
     return untolerated(pod.tolerations, node.taints, soft=True) is None and suits(cluster, pod, node)
 
 
 def prefers_untainted(pod: Pod, tainted: Node, untainted: Node) -> bool:
-    """Return whether the pod would pass the tainted node for the other, even if its replicas are there.
+    """Return whether kube-scheduler would put the pod on the untainted node, even if its other replicas are there.
 
     The taint outweighs every preference. Only a toleration helps, or a required rule that tells the two nodes apart.
     """
-    keys = keys_that_part(pod)
-    differing = (key for key in keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
-    return _avoids_full_nodes(pod) and names.HOSTNAME not in keys and not any(differing)
+    topology_keys = keys_that_part(pod)
+    if not _avoids_full_nodes(pod) or names.HOSTNAME in topology_keys:
+        return False
+    differing_keys = (key for key in topology_keys if tainted.meta.labels.get(key) != untainted.meta.labels.get(key))
+    return not any(differing_keys)
 
 
 def keys_that_part(pod: Pod) -> frozenset[str]:
-    """Return the topology keys of the pod's required anti-affinity and required spread."""
-    spread = (one.topology_key for one in pod.spread if one.hard)
-    return frozenset((*(term.topology_key for term in pod.anti_affinity), *spread))
+    """Return the topology keys of the pod's required anti-affinity and required topology spread."""
+    anti_affinity_keys = [term.topology_key for term in pod.anti_affinity]
+    spread_keys = [constraint.topology_key for constraint in pod.spread if constraint.hard]
+    return frozenset(anti_affinity_keys + spread_keys)
 
 
 def _avoids_full_nodes(pod: Pod) -> bool:
-    return untolerated(pod.tolerations, (FULL,), soft=True) is not None
-
-
-def _is_open(node: Node) -> bool:
-    is_leaving = node.is_disrupted or node.meta.deleted_at is not None or names.REPLACE in node.meta.labels
-    return node.ready == "True" and not node.unschedulable and not is_leaving
-
-
-def _kinds_of_replicas(cluster: ClusterState) -> list[Pod]:
-    """Return a pod for each set of rules by which Services' replicas choose nodes, and a pod without any rule."""
-    kinds = dict[object, Pod]()
-    for pod in {pod.owner_uid: pod for pod in cluster.bound if pod.ready}.values():
-        if is_serving(cluster, pod) and replicas_of(cluster, pod.owner_uid).size > 1 and _avoids_full_nodes(pod):
-            rules = pod.tolerations, frozenset(pod.node_selector.items()), pod.affinity_terms
-            kinds.setdefault(rules, replace(pod, claims=(), volume_terms=()))  # each replica has volumes of its own
-    return [Pod(Meta("")), *kinds.values()]
-
-
-def _bought_choices(cluster: ClusterState, kind: int, most: int) -> list[NodeName]:
-    """Return the first of Joinery's nodes that one of the ``_kinds_of_replicas`` may choose."""
-    pod, (_, bought) = cluster.once(_kinds_of_replicas)[kind], cluster.once(open_nodes)
-    return list(islice((node.name for node in bought if may_choose(cluster, pod, node)), most))
-
-
-def _has_room(cluster: ClusterState, node: Node, moving: Iterable[Pod]) -> bool:
-    """Return whether the node has memory for all these pods that could land on it. None may have to leave it."""
-    coming = [pod for pod in moving if suits(cluster, pod, node)]
-    if any(pod.node_name == node.name for pod in coming):
-        return False
-    return sum(pod.requests.memory_bytes for pod in coming) <= max(free_bytes(cluster, node), 0)
-
-
-def _room_with_lead(cluster: ClusterState, node: Node) -> float:
-    """Return the node's free bytes, with a lead if it has no taint, so that equal workers do not take turns."""
-    return free_bytes(cluster, node) + (0 if node.is_full else CLEARLY_ROOMIER * usable_bytes(node))
+    return untolerated(pod.tolerations, (MEMORY_FULL_TAINT,), soft=True) is not None
