@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, lowest
+from agent.core.provisioning.instance_type_mismatches import explain_no_types
 from agent.core.provisioning.limits import Usage
 from agent.core.provisioning.node_templates import node_template, why_unready
 from agent.core.provisioning.nodeclaims import ClaimWriter
 from agent.core.provisioning.provisioner import scheduling_input
-from agent.core.provisioning.unschedulable_reasons import explain_no_types
 from agent.core.scheduling.daemonsets import daemon_pods
 from agent.core.scheduling.requirements import Requirements
 from agent.core.state.cluster import ClusterState

@@ -8,11 +8,12 @@ import msgspec
 
 from agent.core.provisioning.bin_packing.offering_index import BASE_RESOURCES, OfferingIndex, union
 from agent.core.provisioning.bin_packing.problem import NewNode
+from agent.core.provisioning.instance_type_mismatches import explain_no_types
 from agent.core.provisioning.limits import NODES, Purchase, Usage
 from agent.core.provisioning.node_templates import node_template, why_unready
 from agent.core.provisioning.nodeclaims import ClaimWriter, written
 from agent.core.provisioning.nodepool_fit import may_run_in
-from agent.core.provisioning.unschedulable_reasons import explain_no_types, refused_by_ec2
+from agent.core.provisioning.unschedulable_reasons import refused_by_ec2
 from agent.core.scheduling.daemonsets import daemon_pods
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.node_affinity import alternatives
