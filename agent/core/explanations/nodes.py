@@ -1,6 +1,10 @@
-"""Explains why a node is removed or stays, and what each reason for disruption means for it.
+"""Explains why a node is or is not being disrupted, for `joinery explain`.
 
-The holds are taken from the plan, so the plan, the Events and this explanation never differ.
+An explanation has a state and a message. For a *candidate*, a node that disruption considers at all, it also says what
+each disruption reason (drift, emptiness and so on) means for the node: it does not apply, or something blocks it.
+
+The blockers are read from the plan instead of being computed again, so that the plan, the Events and this explanation
+never differ.
 """
 
 from collections.abc import Iterable, Iterator
@@ -30,8 +34,17 @@ from agent.model.reasons import ReasonCode, why_kept
 from agent.model.user_messages import shell
 
 State = Literal["Fixed", "Starting", "Stays", "Goes", "Leaving", "Builder"]
-_PAUSED: Final = "Joinery is paused; to continue: `joinery resume`"
-_HEED_PAUSE: Final = frozenset(method.reason for method in METHODS if method.heeds_pause)
+"""The state of a node, as `joinery explain` prints it.
+
+* Fixed: Joinery did not launch the node, and does not manage it.
+* Starting: it is not initialized yet.
+* Stays: it is not being disrupted.
+* Goes: this plan begins to disrupt it.
+* Leaving: its disruption began earlier.
+* Builder: it is no node, but an instance that prepares an AMI (see ``instances_without_pods``).
+"""
+_PAUSED_MESSAGE: Final = "Joinery is paused; to continue: `joinery resume`"
+_REASONS_STOPPED_BY_PAUSE: Final = frozenset(method.reason for method in METHODS if method.heeds_pause)
 
 
 class Cause(msgspec.Struct, frozen=True):
@@ -39,27 +52,29 @@ class Cause(msgspec.Struct, frozen=True):
 
     reason: ReasonCode
     applies: bool
-    """Whether the node would be disrupted for this reason if nothing held it."""
+    """Whether the node would be disrupted for this reason if nothing blocked that."""
     message: str
-    """What holds the node, or why the reason does not apply."""
+    """What blocks the disruption, or why the reason does not apply."""
     blocker: str = ""
-    """The object that holds the node, as kind and name."""
+    """The object that blocks the disruption, as kind and name, or "" if there is none."""
 
 
 class Interruption(msgspec.Struct, frozen=True):
-    """A workload that is down while its pod moves, or that loses data then."""
+    """A workload that would be down, or would lose data, if its pod were rescheduled."""
 
     workload: WorkloadName
     why: str
+    """A message that explains the downtime or the data loss."""
 
 
 class NodeExplained(msgspec.Struct, frozen=True):
     """The explanation for one node."""
 
     node: str
+    """The node's name. If there is no Node, the name of the NodeClaim or the ID of the builder."""
     state: State
     message: str
-    """Why it goes, or what keeps it."""
+    """Why the node is being removed, or why not."""
     claim: str = ""
     pool: str = ""
     instance_type: str = ""
@@ -68,48 +83,59 @@ class NodeExplained(msgspec.Struct, frozen=True):
     price_nano_usd: int = 0
     """The price per hour, or 0 if it is unknown."""
     pods: tuple[PodKey, ...] = ()
-    """The pods that would have to move."""
+    """The pods that would have to be rescheduled. Empty if the node is no candidate."""
     causes: tuple[Cause, ...] = ()
-    """The reasons that are blocked by a hold, followed by the others."""
+    """The disruption reasons that are blocked, followed by the others."""
     startup: Startup | None = None
+    """How long the node took to start."""
     interruptions: tuple[Interruption, ...] = ()
-    """The workloads that would be down while their pods move."""
+    """The workloads that would be down while their pods are rescheduled."""
     data_losses: tuple[Interruption, ...] = ()
-    """The workloads that keep the node, because a move would lose their data."""
+    """The workloads that block the node's removal, because they would lose data."""
 
 
 def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | None:
-    """Explain why the node or NodeClaim with this name is removed or stays. Return None if there is no such name.
+    """Explain the node, NodeClaim or builder instance with this name or ID. Return None if there is none.
 
     ``plan`` must have been made from ``snapshot``.
     """
     cluster = ClusterState.of(snapshot)
-    nodes = {claim.name: cluster.node_of(claim) for claim in snapshot.claims}
-    claim = next((c for c in snapshot.claims if name in {c.name, n.name if (n := nodes[c.name]) else ""}), None)
-    if claim is None:
-        fixed = next((n for n in snapshot.nodes if n.name == name), None)
-        return _explain_fixed_node(plan, fixed) if fixed is not None else _explain_builder(cluster, name)
-    node = nodes[claim.name]
-    events = {a.claim.name: a.at for a in plan.actions if isinstance(a, RecordPodEvent)}
-    headroom = {key for key, placeholder in plan.placeholders.items() if placeholder.is_headroom}
-    room = [placement for placement in plan.placements if placement.pod in headroom]
-    candidate = next((c for c in candidates(cluster, room, events, headroom) if c.claim.name == claim.name), None)
+    for claim in snapshot.claims:
+        node = cluster.node_of(claim)
+        node_name = node.name if node is not None else ""
+        if name in {claim.name, node_name}:
+            return _explain_managed_node(cluster, plan, claim, node)
+    for node in snapshot.nodes:
+        if node.name == name:
+            return _explain_fixed_node(plan, node)
+    return _explain_builder(cluster, name)
+
+
+def _explain_managed_node(cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None) -> NodeExplained:
+    """Return the explanation for a node that Joinery launched. ``node`` is None if it has not joined."""
+    candidate = _find_candidate(cluster, plan, claim)
+    # The first of these that is not None decides. Without a message, the disruption reasons explain the node.
     state, message = (
-        _leaving_state(plan, claim, is_paused=paused(snapshot))
+        _removal_state(plan, claim, is_paused=paused(cluster.snapshot))
         or _test_node_state(cluster, claim)
-        or _non_candidate_state(cluster, plan, claim, node, candidate)
+        or _state_regardless_of_reasons(cluster, plan, claim, node, candidate)
         or ("Stays", "")
     )
-    causes = tuple(_causes(cluster, plan, candidate)) if candidate is not None and not message else ()
-    message = message or _verdict(causes)
+    causes: tuple[Cause, ...] = ()
+    if not message:
+        if candidate is not None:
+            causes = tuple(_disruption_causes(cluster, plan, candidate))
+        message = _summarize_causes(causes)
     if claim.is_trial:
         message += f"; it is {describe_test_node(cluster, claim)}"
-    pods = tuple(filter(is_reschedulable, cluster.pods_on.get(node.name, ()))) if node is not None else ()
-    one = stranded_pod(cluster, pods, node.name) if node is not None else None
-    if one is not None and (state in {"Goes", "Leaving"} or any(c.blocker == f"Pod {one.pod}" for c in causes)):
-        message += f"; what would help pod {one.pod}: {one.advice}"
+
+    pods: tuple[Pod, ...] = ()
+    if node is not None:
+        pods = tuple(pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod))
+        message += _stranded_pod_advice(cluster, node, pods, state, causes)
+
     labels = claim.meta.labels
-    interruptions, data_losses = _harms(cluster, claim, pods)
+    owned_pods = [pod for pod in pods if is_active(pod) and pod.owner_uid]
     return NodeExplained(
         node=node.name if node is not None else claim.name,
         state=state,
@@ -123,36 +149,71 @@ def explain_node(snapshot: Snapshot, plan: Plan, name: str) -> NodeExplained | N
         pods=tuple(pod.key for pod in candidate.pods) if candidate is not None else (),
         causes=causes,
         startup=startup(claim, node, cluster.machine_of(claim)),
-        interruptions=interruptions,
-        data_losses=data_losses,
+        interruptions=_workloads_with_downtime(cluster, claim, owned_pods),
+        data_losses=_workloads_losing_data(cluster, owned_pods),
     )
 
 
-def _harms(
-    cluster: ClusterState, claim: NodeClaim, pods: Iterable[Pod]
-) -> tuple[tuple[Interruption, ...], tuple[Interruption, ...]]:
-    """Return the workloads that replacing the claim's node would interrupt, and those whose data keeps it."""
+def _find_candidate(cluster: ClusterState, plan: Plan, claim: NodeClaim) -> Candidate | None:
+    """Return the NodeClaim's node as a candidate for disruption, or None if disruption does not consider it."""
+    pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
+    # Headroom is spare capacity, which the plan reserves with placeholder pods.
+    headroom_keys = {key for key, placeholder in plan.placeholders.items() if placeholder.is_headroom}
+    headroom_placements = [placement for placement in plan.placements if placement.pod in headroom_keys]
+    for candidate in candidates(cluster, headroom_placements, pod_event_times, headroom_keys):
+        if candidate.claim.name == claim.name:
+            return candidate
+    return None
+
+
+def _stranded_pod_advice(
+    cluster: ClusterState, node: Node, pods: tuple[Pod, ...], state: State, causes: Iterable[Cause]
+) -> str:
+    """Return an addition to the message if a pod that can run nowhere else hinders the node's removal, or else ""."""
+    stranded = stranded_pod(cluster, pods, node.name)
+    if stranded is None:
+        return ""
+    is_blocker = any(cause.blocker == f"Pod {stranded.pod}" for cause in causes)
+    if state in {"Goes", "Leaving"} or is_blocker:
+        return f"; what would help pod {stranded.pod}: {stranded.advice}"
+    return ""
+
+
+def _workloads_with_downtime(cluster: ClusterState, claim: NodeClaim, pods: Iterable[Pod]) -> tuple[Interruption, ...]:
+    """Return the workloads of these pods that would be down if the node were replaced, sorted."""
+    # If the NodePool is gone, one with default settings stands in for it.
     pool = cluster.pool_of(claim) or NodePool(Meta(""), claim.node_class)
-    down, losing = dict[WorkloadName, Interruption](), dict[WorkloadName, Interruption]()
-    for pod in (pod for pod in pods if is_active(pod) and pod.owner_uid):
-        workload = workload_name(cluster, pod)
-        if (effect := effect_of_move(cluster, pod, pool, UPGRADE)).interrupts:
-            down[workload] = Interruption(workload, effect.cause.why)
+    by_workload: dict[WorkloadName, Interruption] = {}
+    for pod in pods:
+        effect = effect_of_move(cluster, pod, pool, UPGRADE)
+        if effect.interrupts:
+            workload = workload_name(cluster, pod)
+            by_workload[workload] = Interruption(workload, effect.cause.why)
+    return tuple(by_workload[workload] for workload in sorted(by_workload))
+
+
+def _workloads_losing_data(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[Interruption, ...]:
+    """Return the workloads of these pods that would lose data if the node were removed, sorted."""
+    by_workload: dict[WorkloadName, Interruption] = {}
+    for pod in pods:
         if has_data_to_lose(cluster, pod):
-            losing[workload] = Interruption(
-                workload, f"it has {sign_of_data(cluster, pod)}; to give that up: {give_up_commands(cluster, [pod])}"
-            )
-    return tuple(down[one] for one in sorted(down)), tuple(losing[one] for one in sorted(losing))
+            workload = workload_name(cluster, pod)
+            message = f"it has {sign_of_data(cluster, pod)}; to give that up: {give_up_commands(cluster, [pod])}"
+            by_workload[workload] = Interruption(workload, message)
+    return tuple(by_workload[workload] for workload in sorted(by_workload))
 
 
 def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplained:
     """Return the explanation for a node that Joinery did not launch."""
     labels = node.meta.labels
-    message = "Joinery did not launch it, so it never drains or terminates it"
     if names.REPLACE in labels:
-        waits = (f"; {notice.reason}" for notice in plan.notices if (notice.kind, notice.name) == ("Node", node.name))
-        message = f"it is emptied by joinery replace, but its machine is yours to give back{next(waits, '')}"
+        message = "it is emptied by joinery replace, but its machine is yours to give back"
+        notices = [notice for notice in plan.notices if notice.kind == "Node" and notice.name == node.name]
+        if notices:
+            message += f"; {notices[0].reason}"
         message += f". To keep it: `joinery replace --undo {shell(node.name)}`"
+    else:
+        message = "Joinery did not launch it, so it never drains or terminates it"
     return NodeExplained(
         node=node.name,
         state="Fixed",
@@ -164,116 +225,150 @@ def _explain_fixed_node(plan: Plan, node: Node) -> NodeExplained:
 
 def _explain_builder(cluster: ClusterState, instance_id: str) -> NodeExplained | None:
     """Return the explanation for a builder, or None if no builder with this ID exists."""
-    builder = cluster.machine.get(names.InstanceId(instance_id))
-    if builder is None or not (builder.bake and builder.alive):
+    instance = cluster.machine.get(names.InstanceId(instance_id))
+    if instance is None or not instance.bake or not instance.alive:
         return None
     return NodeExplained(
-        node=builder.id,
+        node=instance.id,
         state="Builder",
-        message=describe_builder_instance(builder),
-        instance_type=builder.instance_type,
-        capacity_type=builder.capacity_type,
-        zone=builder.zone,
+        message=describe_builder_instance(instance),
+        instance_type=instance.instance_type,
+        capacity_type=instance.capacity_type,
+        zone=instance.zone,
     )
 
 
-def _test_node_state(cluster: ClusterState, claim: NodeClaim) -> tuple[State, str] | None:
-    """Return the state and the message for a test node that EC2 has not refused, or None for any other node."""
-    if not claim.is_trial or cluster.launch_error(claim.name):
-        return None
-    return "Stays" if claim.is_true("Initialized") else "Starting", "its test has not ended yet"
+def _removal_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[State, str] | None:
+    """Return the state and the message if the node is being removed or this plan removes it. Otherwise return None."""
+    # A NodeClaim whose disruption has begun has the reason stored on it.
+    stored_reason = marked_reason(claim)
+    stored_message = stored_reason.message if stored_reason is not None else ""
 
-
-def _leaving_state(plan: Plan, claim: NodeClaim, *, is_paused: bool) -> tuple[State, str] | None:
-    """Return (state, message) if the node is already leaving or this plan removes it. Otherwise return None.
-
-    A removal that is postponed because Joinery is paused gets the state Stays.
-    """
-    said = marked_reason(claim)
-    because = f": {said.message}" if said is not None and said.message else ""
     if claim.meta.deleted_at is not None:
-        held = next((n.reason.message for n in plan.notices if n.name in {claim.name, claim.node_name}), "")
-        return "Leaving", f"since {claim.meta.deleted_at:%H:%M:%S} UTC{because}{f'; {held}' if held else ''}"
+        message = f"since {claim.meta.deleted_at:%H:%M:%S} UTC"
+        if stored_message:
+            message += f": {stored_message}"
+        notices = [notice for notice in plan.notices if notice.name in {claim.name, claim.node_name}]
+        if notices and notices[0].reason.message:
+            message += f"; {notices[0].reason.message}"
+        return "Leaving", message
+
     for action in plan.actions:
-        if isinstance(action, DisruptNode | DeleteClaim) and action.claim.name == claim.name:
-            if is_paused and not because and action.reason.code in _HEED_PAUSE:
-                return "Stays", f"{_PAUSED}. After that, it is removed: {action.reason.message}"
-            waits = isinstance(action, DisruptNode) and action.waits_for
-            return "Goes", f"{action.reason.message}{'; its replacement comes first' if waits else ''}"
-    if because:
-        return "Leaving", f"it is waiting for its replacement{because}"
+        if not isinstance(action, DisruptNode | DeleteClaim) or action.claim.name != claim.name:
+            continue
+        # A pause postpones only the disruptions that have not begun.
+        if is_paused and not stored_message and action.reason.code in _REASONS_STOPPED_BY_PAUSE:
+            return "Stays", f"{_PAUSED_MESSAGE}. After that, it is removed: {action.reason.message}"
+        if isinstance(action, DisruptNode) and action.waits_for:
+            return "Goes", f"{action.reason.message}; its replacement comes first"
+        return "Goes", action.reason.message
+
+    if stored_message:
+        return "Leaving", f"it is waiting for its replacement: {stored_message}"
     return None
 
 
-def _non_candidate_state(
+def _test_node_state(cluster: ClusterState, claim: NodeClaim) -> tuple[State, str] | None:
+    """Return the state and the message for a test node whose launch has not failed, or None for any other node."""
+    if not claim.is_trial or cluster.launch_error(claim.name):
+        return None
+    state: State = "Stays" if claim.is_true("Initialized") else "Starting"
+    return state, "its test has not ended yet"
+
+
+def _state_regardless_of_reasons(
     cluster: ClusterState, plan: Plan, claim: NodeClaim, node: Node | None, candidate: Candidate | None
 ) -> tuple[State, str] | None:
-    """Return the state and the message for a node that is not considered for disruption at all.
+    """Return the state and the message if the node is not disrupted for any reason now, or else None.
 
-    For example, the node is still starting, or a pod needs it. Returns None for a node that is considered.
+    For example, the node is still starting, or a pending pod needs it.
     """
-    if refusal := cluster.launch_error(claim.name):
-        return "Starting", f"EC2 has refused to launch it: {refusal}"
-    arriving = [p for p in plan.placements if p.claim == claim.name or (node is not None and p.node == node.name)]
-    if separated := separated_pods(cluster, arriving):
-        pod = separated[0]
-        why = f"pod {pod.key} is moving here, because all replicas of its Deployment run on node {pod.node_name}"
-        return "Stays" if claim.is_true("Initialized") else "Starting", why
+    if launch_error := cluster.launch_error(claim.name):
+        return "Starting", f"EC2 has refused to launch it: {launch_error}"
+
+    placements = [
+        placement
+        for placement in plan.placements
+        if placement.claim == claim.name or (node is not None and placement.node == node.name)
+    ]
+    if separated_replicas := separated_pods(cluster, placements):
+        pod = separated_replicas[0]
+        state: State = "Stays" if claim.is_true("Initialized") else "Starting"
+        message = f"pod {pod.key} is moving here, because all replicas of its Deployment run on node {pod.node_name}"
+        return state, message
     if not claim.is_true("Initialized"):
         return "Starting", "it has not taken pods yet"
-    wanted = [placement.pod for placement in arriving]
-    if wanted and (request := claim.meta.annotations.get(names.BOOKED_FOR)):
-        return "Stays", f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
-    if wanted and (candidate is None or len(wanted) > len(candidate.headroom)):
-        more = f" (+{len(wanted) - 1})" if len(wanted) > 1 else ""
-        return "Stays", f"{min(wanted)}{more} needs it"
+
+    planned_pods = [placement.pod for placement in placements]
+    if planned_pods:
+        if request := claim.meta.annotations.get(names.BOOKED_FOR):
+            return "Stays", f"it is booked for ProvisioningRequest {request}, and cordoned until its pods come"
+        # Headroom alone does not prevent a disruption, because it can be rescheduled.
+        has_only_headroom = candidate is not None and len(planned_pods) <= len(candidate.headroom)
+        if not has_only_headroom:
+            others_text = f" (+{len(planned_pods) - 1})" if len(planned_pods) > 1 else ""
+            return "Stays", f"{min(planned_pods)}{others_text} needs it"
+
     if cluster.snapshot.configmap.paused:
-        return "Stays", _PAUSED
-    if candidate is not None:
-        return None
+        return "Stays", _PAUSED_MESSAGE
+    if candidate is None:
+        return "Stays", _why_no_candidate(cluster, claim, node)
+    return None
+
+
+def _why_no_candidate(cluster: ClusterState, claim: NodeClaim, node: Node | None) -> str:
+    """Return why disruption does not consider an initialized node that the plan gives no pod."""
     pool = cluster.pool.get(claim.pool) if claim.pool is not None else None
     if pool is None:
         return (
-            "Stays",
-            f"its NodePool {claim.pool} no longer exists, so it is never disrupted; to remove it, delete its NodeClaim",
+            f"its NodePool {claim.pool} no longer exists, so it is never disrupted; to remove it, delete its NodeClaim"
         )
     if pool.faults:
-        return "Stays", f"NodePool {pool.name} cannot be used: {'; '.join(pool.faults)}"
-    if node is not None and any(p.nominated_node == node.name for p in cluster.unbound):
-        return "Stays", "a pod is about to be scheduled on it"
-    return "Stays", "it is being changed right now"
+        return f"NodePool {pool.name} cannot be used: {'; '.join(pool.faults)}"
+    if node is not None and any(pod.nominated_node == node.name for pod in cluster.unbound):
+        return "a pod is about to be scheduled on it"
+    return "it is being changed right now"
 
 
-def _causes(cluster: ClusterState, plan: Plan, candidate: Candidate) -> Iterator[Cause]:
-    """Yield what each disruption reason means for the node.
+def _disruption_causes(cluster: ClusterState, plan: Plan, candidate: Candidate) -> Iterator[Cause]:
+    """Yield what each disruption reason means for the node, beginning with those that the plan reports as blocked."""
+    own_names = {candidate.node.name, candidate.claim.name}
+    blocked_reasons = set()
+    for blocked in plan.blocked:
+        if blocked.node in own_names:
+            blocked_reasons.add(blocked.reason)
+            yield Cause(blocked.reason, applies=True, message=blocked.message, blocker=blocked.blocker)
 
-    The reasons that the plan reports as blocked come first. Other reasons with nothing to report are skipped.
-    """
-    held = [b for b in plan.blocked if b.node in {candidate.node.name, candidate.claim.name}]
-    yield from (Cause(b.reason, True, b.message, b.blocker) for b in held)
-    goes_first = _others_first(plan)
+    deferred_message = _why_deferred(plan)
     for method in METHODS:
+        # "" means that the reason applies, and None that there is nothing worth reporting.
         why_not = method.why_not(cluster, candidate)
-        if why_not is not None and method.reason not in {b.reason for b in held}:
-            yield Cause(method.reason, not why_not, why_not or goes_first)
+        if why_not is None or method.reason in blocked_reasons:
+            continue
+        if why_not:
+            yield Cause(method.reason, applies=False, message=why_not)
+        else:
+            yield Cause(method.reason, applies=True, message=deferred_message)
 
 
-def _others_first(plan: Plan) -> str:
+def _why_deferred(plan: Plan) -> str:
     """Return the message for a node that could be disrupted but that the plan does not mention.
 
     Usually other nodes are being removed first, because only one disruption reason acts in a cycle.
     """
-    going = [a for a in plan.actions if isinstance(a, DisruptNode)]
-    if not going:
+    disruptions = [action for action in plan.actions if isinstance(action, DisruptNode)]
+    if not disruptions:
         return "this was not checked for the current plan"
-    nodes = "another node is being removed" if len(going) == 1 else f"{len(going)} other nodes are being removed"
-    return f"{nodes} first ({going[0].reason.code}); it is checked again after that"
+    if len(disruptions) == 1:
+        nodes_text = "another node is being removed"
+    else:
+        nodes_text = f"{len(disruptions)} other nodes are being removed"
+    return f"{nodes_text} first ({disruptions[0].reason.code}); it is checked again after that"
 
 
-def _verdict(causes: Iterable[Cause]) -> str:
-    """Return a sentence about why the node stays: the first reason that applies, and what blocks it.
-
-    If no reason applies, the sentence says so.
-    """
-    first = next((c for c in causes if c.applies), None)
-    return why_kept(first.reason, first.message) if first is not None else "there is no reason to disrupt it"
+def _summarize_causes(causes: Iterable[Cause]) -> str:
+    """Return why the node is not disrupted: what blocks the first reason that applies, or that none applies."""
+    for cause in causes:
+        if cause.applies:
+            return why_kept(cause.reason, cause.message)
+    return "there is no reason to disrupt it"

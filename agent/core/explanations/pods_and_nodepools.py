@@ -1,10 +1,14 @@
-"""Explains why a pod is placed or refused, and what a NodePool may launch and disrupt.
+"""Explains why a pod gets a node or not, and what a NodePool may launch and disrupt, for `joinery explain`.
 
-All answers come from the real scheduler. A pod is explained by the plan of the whole cluster, and by scheduling it
-alone in each pool as if every node were full. A pool is explained by what it would launch for the smallest pod.
+An explanation must not contradict what Joinery does, so everything comes from the real scheduler:
+
+* A pod is explained by the plan for the whole cluster. To show what each NodePool could do for it, the pod is also
+  scheduled alone in each pool, as if every node were full.
+* A NodePool is explained by what it would launch for the smallest possible pod, and by its limits and budgets.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final, Literal
 
 import msgspec
@@ -19,6 +23,7 @@ from agent.core.provisioning.limits import Usage
 from agent.core.provisioning.node_templates import by_weight, why_unusable
 from agent.core.provisioning.provisioner import scheduling_input
 from agent.core.provisioning.scheduler import schedule
+from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.pod_classification import is_pending, preempting
 from agent.core.state.cluster import ClusterState, StateNode
 from agent.core.state.cron_windows import Window, window_open, windows
@@ -31,13 +36,23 @@ from agent.model.plan import Placement, Plan, Snapshot
 from agent.model.reasons import Blocked, Reason, Refusal
 from agent.model.resources import ZERO
 
-REASONS: Final = ("Empty", "Drifted", "Underutilized", "Unhealthy")
+_BUDGET_REASONS: Final = ("Empty", "Drifted", "Underutilized", "Unhealthy")
 """The disruption reasons that a budget can name."""
-SMALLEST: Final = Pod(
+_SMALLEST_POD: Final = Pod(
     Meta("the-smallest-pod", namespace="joinery.sh"), unschedulable=True, tolerations=(Toleration(operator="Exists"),)
 )
-"""A pod that requests nothing and tolerates everything: a pool that has no node for it has none at all."""
+"""A pod that requests nothing and tolerates everything. A pool that has no node for it has none for any pod."""
+
 State = Literal["Running", "Finished", "Placed", "Refused", "Waiting", "NotPending"]
+"""The state of a pod, as `joinery explain` prints it.
+
+* Running: it is on a node, and the plan does not reschedule it.
+* Finished: it has succeeded or failed.
+* Placed: the plan has an existing or a new node for it.
+* Refused: the plan has found that it can get no node.
+* Waiting: it needs a node, but the plan has not decided on it, as while pending pods are being batched.
+* NotPending: it has no node, but it is not a pod for which Joinery launches one.
+"""
 
 
 class PoolAnswer(msgspec.Struct, frozen=True):
@@ -47,30 +62,31 @@ class PoolAnswer(msgspec.Struct, frozen=True):
     weight: int
     launch: Launch | None = None
     reason: Reason | None = None
-    """Why it would buy nothing."""
+    """Why the pool would launch nothing."""
 
 
 class PodExplained(msgspec.Struct, frozen=True):
-    """Why one pod is running, placed, refused or waiting."""
+    """The explanation for one pod."""
 
     pod: PodKey
     state: State
     sentence: str
-    """The explanation, or the empty string if the placement or the refusal says everything."""
+    """A phrase about the pod, such as "is on node a". Empty if ``placement`` or ``refusal`` says everything."""
     placement: Placement | None = None
     launch: Launch | None = None
-    """What is to be bought for it."""
+    """The launch of the pod's new node, if this plan has one."""
     refusal: Refusal | None = None
+    """Why the pod is unschedulable, if it is."""
     pools: tuple[PoolAnswer, ...] = ()
-    """In the order in which pools are asked."""
+    """In the order in which pools are tried. Empty for DaemonSet pods and static pods."""
     launch_error: str = ""
-    """EC2's last error message, if the pod waits for a NodeClaim that EC2 refused to launch."""
+    """EC2's last error message, if the pod waits for a NodeClaim that EC2 has failed to launch."""
     used_memory: str = ""
-    """A clause on the memory that it counts for, if that is more than it requests."""
+    """A phrase about the memory that Joinery plans for the pod, if that is more than it requests."""
 
 
 class BudgetExplained(msgspec.Struct, frozen=True):
-    """One disruption budget."""
+    """One disruption budget of a NodePool, and when it applies."""
 
     budget: Budget
     is_open: bool | None
@@ -89,53 +105,58 @@ class PoolExplained(msgspec.Struct, frozen=True):
 
     pool: PoolName
     time_zone: str
+    """The time zone of the pool's schedules."""
     answer: PoolAnswer
-    """For the smallest of pods."""
+    """What the pool would launch for the smallest possible pod."""
     nodes: int
     """The number of its NodeClaims."""
     limits: tuple[tuple[str, int, int], ...]
-    """Resource, what its claims use of it, and the limit."""
+    """For each limit: the resource, how much of it the pool's NodeClaims use, and the limit."""
     budgets: tuple[BudgetExplained, ...]
     allowed: tuple[tuple[str, int, str], ...]
-    """Per reason: how many more nodes may go now, and the sentence that says which budget decides."""
+    """For each disruption reason: its name, how many more nodes may be disrupted now, and which budget decides."""
     blocked: tuple[Blocked, ...]
     """Its nodes whose disruption is blocked."""
     going: tuple[DisruptNode, ...]
     """The disruptions of its nodes in this plan."""
     faults: tuple[str, ...]
+    """The errors in its manifest, which make the pool unusable."""
     notes: tuple[str, ...]
+    """Remarks on its manifest that are not errors."""
 
 
 def explain_pod(snapshot: Snapshot, plan: Plan, key: PodKey) -> PodExplained | None:
-    """Explain why the pod is running, placed, refused or waiting. Return None if there is no such pod.
+    """Explain why the pod has or gets a node, or does not. Return None if there is no such pod.
 
     ``plan`` must have been made from ``snapshot``.
     """
+    # Like the decision, count each pod for the memory that it really uses.
     snapshot = with_used_memory(snapshot)
-    pod = next((p for p in snapshot.pods if p.key == key), None)
+    pod = next((pod for pod in snapshot.pods if pod.key == key), None)
     if pod is None:
         return None
     cluster = ClusterState.of(snapshot)
-    placement = next((p for p in plan.placements if p.pod == key), None)
-    refusal = next((r for r in plan.refusals if r.pod == key), None)
-    state, sentence = _state(snapshot, pod, placement, refusal)
-    if placement is not None and (words := scheduler_objections(cluster, (placement,)).get(key)):
-        sentence = f'is not bound yet, and the scheduler last said "{words}"'
-    if placement is not None and separated_pods(cluster, (placement,)):
-        sentence = f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
-    elif is_released(pod) and is_separating(cluster, pod):
-        sentence += " until its replacement serves on another node, because all its replicas ran on this one"
-    launch = placement.launch if placement is not None else None
+    placement = next((placement for placement in plan.placements if placement.pod == key), None)
+    failure = next((failure for failure in plan.refusals if failure.pod == key), None)
+    state, message = _pod_state(snapshot, pod, placement, failure)
+
+    launch = None
+    if placement is not None and placement.launch is not None:
+        launch = next((launch for launch in plan.launches if launch.id == placement.launch), None)
+    pool_options: tuple[PoolAnswer, ...] = ()
+    if not pod.is_daemon and not pod.is_mirror:
+        pool_options = tuple(_launch_options(cluster, plan, pod, snapshot.pools))
+
     return PodExplained(
-        key,
-        state,
-        sentence,
-        placement,
-        next((one for one in plan.launches if one.id == launch), None) if launch is not None else None,
-        refusal,
-        tuple(_pool_answers(cluster, plan, pod, snapshot.pools)) if not (pod.is_daemon or pod.is_mirror) else (),
-        cluster.launch_error(placement.claim) if placement is not None else "",
-        use_and_request(pod),
+        pod=key,
+        state=state,
+        sentence=_refine_message(cluster, pod, placement, message),
+        placement=placement,
+        launch=launch,
+        refusal=failure,
+        pools=pool_options,
+        launch_error=cluster.launch_error(placement.claim) if placement is not None else "",
+        used_memory=use_and_request(pod),
     )
 
 
@@ -144,88 +165,133 @@ def explain_pool(snapshot: Snapshot, plan: Plan, name: str) -> PoolExplained | N
 
     ``plan`` must have been made from ``snapshot``.
     """
-    pool = next((p for p in snapshot.pools if p.name == name), None)
+    pool = next((pool for pool in snapshot.pools if pool.name == name), None)
     if pool is None:
         return None
     cluster = ClusterState.of(snapshot)
     claims = [claim for claim in snapshot.claims if claim.pool == pool.name]
-    nodes = {claim.name for claim in claims} | {n.name for claim in claims if (n := cluster.node_of(claim)) is not None}
-    budgets = BudgetUse(cluster)
+    # The plan refers to a blocked node by the name of its Node or of its NodeClaim.
+    own_names: set[str] = {claim.name for claim in claims}
+    for claim in claims:
+        if (node := cluster.node_of(claim)) is not None:
+            own_names.add(node.name)
+
+    budget_tracker = BudgetUse(cluster)
     used = Usage.of(scheduling_input(cluster, ())).used[pool.name]
+    [launch_option] = _launch_options(cluster, plan, _SMALLEST_POD, (pool,))
     return PoolExplained(
         pool=pool.name,
         time_zone=pool.meta.annotations.get(names.TIME_ZONE, "") or "UTC",
-        answer=next(iter(_pool_answers(cluster, plan, SMALLEST, (pool,)))),
+        answer=launch_option,
         nodes=len(claims),
         limits=tuple((resource, used[resource], limit) for resource, limit in sorted(pool.limits.items())),
         budgets=tuple(_explain_budget(budget, pool, snapshot) for budget in pool.budgets),
-        allowed=tuple((reason, *budgets.allowed(pool, reason)) for reason in REASONS),
-        blocked=tuple(b for b in plan.blocked if b.node in nodes),
-        going=tuple(a for a in plan.actions if isinstance(a, DisruptNode) and a.pool == pool.name),
+        allowed=tuple((reason, *budget_tracker.allowed(pool, reason)) for reason in _BUDGET_REASONS),
+        blocked=tuple(blocked for blocked in plan.blocked if blocked.node in own_names),
+        going=tuple(action for action in plan.actions if isinstance(action, DisruptNode) and action.pool == pool.name),
         faults=pool.faults,
         notes=pool.notes,
     )
 
 
-def _state(snapshot: Snapshot, pod: Pod, placement: Placement | None, refusal: Refusal | None) -> tuple[State, str]:
-    """Return the pod's state, such as Running or Refused, and a phrase that explains it.
-
-    The phrase is empty if ``placement`` or ``refusal`` already holds the explanation.
-    """
+def _pod_state(snapshot: Snapshot, pod: Pod, placement: Placement | None, failure: Refusal | None) -> tuple[State, str]:
+    """Return the pod's state and a phrase that explains it, which is "" if ``placement`` or ``failure`` does that."""
     if pod.is_finished:
         return "Finished", f"has ended ({pod.phase}) and needs no node"
     if placement is not None:
-        return "Placed", f"is leaving node {pod.node_name}, which is being removed" if pod.node_name else ""
-    if refusal is not None:
+        message = f"is leaving node {pod.node_name}, which is being removed" if pod.node_name else ""
+        return "Placed", message
+    if failure is not None:
         return "Refused", ""
     if pod.node_name is not None:
         return "Running", f"is on node {pod.node_name}"
+
     if pod.is_daemon or pod.is_mirror:
         return "NotPending", f"belongs to a {pod.owner_kind}, for whose pods no nodes are bought"
     if pod.meta.deleted_at is not None:
         return "NotPending", "is being deleted, so no node is bought for it"
-    if is_pending(pod) and preempting(snapshot, (pod,)):
-        return "NotPending", f"the scheduler is making room for it on node {pod.nominated_node} by preemption"
     if not is_pending(pod):
-        sentence = "the scheduler has not reported that it finds no node for it (PodScheduled is not Unschedulable)"
-        return "NotPending", f"{sentence}: it is being scheduled, or has a scheduling gate"
+        cause = "the scheduler has not reported that it finds no node for it (PodScheduled is not Unschedulable)"
+        return "NotPending", f"{cause}: it is being scheduled, or has a scheduling gate"
+    if preempting(snapshot, (pod,)):
+        return "NotPending", f"the scheduler is making room for it on node {pod.nominated_node} by preemption"
     return "Waiting", "no launch is planned at the moment, and no node has room for it"
 
 
-def _pool_answers(cluster: ClusterState, plan: Plan, pod: Pod, pools: Iterable[NodePool]) -> Iterable[PoolAnswer]:
-    """Yield what each pool would launch for this pod alone if all nodes were full, highest weight first.
+def _refine_message(cluster: ClusterState, pod: Pod, placement: Placement | None, message: str) -> str:
+    """Return a more exact message if kube-scheduler rejects the pod's placement, or its replicas are being separated.
 
-    If a pool would launch nothing, its answer gives the reason. Like the plan, it advises no more room for a leak.
+    Joinery separates the replicas of a Deployment if they all run on one node. It *releases* one pod from its
+    ReplicaSet, and that pod keeps serving until its replacement is ready on another node.
     """
+    if placement is not None:
+        if objection := scheduler_objections(cluster, (placement,)).get(pod.key):
+            message = f'is not bound yet, and the scheduler last said "{objection}"'
+        if separated_pods(cluster, (placement,)):
+            return f"is moving from node {pod.node_name}, because all replicas of its Deployment run there"
+    if is_released(pod) and is_separating(cluster, pod):
+        message += " until its replacement serves on another node, because all its replicas ran on this one"
+    return message
+
+
+def _launch_options(cluster: ClusterState, plan: Plan, pod: Pod, pools: Iterable[NodePool]) -> Iterator[PoolAnswer]:
+    """Yield what each pool would launch for this pod alone if all nodes were full, highest weight first."""
     workload = workload_key(cluster.snapshot, pod)
-    is_leak = workload in leaks(cluster.snapshot)
-    of_leaks = {pool: why for refusal in plan.refusals for pool, why in refusal.reasons if why.code == LEAK.code}
-    alone = msgspec.structs.replace(pod, node_name=None, phase="Pending", unschedulable=True)
-    everything = scheduling_input(cluster, (alone,))
-    inputs = msgspec.structs.replace(everything, nodes=tuple(map(_without_room, everything.nodes)))
-    for pool in (pool for group in by_weight(pools) for pool in group):
-        reason = why_unusable(pool, inputs)
-        launch = None
-        if reason is None:
-            result = schedule(msgspec.structs.replace(inputs, pools=(pool,)))
-            launch = next(iter(result.launches), None)
-            reason = next((why for refusal in result.refusals for _, why in refusal.reasons), None)
-        if reason is not None and is_leak:
+    has_memory_leak = workload in leaks(cluster.snapshot)
+    leak_reason_by_pool = _leak_reasons(plan)
+
+    pending_pod = msgspec.structs.replace(pod, node_name=None, phase="Pending", unschedulable=True)
+    inputs = scheduling_input(cluster, (pending_pod,))
+    inputs = msgspec.structs.replace(inputs, nodes=tuple(_as_full_node(state_node) for state_node in inputs.nodes))
+
+    for pool in chain.from_iterable(by_weight(pools)):
+        launch, reason = _schedule_in_pool(inputs, pool)
+        # Like the plan, do not advise higher limits or larger nodes if a memory leak would only fill them.
+        if reason is not None and has_memory_leak:
             reason = naming_leak(reason, pool.name, workload)
-        elif reason is not None and reason.code in CAPS and (named := of_leaks.get(pool.name)) and not named.mismatch:
-            reason = named
+        elif reason is not None and reason.code in CAPS:
+            # The pool is at a limit, perhaps because another workload leaks.
+            leak_reason = leak_reason_by_pool.get(pool.name)
+            if leak_reason is not None and not leak_reason.mismatch:
+                reason = leak_reason
         yield PoolAnswer(pool.name, pool.weight, launch, reason)
 
 
-def _without_room(pair: StateNode) -> StateNode:
-    """Return copies of the node and its claim that take no pods but still count against limits."""
-    node = msgspec.structs.replace(pair.node, allocatable=ZERO) if pair.node is not None else None
-    claim = pair.claim
+def _schedule_in_pool(inputs: SchedulingInput, pool: NodePool) -> tuple[Launch | None, Reason | None]:
+    """Schedule the input's one pod with this pool alone. Return its launch, or the reason why it gets none."""
+    if (unusable_reason := why_unusable(pool, inputs)) is not None:
+        return None, unusable_reason
+    result = schedule(msgspec.structs.replace(inputs, pools=(pool,)))
+    launch = result.launches[0] if result.launches else None
+    for failure in result.refusals:
+        for _, reason in failure.reasons:
+            return launch, reason
+    return launch, None
+
+
+def _leak_reasons(plan: Plan) -> dict[str, Reason]:
+    """Return the reasons in which the plan blames a memory leak for an unschedulable pod, by pool name."""
+    reason_by_pool: dict[str, Reason] = {}
+    for failure in plan.refusals:
+        reason_by_pool |= {pool: reason for pool, reason in failure.reasons if reason.code == LEAK.code}
+    return reason_by_pool
+
+
+def _as_full_node(state_node: StateNode) -> StateNode:
+    """Return copies of the node and its NodeClaim that take no pods but still count against limits."""
+    node = state_node.node
+    if node is not None:
+        node = msgspec.structs.replace(node, allocatable=ZERO)
+    claim = state_node.claim
     if claim is not None:
         claim = msgspec.structs.replace(claim, allocatable=ZERO, requests=ZERO)
     return StateNode(node, claim)
 
 
 def _explain_budget(budget: Budget, pool: NodePool, snapshot: Snapshot) -> BudgetExplained:
-    zone = pool.meta.annotations.get(names.TIME_ZONE, "")
-    return BudgetExplained(budget, window_open(budget, snapshot.now, zone), windows(budget, snapshot.now, zone) or ())
+    time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
+    return BudgetExplained(
+        budget=budget,
+        is_open=window_open(budget, snapshot.now, time_zone),
+        windows=windows(budget, snapshot.now, time_zone) or (),
+    )
