@@ -1,10 +1,17 @@
-"""Buys nodes for all pods of a gang, or for none.
+"""Launches nodes for all pods of a gang, or for none.
+
+A *gang* is a group of pods that their scheduler starts together, such as a distributed training job. Half of its nodes
+would cost money and run nothing. A gang is *complete* in a scheduling result if at least ``Gang.needed`` of its pods
+have a placement. The scheduler knows nothing of gangs, so this module calls it repeatedly:
 
 1. All pods are scheduled together. If every gang is complete, that is the result.
 2. Otherwise gangs are left out until the remaining ones are complete.
-3. Gangs that were left out are retried one by one. One of them may be spread over minutes by the launch rate.
-4. A gang that has some nodes and cannot get the others backs off. ``disruption.methods.partial_gangs`` gives those
-nodes back.
+3. The gangs that were left out are retried one by one. If only the launch rate delays a gang, it gets its nodes over
+   several cycles.
+4. A gang that has some nodes and cannot get the others backs off. ``disruption.methods.partial_gangs`` then removes
+   those nodes.
+
+A gang is *contested* if it is incomplete only because capacity is scarce, so that it might fit without other gangs.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,69 +38,89 @@ from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.gangs import check_whole_gangs
 from agent.model.kubernetes import Pod
+from agent.model.names import PodKey
 from agent.model.plan import Backoff, Snapshot
 from agent.model.reasons import Reason, Refusal, count, duration
 from agent.model.resources import Resources
 
-ESTIMATES: Final = 2
-"""How often one decision estimates which of the incomplete gangs would fit without the others."""
-TRIES: Final = 8
+_MAX_ESTIMATES: Final = 2
+"""How often one decision estimates which incomplete gangs would fit. After that, all incomplete ones are left out."""
+_MAX_RETRIES: Final = 8
 """How many gangs are retried alone in one decision. Each retry is a full scheduling run."""
-MANY_PODS: Final = 1_000
-"""If more pods have a place, a retry is slow. A decision then makes only one, and none if it already buys nodes."""
+_MANY_PLACEMENTS: Final = 1_000
+"""With more placed pods than this, a retry is slow, so a decision makes at most one."""
+_UNLIMITED_LAUNCH_RATE: Final = 1 << 30
 _TOO_FEW_PODS: Final = "GangTooSmall"
-_CONTESTED: Final = SCARCE | {"InsufficientCapacity"}
-"""Refusal codes which mean that a gang might fit if other gangs did not take the room."""
-_TEMPORARY: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _TOO_FEW_PODS})
-"""Refusal codes that usually end soon, so that a gang keeps the nodes that it has."""
+_CONTESTED_CODES: Final = SCARCE | {"InsufficientCapacity"}
+"""Reason codes which mean that a gang might fit if other gangs did not take the capacity."""
+_TEMPORARY_CODES: Final = frozenset({"BackOff", "LaunchRate", "ProtectedMode", _TOO_FEW_PODS})
+"""Reason codes that usually end soon, so that a gang keeps the nodes that it has."""
+
 _Reasons = tuple[tuple[str, Reason], ...]
-"""Pairs of pool name and reason, as in a ``Refusal``."""
+"""Pairs of NodePool name and reason, as in a ``Refusal``. The name is "" if the reason is not about a pool."""
 
 
 def schedule_gangs(cluster: ClusterState, inputs: SchedulingInput) -> tuple[SchedulingResult, Backoffs]:
-    """Schedule all pods, but leave out each gang that has too few places to start.
+    """Schedule all pods, in gangs or not, but leave out each gang that would not be complete.
 
-    Returns the result and the new back-offs. A gang backs off if it got only some of its nodes.
+    Returns the result, and a new back-off for each gang that got only some of its nodes.
 
     Raises:
-        PlanInvalid: as ``schedule``, or if the result buys nodes for only a part of a gang.
+        PlanInvalid: as ``schedule``, or if the result launches nodes for only a part of a gang.
     """
-    snapshot, gangs = cluster.snapshot, pending_gangs(cluster, inputs.pods)
+    gangs = pending_gangs(cluster, inputs.pods)
     if not gangs:
         return schedule_by_priority(inputs), {}
-    held = {gang: (("", why),) for gang in gangs if (why := _why_held(snapshot, gang)) is not None}
-    asked = _without_gangs(inputs, held)
-    result, incomplete = _schedule_whole_gangs(asked, [gang for gang in gangs if gang not in held])
-    incomplete |= held
-    result = _with_refusals(result, incomplete)
+
+    blocked: dict[Gang, _Reasons] = {}
+    for gang in gangs:
+        if (reason := _why_blocked(cluster.snapshot, gang)) is not None:
+            blocked[gang] = (("", reason),)
+    schedulable_gangs = [gang for gang in gangs if gang not in blocked]
+    result, incomplete = _schedule_whole_gangs(_without_gangs(inputs, blocked), schedulable_gangs)
+    incomplete |= blocked
+    result = _with_gang_failures(result, incomplete)
     check_whole_gangs(gangs, result)
+
+    new_backoffs: dict[str, Backoff] = {}
     # While nothing may be launched, it is not known whether a gang could be completed.
-    started = {
-        gang.name: _next_backoff(cluster, gang, reasons)
-        for gang, reasons in incomplete.items()
-        if inputs.launch and _must_give_back(cluster, gang, reasons)
-    }
-    ends = (started.get(gang.name) or backoffs.active(snapshot, BackoffKind.GANG, gang.name) for gang in gangs)
-    times = [result.next_at, *(end.until for end in ends if end), *(kept_until(snapshot, gang) for gang in gangs)]
-    times += (_preemption_deadline(cluster, gang) for gang in incomplete)
-    next_at = min((time for time in times if time is not None and time > snapshot.now), default=None)
-    return msgspec.structs.replace(result, next_at=next_at), backoffs.keyed(BackoffKind.GANG, started)
+    if inputs.launch:
+        for gang, reasons in incomplete.items():
+            if _must_release_nodes(cluster, gang, reasons):
+                new_backoffs[gang.name] = _next_backoff(cluster, gang, reasons)
+
+    next_at = _next_decision_time(cluster, result, gangs, incomplete, new_backoffs)
+    return msgspec.structs.replace(result, next_at=next_at), backoffs.keyed(BackoffKind.GANG, new_backoffs)
 
 
-def _why_held(snapshot: Snapshot, gang: Gang) -> Reason | None:
-    """Return why the gang must not be scheduled in this cycle, or None if it may be.
+def _next_decision_time(
+    cluster: ClusterState,
+    result: SchedulingResult,
+    gangs: Iterable[Gang],
+    incomplete_gangs: Iterable[Gang],
+    new_backoffs: Mapping[str, Backoff],
+) -> datetime | None:
+    """Return the next time at which a back-off, a deadline or the launch rate changes the outcome, or None."""
+    snapshot = cluster.snapshot
+    times = [result.next_at]
+    for gang in gangs:
+        backoff = new_backoffs.get(gang.name) or backoffs.active(snapshot, BackoffKind.GANG, gang.name)
+        if backoff is not None:
+            times.append(backoff.until)
+        times.append(kept_until(snapshot, gang))
+    times += [_preemption_deadline(cluster, gang) for gang in incomplete_gangs]
+    return min((time for time in times if time is not None and time > snapshot.now), default=None)
 
-    There are three causes: the gang backs off, too few of its pods exist, or one of its nodes has taken too long to
-    start.
-    """
+
+def _why_blocked(snapshot: Snapshot, gang: Gang) -> Reason | None:
+    """Return why the gang must not be scheduled in this cycle, or None if it may be."""
     if (backoff := backoffs.active(snapshot, BackoffKind.GANG, gang.name)) is not None:
         return backoff.reason
     if len(gang.pods) < gang.needed:
         return Reason(_TOO_FEW_PODS, f"only {len(gang.pods)} of the {gang.needed} pods that must start together exist")
     if _is_overdue(snapshot, gang) and not all(claim.is_true("Initialized") for claim in gang.claims):
-        return Reason(
-            "RegistrationTimeout", f"no further node became ready in {duration(patience(snapshot).total_seconds())}"
-        )
+        timeout = duration(patience(snapshot).total_seconds())
+        return Reason("RegistrationTimeout", f"no further node became ready in {timeout}")
     return None
 
 
@@ -102,214 +129,302 @@ def _schedule_whole_gangs(
 ) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
     """Schedule the pods so that each gang gets nodes for all its pods or for none.
 
-    The exception is a gang that launchesPerMinute spreads over several cycles. Returns the result, and the refusal
-    reasons of each gang that is not complete.
+    The exception is a gang that launchesPerMinute spreads over several cycles. Returns the result, and the reasons
+    why each incomplete gang is incomplete.
     """
-    first = result = schedule_by_priority(inputs)
+    first_result = schedule_by_priority(inputs)
     if not inputs.launch:
-        return result, {}
-    kept, left_out, estimates = list(gangs), dict[Gang, _Reasons](), ESTIMATES
-    while incomplete := _why_incomplete(kept, result):
-        incomplete = _overtaking(kept, incomplete, result) | incomplete
-        hopeful = _likely_to_fit(incomplete, result) if estimates > 0 else ()
-        left_out |= {gang: reasons for gang, reasons in incomplete.items() if gang not in hopeful}
-        kept, estimates = [gang for gang in kept if gang not in left_out], estimates - 1
-        result = schedule_by_priority(_narrowed(inputs, left_out))
-    result, incomplete = _retry_alone(inputs, result, left_out)
-    return msgspec.structs.replace(result, next_at=result.next_at or first.next_at), incomplete
+        return first_result, {}
+
+    result = first_result
+    remaining_gangs = list(gangs)
+    left_out: dict[Gang, _Reasons] = {}
+    estimates_left = _MAX_ESTIMATES
+    # The loop ends because, once the estimates are used up, each round leaves out at least one more gang.
+    while incomplete := _find_incomplete_gangs(remaining_gangs, result):
+        incomplete = _find_overtaking_gangs(remaining_gangs, incomplete, result) | incomplete
+        likely_to_fit = _estimate_fitting_gangs(incomplete, result) if estimates_left > 0 else set()
+        estimates_left -= 1
+        left_out |= {gang: reasons for gang, reasons in incomplete.items() if gang not in likely_to_fit}
+        remaining_gangs = [gang for gang in remaining_gangs if gang not in left_out]
+        result = schedule_by_priority(_input_for_retry(inputs, left_out))
+
+    result, incomplete = _retry_one_by_one(inputs, result, left_out)
+    # If the first run hit the launch rate, the gangs that were left out need another decision when the rate allows it.
+    next_at = result.next_at or first_result.next_at
+    return msgspec.structs.replace(result, next_at=next_at), incomplete
 
 
-def _overtaking(
+def _find_overtaking_gangs(
     gangs: Iterable[Gang], incomplete: Mapping[Gang, _Reasons], result: SchedulingResult
 ) -> dict[Gang, _Reasons]:
-    """Return the gangs that would take capacity away from a gang that already has some of its nodes.
+    """Return the gangs without nodes that would take capacity from a contested gang that has some of its nodes.
 
-    They must wait, and each is returned with the reason. Only gangs without nodes of their own are affected.
+    They must wait, and each is returned with the reason.
     """
-    begun = [gang for gang, reasons in incomplete.items() if gang.claims and _is_contested(reasons)]
-    if not begun:
+    partial_gangs = [gang for gang, reasons in incomplete.items() if gang.claims and _is_contested(reasons)]
+    if not partial_gangs:
         return {}
-    names = {name for gang in begun for claim in gang.claims for name in (claim.name, claim.node_name) if name}
-    taking = {p.pod for p in result.placements if p.launch is not None or (p.node or p.claim) in names}
-    code = next(why.code for _, why in incomplete[begun[0]] if why.code in _CONTESTED)
-    behind = Reason(code, f"what can be launched goes first to gang {begun[0].name}, which has some of its nodes")
-    return {gang: (("", behind),) for gang in gangs if not gang.claims and gang.room(taking)}
+
+    # A pod competes with the partial gangs if it gets a new node, or one of theirs.
+    partial_gang_nodes: set[str] = set()
+    for gang in partial_gangs:
+        for claim in gang.claims:
+            partial_gang_nodes.update(name for name in (claim.name, claim.node_name) if name)
+    competing_pods = {
+        placement.pod
+        for placement in result.placements
+        if placement.launch is not None or (placement.node or placement.claim) in partial_gang_nodes
+    }
+
+    first_gang = partial_gangs[0]
+    code = next(reason.code for _, reason in incomplete[first_gang] if reason.code in _CONTESTED_CODES)
+    message = f"what can be launched goes first to gang {first_gang.name}, which has some of its nodes"
+    reasons = (("", Reason(code, message)),)
+    return {gang: reasons for gang in gangs if not gang.claims and gang.room(competing_pods) > 0}
 
 
-def _likely_to_fit(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
+def _estimate_fitting_gangs(incomplete: Mapping[Gang, _Reasons], result: SchedulingResult) -> set[Gang]:
     """Estimate which incomplete gangs would fit if the other incomplete gangs were left out.
 
-    The room that ``result`` gave to all incomplete gangs is handed out again, one whole gang at a time, in order of
-    rank.
+    The capacity that ``result`` gave to all incomplete gangs is handed out again, one whole gang at a time, in order
+    of rank.
     """
-    placed, chosen = {placement.pod for placement in result.placements}, list[Gang]()
-    left = Resources.total(pod.requests for gang in incomplete for key, pod in gang.pods.items() if key in placed)
-    ranked, total = sorted((g for g, reasons in incomplete.items() if _is_contested(reasons)), key=_gang_rank), left
-    for gang in ranked:
+    placed_keys = {placement.pod for placement in result.placements}
+    placed_requests = []
+    for gang in incomplete:
+        placed_requests += [pod.requests for key, pod in gang.pods.items() if key in placed_keys]
+    total_capacity = Resources.total(placed_requests)
+
+    contested_gangs = _contested_gangs_by_rank(incomplete)
+    is_rate_limited = result.next_at is not None
+    # Gangs that are too large for the limits would use up all retries, in every decision, and starve smaller ones.
+    skip_oversized = len(contested_gangs) > _MAX_RETRIES and not is_rate_limited
+
+    fitting_gangs: list[Gang] = []
+    remaining_capacity = total_capacity
+    for gang in contested_gangs:
         requests = Resources.total(pod.requests for pod in gang.pods.values())
-        if len(ranked) > TRIES and result.next_at is None and not requests.fits_in(total):
-            continue  # gangs that are too large for the limits would use up all retries, in every decision
-        if not requests.fits_in(left):
+        if skip_oversized and not requests.fits_in(total_capacity):
+            continue
+        if not requests.fits_in(remaining_capacity):
             break
-        left -= requests
-        chosen.append(gang)
-    # The launch rate counts nodes, and fewer pods are often packed onto smaller ones. So leave a margin for it.
-    return set(chosen[: len(chosen) * 3 // 4] if result.next_at is not None else chosen)
+        remaining_capacity -= requests
+        fitting_gangs.append(gang)
+
+    if is_rate_limited:
+        # The launch rate counts nodes, and fewer pods are often packed onto smaller ones. So leave a margin of 25%.
+        fitting_gangs = fitting_gangs[: len(fitting_gangs) * 3 // 4]
+    return set(fitting_gangs)
 
 
-def _retry_alone(
+def _retry_one_by_one(
     inputs: SchedulingInput, result: SchedulingResult, left_out: Mapping[Gang, _Reasons]
 ) -> tuple[SchedulingResult, dict[Gang, _Reasons]]:
-    """Try to add the ``left_out`` gangs to ``result``, one at a time. Return the new result, and why the others wait.
+    """Try to add each contested gang in ``left_out`` to ``result``. Return the new result and the incomplete gangs.
 
-    A gang is added if it would fit without launchesPerMinute and protected mode. It then gets as many nodes as these
-    two allow now. Later gangs wait until it is complete.
+    Two limits only delay launches: launchesPerMinute, and protected mode, in which a pool whose nodes have failed to
+    join launches one at a time. A gang is added if it would fit without these two. It then gets as many nodes as they
+    allow now, and later gangs wait until it is complete.
     """
-    left_out, delayed, failed = dict(left_out), dict[Gang, _Reasons](), dict[object, _Reasons]()
-    unbraked = msgspec.structs.replace(inputs.settings, launches_per_minute=1 << 30)
-    tries = TRIES if len(result.placements) <= MANY_PODS else int(len(result.launches) == len(inputs.decided.launches))
-    allowed = inputs.settings.launches_per_minute - sum(
-        inputs.now - at < timedelta(minutes=1) for at in inputs.launches
-    )
-    for gang in sorted((gang for gang, reasons in left_out.items() if _is_contested(reasons)), key=_gang_rank):
-        shape = (gang.name if gang.claims else "", gang.needed, *map(_pod_shape, gang.pods.values()))
-        if shape in failed:
-            left_out[gang] = failed[shape]
+    left_out = dict(left_out)
+    delayed: dict[Gang, _Reasons] = {}  # added, but still incomplete because of those two limits
+    failures_by_shape: dict[object, _Reasons] = {}
+    retries_left = _retry_budget(inputs, result)
+    unlimited_settings = msgspec.structs.replace(inputs.settings, launches_per_minute=_UNLIMITED_LAUNCH_RATE)
+    recent_launch_count = sum(inputs.now - launched_at < timedelta(minutes=1) for launched_at in inputs.launches)
+    allowed_launch_count = inputs.settings.launches_per_minute - recent_launch_count
+
+    for gang in _contested_gangs_by_rank(left_out):
+        shape = _gang_shape(gang)
+        if shape in failures_by_shape:
+            left_out[gang] = failures_by_shape[shape]
             continue
-        if not tries or (delayed and len(result.launches) >= allowed):
+        if not retries_left:
             break
-        tries -= 1
-        asked = msgspec.structs.replace(_narrowed(inputs, left_out.keys() - {gang}), decided=result)
-        tried = schedule(msgspec.structs.replace(asked, settings=unbraked, protected={}))
-        if reasons := _why_incomplete([gang], tried).get(gang):
-            failed[shape] = left_out[gang] = reasons
+        if delayed and len(result.launches) >= allowed_launch_count:
+            break
+        retries_left -= 1
+
+        other_gangs = left_out.keys() - {gang}
+        retry_inputs = msgspec.structs.replace(_input_for_retry(inputs, other_gangs), decided=result)
+        undelayed_result = schedule(msgspec.structs.replace(retry_inputs, settings=unlimited_settings, protected={}))
+        if reasons := _find_incomplete_gangs([gang], undelayed_result).get(gang):
+            failures_by_shape[shape] = reasons
+            left_out[gang] = reasons
             continue
+
         del left_out[gang]
-        result = schedule(asked) if inputs.protected or len(tried.launches) > allowed else tried
-        delayed = _why_incomplete([*delayed, gang], result)
+        may_be_delayed = bool(inputs.protected) or len(undelayed_result.launches) > allowed_launch_count
+        result = schedule(retry_inputs) if may_be_delayed else undelayed_result
+        delayed = _find_incomplete_gangs([*delayed, gang], result)
     return result, left_out | delayed
+
+
+def _retry_budget(inputs: SchedulingInput, result: SchedulingResult) -> int:
+    """Return how many gangs may be retried alone. A large result gets one retry, or none if it launches nodes."""
+    if len(result.placements) <= _MANY_PLACEMENTS:
+        return _MAX_RETRIES
+    has_new_launches = len(result.launches) != len(inputs.decided.launches)
+    return 0 if has_new_launches else 1
 
 
 def _without_gangs(inputs: SchedulingInput, gangs: Iterable[Gang]) -> SchedulingInput:
     """Return the input without the pods of these gangs."""
-    left_out = {key for gang in gangs for key in gang.pods}
-    pods = tuple(pod for pod in inputs.pods if pod.key not in left_out) if left_out else inputs.pods
+    excluded_keys: set[PodKey] = set()
+    for gang in gangs:
+        excluded_keys.update(gang.pods)
+    pods = tuple(pod for pod in inputs.pods if pod.key not in excluded_keys) if excluded_keys else inputs.pods
     return msgspec.structs.replace(inputs, pods=pods)
 
 
-def _narrowed(inputs: SchedulingInput, gangs: Iterable[Gang]) -> SchedulingInput:
+def _input_for_retry(inputs: SchedulingInput, left_out: Iterable[Gang]) -> SchedulingInput:
     """Return the input without these gangs. A launch then counts against limits only as its cheapest instance type."""
-    return msgspec.structs.replace(_without_gangs(inputs, gangs), narrow=True)
+    return msgspec.structs.replace(_without_gangs(inputs, left_out), narrow=True)
 
 
 def _is_contested(reasons: _Reasons) -> bool:
-    return any(reason.code in _CONTESTED for _, reason in reasons)
+    return any(reason.code in _CONTESTED_CODES for _, reason in reasons)
+
+
+def _contested_gangs_by_rank(incomplete: Mapping[Gang, _Reasons]) -> list[Gang]:
+    contested_gangs = (gang for gang, reasons in incomplete.items() if _is_contested(reasons))
+    return sorted(contested_gangs, key=_gang_rank)
 
 
 def _gang_rank(gang: Gang) -> tuple[bool, int, int, str]:
     """Return the gang's sort key: gangs that have nodes come first, then higher priorities, then smaller gangs."""
-    return not gang.claims, -max(pod.priority for pod in gang.pods.values()), gang.needed, gang.name
+    priority = max(pod.priority for pod in gang.pods.values())
+    return not gang.claims, -priority, gang.needed, gang.name
 
 
-def _pod_shape(pod: Pod) -> object:
-    """Return a key that is equal for pods with the same requirements for a node."""
-    return pod.requests, pod.tolerations, pod.priority, node_constraints_key(pod)
+def _gang_shape(gang: Gang) -> object:
+    """Return a key that is equal for gangs with the same needs. If one of them does not fit, neither do the others."""
+    # A gang that already has nodes needs less than its pods suggest, so it equals no other.
+    identity = gang.name if gang.claims else ""
+    pod_shapes = tuple(
+        (pod.requests, pod.tolerations, pod.priority, node_constraints_key(pod)) for pod in gang.pods.values()
+    )
+    return identity, gang.needed, pod_shapes
 
 
-def _why_incomplete(gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, _Reasons]:
-    """Return the gangs that have too few places in ``result``, each with the reasons of its first refused pod."""
-    refusals, explained = {refusal.pod: refusal.reasons for refusal in result.refusals}, {}
+def _find_incomplete_gangs(gangs: Iterable[Gang], result: SchedulingResult) -> dict[Gang, _Reasons]:
+    """Return the gangs that are incomplete in ``result``, each with the reasons of its first unschedulable pod."""
+    reasons_by_pod = {failure.pod: failure.reasons for failure in result.refusals}
+    incomplete: dict[Gang, _Reasons] = {}
     for gang in gangs:
-        refused = [refusals[key] for key in gang.pods if key in refusals]
-        if (room := len(gang.pods) - len(refused)) < gang.needed:
-            explained[gang] = tuple((pool, _with_room(why, room, gang)) for pool, why in refused[0])
-    return explained
+        unschedulable_keys = [key for key in gang.pods if key in reasons_by_pod]
+        fitting_count = len(gang.pods) - len(unschedulable_keys)
+        if fitting_count < gang.needed:
+            reasons = reasons_by_pod[unschedulable_keys[0]]
+            incomplete[gang] = tuple(
+                (pool, _with_fitting_count(reason, fitting_count, gang)) for pool, reason in reasons
+            )
+    return incomplete
 
 
-def _with_room(why: Reason, room: int, gang: Gang) -> Reason:
-    """Return the pool's refusal reason with a prefix such as "room for 5 of 8, then".
-
-    ``room`` is the number of the gang's pods that fit. If it is 0, the reason is returned unchanged.
-    """
-    if not room:
-        return why
-    prefix, brief = f"room for {room} of {gang.needed}, then", why.brief or why.message
-    # The figures of a limit count the gang's nodes as used, although they are not bought.
-    message = brief if why.code == "LimitExceeded" else why.message
-    return Reason(why.code, f"{prefix} {message}", brief=f"{prefix} {brief}", mismatch=why.mismatch)
+def _with_fitting_count(reason: Reason, fitting_count: int, gang: Gang) -> Reason:
+    """Return the reason with a prefix such as "room for 5 of 8, then", or unchanged if none of the gang's pods fit."""
+    if not fitting_count:
+        return reason
+    prefix = f"room for {fitting_count} of {gang.needed}, then"
+    brief = reason.brief or reason.message
+    # The figures in a limit's full message count the gang's nodes as used, although they are not launched.
+    message = brief if reason.code == "LimitExceeded" else reason.message
+    return Reason(reason.code, f"{prefix} {message}", brief=f"{prefix} {brief}", mismatch=reason.mismatch)
 
 
-def _with_refusals(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
-    """Return the result with a refusal for each unplaced pod of these gangs. The refusals name the pod's gang."""
+def _with_gang_failures(result: SchedulingResult, incomplete: Mapping[Gang, _Reasons]) -> SchedulingResult:
+    """Return the result with a ``Refusal`` for each unplaced pod of these gangs, whose reasons name the gang."""
     if not incomplete:
         return result
-    placed, refusals = {placement.pod for placement in result.placements}, {r.pod: r for r in result.refusals}
+    placed_keys = {placement.pod for placement in result.placements}
+    failure_by_pod = {failure.pod: failure for failure in result.refusals}
     for gang, reasons in incomplete.items():
-        told = tuple((pool, _about_gang(why, gang)) for pool, why in reasons)
-        refusals |= {key: Refusal(key, told) for key in gang.pods if key not in placed}
-    return msgspec.structs.replace(result, refusals=tuple(refusals[key] for key in sorted(refusals)))
+        gang_reasons = tuple((pool, _reason_for_whole_gang(reason, gang)) for pool, reason in reasons)
+        failure_by_pod |= {key: Refusal(key, gang_reasons) for key in gang.pods if key not in placed_keys}
+    return msgspec.structs.replace(result, refusals=tuple(failure_by_pod[key] for key in sorted(failure_by_pod)))
 
 
-def _about_gang(why: Reason, gang: Gang) -> Reason:
-    """Return the reason of one pod's refusal as the reason for all pods of its gang."""
-    if why.code == INCOMPLETE:
-        return why
-    waits = f"waits with {count(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
-    return Reason(why.code, f"{waits}: {why}; gang {gang.name} starts as one", quoted=why, mismatch=why.mismatch)
+def _reason_for_whole_gang(reason: Reason, gang: Gang) -> Reason:
+    """Reword the reason why one pod is unschedulable, so that it fits every pod of its gang."""
+    if reason.code == INCOMPLETE:
+        return reason  # it comes from ``_next_backoff``, and names the gang already
+    prefix = f"waits with {count(len(gang.pods) - 1, 'other')}" if len(gang.pods) > 1 else "waits"
+    message = f"{prefix}: {reason}; gang {gang.name} starts as one"
+    return Reason(reason.code, message, quoted=reason, mismatch=reason.mismatch)
 
 
 def _is_overdue(snapshot: Snapshot, gang: Gang) -> bool:
-    until = kept_until(snapshot, gang)
-    return until is not None and snapshot.now >= until
+    """Return whether the gang has nodes, and the deadline for its next node to become ready has passed."""
+    deadline = kept_until(snapshot, gang)
+    return deadline is not None and snapshot.now >= deadline
 
 
-def _must_give_back(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> bool:
+def _must_release_nodes(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> bool:
     """Return whether an incomplete gang has nodes that it should not keep any longer. False if it backs off already."""
     snapshot = cluster.snapshot
     if not gang.claims or backoffs.active(snapshot, BackoffKind.GANG, gang.name) is not None:
         return False
-    # A claim that is being deleted counts against these two brakes only until its instance has ended.
-    is_freeing = any(c.meta.deleted_at is not None and not waits_only_for_work(cluster, c) for c in snapshot.claims)
-    temporary = _TEMPORARY | {"MaxNodes", "MaxPricePerHour"} if is_freeing else _TEMPORARY
-    may_preempt = snapshot.now < (_preemption_deadline(cluster, gang) or snapshot.now)
-    is_temporary = may_preempt or any(why.code in temporary for _, why in reasons)
-    return _is_overdue(snapshot, gang) or not is_temporary
+
+    # A deleted NodeClaim counts against maxNodes and maxPricePerHour only until its instance has terminated.
+    will_free_capacity = any(
+        claim.meta.deleted_at is not None and not waits_only_for_work(cluster, claim) for claim in snapshot.claims
+    )
+    temporary_codes = _TEMPORARY_CODES
+    if will_free_capacity:
+        temporary_codes = _TEMPORARY_CODES | {"MaxNodes", "MaxPricePerHour"}
+
+    preemption_deadline = _preemption_deadline(cluster, gang)
+    may_still_preempt = preemption_deadline is not None and snapshot.now < preemption_deadline
+    may_complete_soon = may_still_preempt or any(reason.code in temporary_codes for _, reason in reasons)
+    return _is_overdue(snapshot, gang) or not may_complete_soon
 
 
 def _preemption_deadline(cluster: ClusterState, gang: Gang) -> datetime | None:
     """Return until when the gang's scheduler may preempt the expendable pods on its nodes, or None if there are none.
 
-    The time runs once all its nodes are ready, because a scheduler need not preempt for a gang that could not start.
+    The time counts from when all its nodes are ready, because a scheduler need not preempt for a gang that could not
+    start.
     """
-    if _victim(cluster, gang) is None:
+    if _find_expendable_pod(cluster, gang) is None:
         return None
-    ready = (claim.changed_at("Initialized") if claim.is_true("Initialized") else None for claim in gang.claims)
-    return max(time or cluster.snapshot.now for time in ready) + SLOW_VICTIM
+    ready_times = []
+    for claim in gang.claims:
+        ready_at = claim.changed_at("Initialized") if claim.is_true("Initialized") else None
+        ready_times.append(ready_at or cluster.snapshot.now)
+    return max(ready_times) + SLOW_VICTIM
 
 
-def _victim(cluster: ClusterState, gang: Gang) -> Pod | None:
-    """Return an expendable pod that has taken room on a node which was bought for the gang, or None."""
-    for node in filter(None, map(cluster.node_of, gang.claims)):
+def _find_expendable_pod(cluster: ClusterState, gang: Gang) -> Pod | None:
+    """Return a pod below expendablePodsPriorityCutoff that uses a node which was launched for the gang, or None."""
+    for claim in gang.claims:
+        node = cluster.node_of(claim)
+        if node is None:
+            continue
         for pod in cluster.pods_on.get(node.name, ()):
-            if is_expendable(cluster.snapshot, pod) and not (pod.goes_with_node or pod.is_finished):
+            if is_expendable(cluster.snapshot, pod) and not pod.goes_with_node and not pod.is_finished:
                 return pod
     return None
 
 
 def _next_backoff(cluster: ClusterState, gang: Gang, reasons: _Reasons) -> Backoff:
     """Return the next back-off for a gang that got only some of its nodes."""
-    before = backoffs.last(cluster.snapshot, BackoffKind.GANG, gang.name)
-    until = backoffs.next_end(cluster.snapshot.now, BackoffKind.GANG, before)
+    previous = backoffs.last(cluster.snapshot, BackoffKind.GANG, gang.name)
+    retry_at = backoffs.next_end(cluster.snapshot.now, BackoffKind.GANG, previous)
+
     # Pools that the gang has no node from rarely explain anything.
-    pools = {claim.pool for claim in gang.claims}
-    own = [why for pool, why in reasons if pool in pools] or [why for _, why in reasons]
-    causes = [why.brief or why.message for why in own]
-    if (victim := _victim(cluster, gang)) is not None:
-        causes.append(f"expendable pod {victim.key} took room there, which the gang's scheduler has not freed")
-    sentence = (
+    own_pools = {claim.pool for claim in gang.claims}
+    relevant_reasons = [reason for pool, reason in reasons if pool in own_pools]
+    if not relevant_reasons:
+        relevant_reasons = [reason for _, reason in reasons]
+    causes = [reason.brief or reason.message for reason in relevant_reasons]
+    if (pod := _find_expendable_pod(cluster, gang)) is not None:
+        causes.append(f"expendable pod {pod.key} took room there, which the gang's scheduler has not freed")
+
+    message = (
         f"gang {gang.name} could not start on the nodes that it got ({'; '.join(causes)}). They are given back, and it "
-        f"is tried again at {until:%H:%M} UTC, or at once after `joinery resume`"
+        f"is tried again at {retry_at:%H:%M} UTC, or at once after `joinery resume`"
     )
-    return backoffs.after_failure(
-        cluster, BackoffKind.GANG, before, Reason(INCOMPLETE, sentence), pod=next(iter(gang.pods))
-    )
+    first_pod_key = next(iter(gang.pods))
+    return backoffs.after_failure(cluster, BackoffKind.GANG, previous, Reason(INCOMPLETE, message), pod=first_pod_key)

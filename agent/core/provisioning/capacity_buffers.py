@@ -1,6 +1,8 @@
-"""Creates the placeholder pods of CapacityBuffers and computes each buffer's status.
+"""Creates the placeholder pods of CapacityBuffers, and computes each buffer's status.
 
-Placeholder pods exist only in the plan, like Karpenter's virtual pods.
+A CapacityBuffer asks for free capacity for a number of pods that do not exist yet. Joinery schedules one *placeholder
+pod* for each of them, like Karpenter's virtual pods. Placeholders exist only in the plan, never in the API server.
+The buffer's status then reports how many of them fit on existing nodes.
 """
 
 from collections.abc import Iterator
@@ -12,6 +14,7 @@ from agent.core.state.cluster import ClusterState, target
 from agent.model.actions import WriteBufferStatus
 from agent.model.capacity_buffers import BufferStatus, CapacityBuffer
 from agent.model.kubernetes import Condition, Placeholder, Pod
+from agent.model.names import PodKey
 from agent.model.reasons import Reason, count
 
 
@@ -23,8 +26,8 @@ def buffer_pods(buffer: CapacityBuffer, priority: int) -> Iterator[Pod]:
     if buffer.pod is None or buffer.meta.deleted_at is not None:
         return
     owner = Placeholder("CapacityBuffer", f"{buffer.meta.namespace}/{buffer.meta.name}")
-    for number in range(buffer.replicas):
-        meta = msgspec.structs.replace(buffer.pod.meta, name=f"capacity-buffer-{buffer.meta.name}-{number}")
+    for replica in range(buffer.replicas):
+        meta = msgspec.structs.replace(buffer.pod.meta, name=f"capacity-buffer-{buffer.meta.name}-{replica}")
         yield msgspec.structs.replace(
             buffer.pod, meta=meta, priority=priority, unschedulable=True, gang="", placeholder_for=owner
         )
@@ -34,61 +37,80 @@ def statuses(cluster: ClusterState, scheduled: SchedulingResult) -> tuple[WriteB
     """Return an action to write the status of each CapacityBuffer whose status is out of date."""
     if not cluster.snapshot.provision:
         return ()  # while pending pods are still being batched, the outcome is unknown
-    on_nodes = {placement.pod for placement in scheduled.placements if placement.node is not None}
-    refused = {refusal.pod: refusal.reasons[0][1] for refusal in scheduled.refusals if refusal.reasons}
+
+    on_existing_nodes = {placement.pod for placement in scheduled.placements if placement.node is not None}
+    reason_by_pod: dict[PodKey, Reason] = {}
+    for failure in scheduled.refusals:
+        if failure.reasons:
+            _, closest_pool_reason = failure.reasons[0]
+            reason_by_pod[failure.pod] = closest_pool_reason
+
     actions = []
     for buffer in cluster.snapshot.buffers:
-        pods = [pod.key for pod in buffer_pods(buffer, 0)]
-        why = next((str(refused[pod]) for pod in pods if pod in refused), "")
-        status = _buffer_status(buffer, _provisioning_condition(len(pods), sum(pod in on_nodes for pod in pods), why))
+        pod_keys = [pod.key for pod in buffer_pods(buffer, priority=0)]
+        fitting_count = sum(key in on_existing_nodes for key in pod_keys)
+        failure_message = next((str(reason_by_pod[key]) for key in pod_keys if key in reason_by_pod), "")
+        provisioning = _provisioning_condition(len(pod_keys), fitting_count, failure_message)
+        status = _buffer_status(buffer, provisioning)
         if buffer.meta.deleted_at is None and status != _comparable_status(buffer.status):
             reason = Reason("StatusChanged", f"CapacityBuffer {buffer.meta.name}: {status.conditions[-1].message}")
             actions.append(WriteBufferStatus(reason=reason, buffer=target(buffer.meta), status=status))
     return tuple(actions)
 
 
-def _buffer_status(buffer: CapacityBuffer, room: Condition) -> BufferStatus:
-    """Return the CapacityBuffer's status, with the conditions ReadyForProvisioning and Provisioning.
+def _buffer_status(buffer: CapacityBuffer, provisioning: Condition) -> BufferStatus:
+    """Return the CapacityBuffer's status, with the conditions ReadyForProvisioning and Provisioning, in that order.
 
-    The first says whether the buffer's pod template or workload was found. The second is ``room``, which says whether
-    its pods fit. Both are False if the buffer has a fault.
+    The first says whether the buffer's pod template or workload was found. The second is based on ``provisioning``,
+    and says whether its pods fit. Both are False if the buffer has an error (``buffer.fault``).
     """
-    resolved = Condition("ReadyForProvisioning", "True", "Resolved", "its pods are known")
+    ready = Condition("ReadyForProvisioning", "True", "Resolved", "its pods are known")
     if buffer.quota:
-        sentence = f"ResourceQuota {buffer.quota} allows only {count(buffer.replicas, 'more pod')}"
-        room = msgspec.structs.replace(room, message=f"{room.message}; {sentence}" if buffer.replicas else sentence)
-    if (fault := buffer.fault) is not None:
-        resolved = Condition("ReadyForProvisioning", "False", fault.code, fault.message)
-        room = Condition("Provisioning", "False", "NotReadyForProvisioning", fault.message)
-    generation = buffer.meta.generation
+        quota_message = f"ResourceQuota {buffer.quota} allows only {count(buffer.replicas, 'more pod')}"
+        message = f"{provisioning.message}; {quota_message}" if buffer.replicas else quota_message
+        provisioning = msgspec.structs.replace(provisioning, message=message)
+    if (error := buffer.fault) is not None:
+        ready = Condition("ReadyForProvisioning", "False", error.code, error.message)
+        provisioning = Condition("Provisioning", "False", "NotReadyForProvisioning", error.message)
+
+    conditions = tuple(
+        msgspec.structs.replace(condition, observed_generation=buffer.meta.generation)
+        for condition in (ready, provisioning)
+    )
     return BufferStatus(
-        conditions=tuple(msgspec.structs.replace(c, observed_generation=generation) for c in (resolved, room)),
+        conditions=conditions,
         replicas=buffer.replicas,
         pod_template=buffer.pod_template,
         pod_template_generation=buffer.pod_template_generation,
     )
 
 
-def _provisioning_condition(wanted: int, fitting: int, why: str) -> Condition:
-    """Return a CapacityBuffer's Provisioning condition, which says whether there is room for its pods.
+def _provisioning_condition(pod_count: int, fitting_count: int, failure_message: str) -> Condition:
+    """Return a CapacityBuffer's Provisioning condition, which says whether its pods fit on existing nodes.
 
     Args:
-        wanted: How many pods the buffer asks room for.
-        fitting: How many of them fit on existing nodes.
-        why: Why no node can be launched for the rest, or "" if nodes are being launched.
+        pod_count: How many pods the buffer asks capacity for.
+        fitting_count: How many of them fit on existing nodes.
+        failure_message: Why no node can be launched for the others, or "" if nodes are being launched.
     """
-    if not wanted:
+    if not pod_count:
         return Condition("Provisioning", "False", "BufferEmpty", "it asks for room for no pod")
-    if fitting == wanted:
-        return Condition("Provisioning", "True", "FitsExistingCapacity", f"there is room for {count(wanted, 'pod')}")
-    rest = f"no node can be bought for the rest: {why}" if why else "the rest gets new nodes"
-    return Condition(
-        "Provisioning", "False", "RequiresNewCapacity", f"there is room for {fitting} of {count(wanted, 'pod')}; {rest}"
-    )
+    pods_text = count(pod_count, "pod")
+    if fitting_count == pod_count:
+        return Condition("Provisioning", "True", "FitsExistingCapacity", f"there is room for {pods_text}")
+
+    if failure_message:
+        outlook = f"no node can be bought for the rest: {failure_message}"
+    else:
+        outlook = "the rest gets new nodes"
+    message = f"there is room for {fitting_count} of {pods_text}; {outlook}"
+    return Condition("Provisioning", "False", "RequiresNewCapacity", message)
 
 
 def _comparable_status(status: BufferStatus) -> BufferStatus:
-    """Return the status without transition times and without conditions that others wrote."""
-    own = {c.type: msgspec.structs.replace(c, last_transition=None) for c in status.conditions}
-    kept = tuple(own[kind] for kind in ("ReadyForProvisioning", "Provisioning") if kind in own)
-    return msgspec.structs.replace(status, conditions=kept)
+    """Return a stored status in the form of ``_buffer_status``: no transition times, and only Joinery's conditions."""
+    by_type = {
+        condition.type: msgspec.structs.replace(condition, last_transition=None) for condition in status.conditions
+    }
+    own_conditions = tuple(by_type[name] for name in ("ReadyForProvisioning", "Provisioning") if name in by_type)
+    return msgspec.structs.replace(status, conditions=own_conditions)

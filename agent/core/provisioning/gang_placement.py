@@ -1,7 +1,13 @@
-"""Adds to the pods of gangs what they need of their nodes, beyond what they say themselves.
+"""Adds to the pods of gangs the scheduling constraints that their specs do not state.
 
-A gang stays in one topology domain if its PodGroup demands that, and in one zone if it uses EFA, which reaches no
-further. No gang goes to a node that reports a fault, because the repair would restart all of its pods.
+A *gang* is a group of pods that their scheduler starts together, such as a distributed training job. It has two
+needs that are not in the pod spec:
+
+* It must stay in one topology domain if its PodGroup demands that, and in one zone if it uses EFA, which does not
+  work across zones. This becomes a pod affinity among its members.
+* It must avoid nodes that report a health problem, because repairing one of them would restart all of its pods.
+
+The constraints are added to copies of the pods, for planning only.
 """
 
 from collections.abc import Sequence
@@ -10,6 +16,7 @@ from msgspec.structs import replace
 
 from agent.core.scheduling.gangs import gang_name
 from agent.core.scheduling.requirements import normalized
+from agent.core.scheduling.volumes import ANYWHERE
 from agent.core.state import backoffs, node_health
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
@@ -17,9 +24,12 @@ from agent.model.plan import Snapshot
 from agent.model.resources import DEVICES
 from agent.model.scheduling_constraints import PodAffinityTerm, PreferredTerm, Requirement
 
+_MAX_PREFERENCE_WEIGHT = 100
+"""The highest weight that Kubernetes allows for a preferred node affinity term."""
+
 
 def faulty_nodes(snapshot: Snapshot) -> list[Node]:
-    """Return the ready nodes that report a fault, whether or not repair is turned on."""
+    """Return the Ready nodes that have a condition which node repair acts on, whether or not repair is turned on."""
     settings = replace(snapshot.settings, repair=True)
     return [node for node in snapshot.nodes if node.ready == "True" and node_health.problems(node, settings)]
 
@@ -27,49 +37,78 @@ def faulty_nodes(snapshot: Snapshot) -> list[Node]:
 def with_gang_needs(
     snapshot: Snapshot, pods: tuple[Pod, ...], bound: tuple[Pod, ...]
 ) -> tuple[tuple[Pod, ...], tuple[Pod, ...]]:
-    """Return the ``pods`` to place with the needs of their gangs, and the ``bound`` pods that they may have to join."""
+    """Return new versions of ``pods``, which are to be scheduled, and of ``bound``, which are on nodes.
+
+    Gang members in ``pods`` get their gang's constraints. Those in ``bound`` get the label that the added affinity
+    selects, so that the others join them in their domain.
+    """
     if not any(pod.gang for pod in pods):
         return pods, bound
-    hosts = tuple(sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in faulty_nodes(snapshot)))
-    zones = sorted({subnet.zone for node_class in snapshot.classes for subnet in node_class.subnets})
-    needy = (_together(snapshot, _avoiding(pod, hosts), zones) if pod.gang else pod for pod in pods)
-    return tuple(needy), tuple(_as_member(pod) if pod.gang and _topology_key(snapshot, pod) else pod for pod in bound)
+    unhealthy_hosts = tuple(sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in faulty_nodes(snapshot)))
+    zones = _all_zones(snapshot)
+
+    def constrain(pod: Pod) -> Pod:
+        return _with_gang_affinity(snapshot, _without_hosts(pod, unhealthy_hosts), zones)
+
+    constrained_pods = tuple(constrain(pod) if pod.gang else pod for pod in pods)
+    labeled_bound_pods = tuple(
+        _with_member_label(pod) if pod.gang and _shared_topology_key(snapshot, pod) else pod for pod in bound
+    )
+    return constrained_pods, labeled_bound_pods
 
 
-def _avoiding(pod: Pod, hosts: tuple[str, ...]) -> Pod:
-    """Return the pod, kept off these hosts. As a node affinity, that would also change its topology spread."""
-    elsewhere = Requirement(names.HOSTNAME, "NotIn", hosts)
-    return replace(pod, volume_terms=tuple((*t, elsewhere) for t in pod.volume_terms or ((),))) if hosts else pod
+def _all_zones(snapshot: Snapshot) -> list[str]:
+    """Return the zones in which any EC2NodeClass has a subnet, sorted."""
+    zones: set[str] = set()
+    for node_class in snapshot.classes:
+        zones.update(subnet.zone for subnet in node_class.subnets)
+    return sorted(zones)
 
 
-def _together(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> Pod:
-    """Return the pod with an affinity to the others of its gang, if they must share a topology domain.
-
-    Each time that the gang has got only some of its nodes, it prefers the next of the ``zones``.
-    """
-    if not (key := _topology_key(snapshot, pod)):
+def _without_hosts(pod: Pod, hostnames: tuple[str, ...]) -> Pod:
+    """Return a copy of the pod that cannot be scheduled on these hosts."""
+    if not hostnames:
         return pod
-    term = PodAffinityTerm(key, (Requirement(names.GANG_MEMBER, "In", (pod.gang,)),), (pod.meta.namespace,))
-    pod = replace(_as_member(pod), affinity=(*pod.affinity, term))
-    failed = backoffs.last(snapshot, backoffs.BackoffKind.GANG, gang_name(pod))
-    if failed is None or not zones:
+    # ``volume_terms`` only restrict where the pod can run. A node affinity would also change its topology spread.
+    not_on_hosts = Requirement(names.HOSTNAME, "NotIn", hostnames)
+    terms = pod.volume_terms or ANYWHERE
+    return replace(pod, volume_terms=tuple((*term, not_on_hosts) for term in terms))
+
+
+def _with_gang_affinity(snapshot: Snapshot, pod: Pod, zones: Sequence[str]) -> Pod:
+    """Return the pod with an affinity to the other members of its gang, if they must share a topology domain."""
+    topology_key = _shared_topology_key(snapshot, pod)
+    if not topology_key:
         return pod
-    turn = PreferredTerm(100, (Requirement(names.ZONE, "In", (zones[failed.tries % len(zones)],)),))
-    return replace(pod, preferred_terms=(*pod.preferred_terms, turn))
+    same_gang = Requirement(names.GANG_MEMBER, "In", (pod.gang,))
+    affinity = PodAffinityTerm(topology_key, (same_gang,), (pod.meta.namespace,))
+    pod = replace(_with_member_label(pod), affinity=(*pod.affinity, affinity))
+
+    # A gang backs off when it got only some of its nodes. After each such attempt, it prefers the next zone.
+    last_backoff = backoffs.last(snapshot, backoffs.BackoffKind.GANG, gang_name(pod))
+    if last_backoff is None or not zones:
+        return pod
+    next_zone = zones[last_backoff.tries % len(zones)]
+    preference = PreferredTerm(_MAX_PREFERENCE_WEIGHT, (Requirement(names.ZONE, "In", (next_zone,)),))
+    return replace(pod, preferred_terms=(*pod.preferred_terms, preference))
 
 
-def _topology_key(snapshot: Snapshot, pod: Pod) -> str:
-    """Return the label whose value the pod must share with the others of its gang, or "" if there is none.
-
-    EFA asks for nothing if the pod itself demands to be spread over zones.
-    """
-    if key := snapshot.gang_topologies.get(gang_name(pod), ""):
-        return key
-    if not (pod.requests.amount(names.EFA) or pod.requests.amount(DEVICES + names.EFA_DRIVER)):
+def _shared_topology_key(snapshot: Snapshot, pod: Pod) -> str:
+    """Return the node label whose value all members of the pod's gang must share, or "" if there is none."""
+    if key_from_pod_group := snapshot.gang_topologies.get(gang_name(pod), ""):
+        return key_from_pod_group
+    # EFA is requested either from its device plugin or through DRA.
+    uses_efa = pod.requests.amount(names.EFA) or pod.requests.amount(DEVICES + names.EFA_DRIVER)
+    if not uses_efa:
         return ""
-    apart = [*(term.topology_key for term in pod.anti_affinity), *(one.topology_key for one in pod.spread if one.hard)]
-    return "" if names.ZONE in map(normalized, apart) else names.ZONE
+
+    # If the pod itself demands to be spread over zones, an affinity by zone would make it unschedulable.
+    spread_keys = [term.topology_key for term in pod.anti_affinity]
+    spread_keys += [constraint.topology_key for constraint in pod.spread if constraint.hard]
+    must_spread_over_zones = any(normalized(key) == names.ZONE for key in spread_keys)
+    return "" if must_spread_over_zones else names.ZONE
 
 
-def _as_member(pod: Pod) -> Pod:
-    return replace(pod, meta=replace(pod.meta, labels=pod.meta.labels | {names.GANG_MEMBER: pod.gang}))
+def _with_member_label(pod: Pod) -> Pod:
+    labels = pod.meta.labels | {names.GANG_MEMBER: pod.gang}
+    return replace(pod, meta=replace(pod.meta, labels=labels))

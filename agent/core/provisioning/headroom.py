@@ -1,6 +1,10 @@
-"""Keeps headroom for future pods, as NodePools and CapacityBuffers request.
+"""Keeps free capacity for future pods, so that they need not wait for a node to boot.
 
-The room is reserved by placeholder pods, which exist only in plans.
+This capacity is called *headroom*. NodePools and CapacityBuffers ask for it, a NodePool optionally only during cron
+windows. It is reserved by *placeholder pods*, which are scheduled like pending pods but exist only in the plan.
+
+Capacity that *expendable* pods use also counts as headroom, because real pods preempt them. These are the pods whose
+priority is below the setting expendablePodsPriorityCutoff.
 """
 
 from collections.abc import Iterator
@@ -14,7 +18,7 @@ from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import EARLY, changes, next_buying_time, window_open
 from agent.model import names
-from agent.model.kubernetes import Meta, Placeholder, Pod, Toleration
+from agent.model.kubernetes import Meta, NodePool, Placeholder, Pod, Toleration
 from agent.model.plan import Placement
 from agent.model.resources import ZERO, Resources
 
@@ -22,69 +26,103 @@ from agent.model.resources import ZERO, Resources
 def headroom(cluster: ClusterState) -> Iterator[Pod]:
     """Yield the placeholder pods that reserve headroom now, for CapacityBuffers and for NodePools."""
     now = cluster.snapshot.now
-    # The lowest priority that still buys nodes, so that real pods come first when limits are tight.
+    # The lowest priority for which nodes are still launched, so that real pods come first when limits are tight.
     priority = cluster.snapshot.settings.expendable_pods_priority_cutoff
     for buffer in cluster.snapshot.buffers:
         yield from buffer_pods(buffer, priority)
     for pool in cluster.snapshot.pools:
-        if pool.replicas is not None or pool.faults or pool.meta.deleted_at is not None or next_buying_time(pool, now):
+        if _can_launch_for_headroom(pool, now):
+            yield from _pool_placeholders(pool, now, priority)
+
+
+def _can_launch_for_headroom(pool: NodePool, now: datetime) -> bool:
+    is_static = pool.replicas is not None
+    if is_static or pool.faults or pool.meta.deleted_at is not None:
+        return False
+    is_in_closed_hours = next_buying_time(pool, now) is not None
+    return not is_in_closed_hours
+
+
+def _pool_placeholders(pool: NodePool, now: datetime, priority: int) -> Iterator[Pod]:
+    """Yield the placeholder pods for each of the pool's headroom entries whose window is open."""
+    time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
+    for index, entry in enumerate(pool.headroom):
+        if not window_open(entry, now, time_zone):
             continue
-        zone = pool.meta.annotations.get(names.TIME_ZONE, "")
-        for number, room in enumerate(pool.headroom):
-            if not window_open(room, now, zone):
-                continue
-            for replica in range(room.replicas):
-                yield Pod(
-                    meta=Meta(f"headroom-{pool.name}-{number}-{replica}", names.NAMESPACE),
-                    requests=room.requests,
-                    unschedulable=True,
-                    node_selector={names.NODEPOOL: pool.name},
-                    tolerations=tuple(Toleration(t.key, "Equal", t.value, t.effect) for t in pool.taints),
-                    priority=priority,
-                    placeholder_for=Placeholder("NodePool", pool.name),
-                )
+        tolerations = tuple(Toleration(taint.key, "Equal", taint.value, taint.effect) for taint in pool.taints)
+        for replica in range(entry.replicas):
+            yield Pod(
+                meta=Meta(f"headroom-{pool.name}-{index}-{replica}", names.NAMESPACE),
+                requests=entry.requests,
+                unschedulable=True,
+                node_selector={names.NODEPOOL: pool.name},
+                tolerations=tolerations,
+                priority=priority,
+                placeholder_for=Placeholder("NodePool", pool.name),
+            )
 
 
 def in_preemptible_room(inputs: SchedulingInput) -> dict[Placement, Resources]:
-    """Return the places of headroom and moving pods beside expendable pods, each with the free room that it needs.
+    """Place headroom, and pods that are to be rescheduled, on the nodes where they could preempt expendable pods.
 
-    The room of expendable pods is spare too, because other pods preempt them. Otherwise a node would be bought
-    whenever they have filled the headroom or a replacement, and the full one would go as empty.
+    Without this, a node would be launched whenever expendable pods have filled the headroom or a replacement node,
+    and the filled node would then be removed as empty.
+
+    Returns each such placement with the part of the pod's requests that preemption does not cover. For example, a
+    placeholder of 3 CPUs on a node whose expendable pods use 2 CPUs needs only 1 free CPU there.
     """
     cutoff = inputs.settings.expendable_pods_priority_cutoff
-    spare = {pod.key: pod for pod in inputs.pods if _preempts_later(pod)}
-    room = dict[str | None, Resources]()
-    for pod in inputs.bound if spare else ():
-        if pod.priority < cutoff:
-            room[pod.node_name] = room.get(pod.node_name, ZERO) + pod.requests
-    if not room:
+    preemptors = {pod.key: pod for pod in inputs.pods if _will_preempt_later(pod)}
+    if not preemptors:
         return {}
-    decided = {placement.pod for placement in inputs.decided.placements}
-    asked = tuple(pod for pod in inputs.pods if pod.key in spare or pod.key in decided)
-    staying = tuple(pod for pod in inputs.bound if pod.priority >= cutoff)
-    needs = dict[Placement, Resources]()
-    for place in schedule(replace(inputs, pods=asked, bound=staying, launch=False)).placements:
-        if place.pod in spare and place.node in room:
-            requests, there = spare[place.pod].requests, room[place.node]
-            needs[place], room[place.node] = (requests - there).largest(ZERO), (there - requests).largest(ZERO)
-    return needs
+    preemptible_by_node: dict[str | None, Resources] = {}
+    for pod in inputs.bound:
+        if pod.priority < cutoff:
+            preemptible_by_node[pod.node_name] = preemptible_by_node.get(pod.node_name, ZERO) + pod.requests
+    if not preemptible_by_node:
+        return {}
+
+    # Schedule onto the existing nodes as if the expendable pods were gone. Pods that this plan has placed already
+    # are included, so that their capacity is not given away twice.
+    already_placed = {placement.pod for placement in inputs.decided.placements}
+    pods = tuple(pod for pod in inputs.pods if pod.key in preemptors or pod.key in already_placed)
+    non_expendable_pods = tuple(pod for pod in inputs.bound if pod.priority >= cutoff)
+    result = schedule(replace(inputs, pods=pods, bound=non_expendable_pods, launch=False))
+
+    uncovered_requests: dict[Placement, Resources] = {}
+    for placement in result.placements:
+        if placement.pod in preemptors and placement.node in preemptible_by_node:
+            requests = preemptors[placement.pod].requests
+            preemptible = preemptible_by_node[placement.node]
+            # ``largest(ZERO)`` raises negative amounts to zero.
+            uncovered_requests[placement] = (requests - preemptible).largest(ZERO)
+            preemptible_by_node[placement.node] = (preemptible - requests).largest(ZERO)
+    return uncovered_requests
 
 
-def _preempts_later(pod: Pod) -> bool:
-    """Return whether the pod stands for one that kube-scheduler has not seen yet, and that may preempt others."""
+def _will_preempt_later(pod: Pod) -> bool:
+    """Return whether the pod stands for a future pod, which kube-scheduler has not seen yet and which may preempt.
+
+    That is so for headroom, and for a running pod outside a gang, which stands for its replacement pod.
+    """
     if pod.placeholder_for is not None:
         return pod.placeholder_for.is_headroom
     return pod.node_name is not None and not pod.gang
 
 
 def next_change(cluster: ClusterState) -> datetime | None:
-    """Return the next time at which the wanted headroom may change, or None if there is no such time.
+    """Return the next time at which the desired headroom may change, or None if there is no such time.
 
-    It may change when a headroom window opens or closes, and when a pool opens or closes.
+    It may change when a headroom window or a pool's closed hours begin or end.
     """
     now = cluster.snapshot.now
-    zoned = [(pool, pool.meta.annotations.get(names.TIME_ZONE, "")) for pool in cluster.snapshot.pools]
-    times = [time for pool, zone in zoned for room in pool.headroom for time in changes(room, now, zone)]
-    closing = [time for pool, zone in zoned for window in pool.closed for time in changes(window, now, zone)]
-    times += [time for end in closing for time in (end, end - EARLY) if time > now]
+    times: list[datetime] = []
+    for pool in cluster.snapshot.pools:
+        time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
+        for entry in pool.headroom:
+            times += changes(entry, now, time_zone)
+        for closed_window in pool.closed:
+            for boundary in changes(closed_window, now, time_zone):
+                # A pool starts to launch nodes ``EARLY`` before its closed hours end.
+                times += [time for time in (boundary, boundary - EARLY) if time > now]
     return min(times, default=None)

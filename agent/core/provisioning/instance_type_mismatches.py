@@ -1,18 +1,26 @@
-"""Explains why a pool buys no node for a pod, naming the constraint that leaves no instance type.
+"""Explains why a NodePool has no instance type for a pod, or none at all, and what to change.
 
-An explanation is a chain of counts: all types of the node class, those left by the pool's requirements, then those left
-by each constraint of the pod. If two constraints leave no type only in combination, both are named.
+"No instance type fits" does not help a user who has ten constraints. So the constraints are applied one after the
+other, and the message shows how many types each leaves, up to the one that leaves none:
+
+    800 types → 120 of the pool → 0 with cpu ≥ 200 free for pods; the most that these have is 96: ask for less, or ...
+
+If two constraints leave no type only in combination, the advice names both.
+
+An *offering* is an instance type in one zone with one capacity type. A set of offerings is an ``int`` bit mask over an
+``OfferingIndex``, so ``a & b`` is the intersection of two sets. Two indexes are used, whose masks must not be mixed:
+``offerings`` has what the pools allow, and ``class_offerings`` has everything of one pool's EC2NodeClass.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
 
 from agent.core.memory_usage.effective_requests import use_and_request
 from agent.core.provisioning.bin_packing.offering_index import OF_OFFERINGS, OfferingIndex, lowest, union
-from agent.core.provisioning.node_templates import node_template
+from agent.core.provisioning.node_templates import NodeTemplate, node_template
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.node_affinity import node_affinity, widest
 from agent.core.scheduling.requirements import Requirements, ValueSet, type_labels
@@ -37,291 +45,401 @@ from agent.model.resources import (
 )
 from agent.model.user_messages import shell
 
-_TOO_MANY_DEVICES: Final = (
+NODE_NAME_LABEL: Final = re.compile(r"/(hostname|node|nodename|nodeid)$")
+"""Matches the labels by which storage drivers tie a volume to one node."""
+_TOO_MANY_DEVICES_ADVICE: Final = (
     "with allocationMode All, the largest types would give one claim more than the 32 devices that Kubernetes allows; "
     "use one claim for each DeviceClass, or allow other types that have such devices"
 )
-NODE_NAME_LABEL: Final = re.compile(r"/(hostname|node|nodename|nodeid)$")
-"""Matches the labels by which storage drivers tie a volume to one node."""
-_FORMER_NODEPOOL: Final = "karpenter.sh/provisioner-name"
+_LEGACY_NODEPOOL_LABEL: Final = "karpenter.sh/provisioner-name"
 _USABLE_BYTES_PER_GB: Final = 10**9 * (100 - FILE_SYSTEM_PERCENT) // 100 * 9 // 10
-"""The bytes per GB of local disk left for pods, after the file system and kubelet's 10 % eviction threshold."""
-FEW: Final = 6
+"""The bytes per GB of local disk left for pods, after the file system and kubelet's 10% eviction threshold."""
+_MAX_LISTED_VALUES: Final = 6
 """A label's values are listed in a message only if there are at most this many."""
+_ALL_OFFERINGS: Final = -1
+"""The mask in which every bit is set."""
+_MIB: Final = 1 << 20
+_GIB: Final = 1 << 30
 
 
-class _Step(NamedTuple):
-    """One constraint in a chain: its description, and the mask of the offerings that meet it on its own."""
+class _Constraint(NamedTuple):
+    """A requirement on one label, or a request for one resource."""
 
     text: str
+    """Its description for a message."""
     mask: int
+    """The offerings that meet this constraint, regardless of the others."""
     key: str = ""
-    """The label key, if the constraint is on a label."""
-    resource: int = -1
-    """The index of the resource if the constraint is a request, or else -1."""
-
-
-def explain_no_types(offerings: OfferingIndex, pool: PoolName) -> str:
-    """Return a message that explains why the pool has no instance type for any pod, and what to change."""
-    template = next(template for template in offerings.templates if template.pool.name == pool)
-    allowed = [kind for kind in template.types if type_labels(kind.requirements).overlaps(template.requirements)]
-    if allowed and all(kind.allocatable.memory_bytes < 0 for kind in allowed):
-        return f"{allowed[0].name} has no memory for pods, since {_reserve_text(allowed[0])}; allow larger types"
-    every = _class_offerings(offerings, pool)
-    chain, left = [_type_count_text(len(template.types))], every.mask(lambda _: True)
-    if (there := every.count_types(left)) < len(template.types):
-        chain.append(f"{there} that can be bought")
-        if not left:
-            return f"{' → '.join(chain)}; none of them can be bought at the moment"
-    passed: list[_Step] = []
-    for step in _pool_steps(every, template.pool):
-        if left & step.mask != left:
-            chain.append(f"{every.count_types(left & step.mask)} with {step.text}")
-        left &= step.mask
-        if not left:
-            waits = _missing_reservation_text(
-                every, template.pool, step.key, Requirements.of(template.pool.requirements)
-            )
-            return f"{' → '.join(chain)}; {waits or _pool_advice(every, step, _conflicting_step(step, passed))}"
-        passed.append(step)
-    return f"{' → '.join(chain)} → 0 with room for the DaemonSets that would run there; allow larger types"
-
-
-def _missing_reservation_text(every: OfferingIndex, pool: NodePool, key: str, required: Requirements) -> str:
-    """Return a message if the requirement on ``key`` asks for a capacity reservation that the node class lacks.
-
-    Returns "" in every other case.
-    """
-    values = required.get(key)
-    wanted = key in names.OF_RESERVATIONS or (key == names.CAPACITY_TYPE and values.allows("reserved"))
-    if not wanted or every.select(Requirements({key: values})):
-        return ""
-    found = f"EC2NodeClass {pool.node_class} finds no such capacity reservation now"
-    return f"{found}; if one has yet to begin, pods wait for it"
-
-
-def _pool_advice(every: OfferingIndex, step: _Step, partner: _Step | None) -> str:
-    """Return advice for a pool whose requirements together match no instance type.
-
-    ``step`` is the requirement that ruled out the last remaining types. ``partner`` is an earlier requirement that
-    contradicts ``step``, if there is one.
-    """
-    if not step.mask:
-        there = every.values(-1, step.key)
-        known = f"; there are {', '.join(sorted(there))}" if 0 < len(there) <= FEW else ""
-        return f"no type has that{known}; change the NodePool's requirement"
-    if partner is None:
-        return "each requirement leaves some types, but all together leave none; change one of them"
-    return f"no type has both {partner.text} and {step.text}; change one of the NodePool's requirements"
+    """The label key, or "" for a request."""
+    resource_index: int | None = None
+    """The index in ``OfferingIndex.resources``, or None for a requirement on a label."""
 
 
 def suitable_offerings(offerings: OfferingIndex, pool: PoolName, group: PodGroup) -> int:
-    """Return the mask of the pool's offerings that suit a pod of the group in taints, labels and room."""
-    taints = next(t.pool.taints for t in offerings.templates if t.pool.name == pool)
-    if group.rules.repelled_by(taints) is not None:
+    """Return the mask of the pool's offerings that suit a pod of the group in taints, labels and size."""
+    if group.rules.repelled_by(_template_of(offerings, pool).pool.taints) is not None:
         return 0
-    fitting = offerings.with_room_for(offerings.vector(group.requests)) & offerings.of_pool(pool)
-    return union(offerings.select(wanted) for wanted in group.alternatives) & fitting
+    large_enough = offerings.with_room_for(offerings.vector(group.requests)) & offerings.of_pool(pool)
+    return _with_matching_labels(offerings, group) & large_enough
 
 
 def why_incompatible(offerings: OfferingIndex, pool: NodePool, group: PodGroup) -> Reason:
-    """Return the reason why no offering of the pool suits a pod of the group."""
+    """Return why no offering of the pool suits a group of equal pods. Call it only if ``suitable_offerings`` is 0."""
     taint = group.rules.repelled_by(pool.taints)
     if taint is not None:
-        sentence = f"NodePool {pool.name} has the taint {describe(taint)}, which the pod does not tolerate"
-        return Reason("FailedScheduling", sentence)
+        message = f"NodePool {pool.name} has the taint {describe(taint)}, which the pod does not tolerate"
+        return Reason("FailedScheduling", message)
     if not group.alternatives:
         return Reason("FailedScheduling", "the pod's nodeSelector and node affinity contradict each other")
-    template = next(template for template in offerings.templates if template.pool.name == pool.name)
-    if not template.types:
-        sentence = "has no instance types to choose from: none is offered in the zones of its EC2NodeClass"
-        return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name} {sentence}")
-    members = offerings.of_pool(pool.name) & offerings.every
-    if not members:
+
+    if not _template_of(offerings, pool.name).types:
+        cause = "has no instance types to choose from: none is offered in the zones of its EC2NodeClass"
+        return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name} {cause}")
+    pool_mask = offerings.of_pool(pool.name) & offerings.every
+    if not pool_mask:
         return Reason("NoCompatibleInstanceTypes", f"NodePool {pool.name}: {explain_no_types(offerings, pool.name)}")
-    if why := _why_devices_missing(offerings, pool, members, group):
-        return Reason("FailedScheduling", f"NodePool {pool.name}: {why}")
-    others = len(widest(group.alternatives)) - 1
-    also = "; the other alternatives of its node affinity leave none either" if others > 1 else ""
-    also = "; the other alternative of its node affinity leaves none either" if others == 1 else also
-    sentence = _explain_narrowing(offerings, pool, members, group)
-    return Reason("FailedScheduling", f"NodePool {pool.name}: {sentence}{also}")
+    if cause := _why_devices_are_missing(offerings, pool, pool_mask, group):
+        return Reason("FailedScheduling", f"NodePool {pool.name}: {cause}")
+
+    message = _explain_pod_constraints(offerings, pool, pool_mask, group)
+    other_alternative_count = len(widest(group.alternatives)) - 1
+    if other_alternative_count == 1:
+        message += "; the other alternative of its node affinity leaves none either"
+    elif other_alternative_count > 1:
+        message += "; the other alternatives of its node affinity leave none either"
+    return Reason("FailedScheduling", f"NodePool {pool.name}: {message}")
 
 
-def _why_devices_missing(offerings: OfferingIndex, pool: NodePool, members: int, group: PodGroup) -> str:
-    """Return why the pool's nodes would lack the pod's devices, if one of its types would otherwise suit the pod.
+def explain_no_types(offerings: OfferingIndex, pool_name: PoolName) -> str:
+    """Return a message that explains why the pool has no instance type for any pod, and what to change."""
+    template = _template_of(offerings, pool_name)
+    allowed_types = [
+        instance_type
+        for instance_type in template.types
+        if type_labels(instance_type.requirements).overlaps(template.requirements)
+    ]
+    if allowed_types and all(instance_type.allocatable.memory_bytes < 0 for instance_type in allowed_types):
+        example = allowed_types[0]
+        return f"{example.name} has no memory for pods, since {_describe_reserved_memory(example)}; allow larger types"
 
-    Returns "" in every other case. ``members`` is the mask of the pool's offerings.
-    """
-    needed = [missing for missing in pool.missing_devices if group.requests.amount(missing.resource)]
-    if not needed:
-        return ""
-    selected = union(offerings.select(wanted) for wanted in group.alternatives) & members
-    suitable = selected & offerings.mask(lambda one: group.requests.fits_in(one.type.allocatable))
-    kinds = [name for name, mask in offerings.of_type.items() if mask & suitable]
-    # The reason that keeps the most types away is the one to mend.
-    counted = {missing.why: sum(map(missing.affects, kinds)) for missing in needed}
-    return max((why for why in counted if counted[why]), key=counted.__getitem__, default="")
+    class_offerings = _class_offerings(offerings, pool_name)
+    chain = [_describe_type_count(len(template.types))]
+    remaining = class_offerings.mask(lambda _: True)
+    available_count = class_offerings.count_types(remaining)
+    if available_count < len(template.types):
+        chain.append(f"{available_count} that can be bought")
+        if not remaining:
+            return f"{' → '.join(chain)}; none of them can be bought at the moment"
+
+    applied: list[_Constraint] = []
+    for constraint in _pool_constraints(class_offerings, template.pool):
+        narrowed = remaining & constraint.mask
+        if narrowed != remaining:
+            chain.append(f"{class_offerings.count_types(narrowed)} with {constraint.text}")
+        if not narrowed:
+            return f"{' → '.join(chain)}; {_advice_for_pool(class_offerings, template.pool, constraint, applied)}"
+        remaining = narrowed
+        applied.append(constraint)
+    return f"{' → '.join(chain)} → 0 with room for the DaemonSets that would run there; allow larger types"
 
 
-def _explain_narrowing(offerings: OfferingIndex, pool: NodePool, members: int, group: PodGroup) -> str:
-    """Return a message that shows how the pod's constraints narrow the pool's types down to none, with advice.
+def _explain_pod_constraints(offerings: OfferingIndex, pool: NodePool, pool_mask: int, group: PodGroup) -> str:
+    """Return a message that shows how the pod's constraints narrow the pool's types down to none, with advice."""
+    class_type_count = len(_template_of(offerings, pool.name).types)
+    pool_type_count = offerings.count_types(pool_mask)
+    chain = [_describe_type_count(class_type_count)]
+    if pool_type_count < class_type_count:
+        chain.append(f"{pool_type_count} of the pool")
 
-    ``members`` is the mask of the pool's offerings.
-    """
-    total, there = len(node_types(offerings, pool.name)), offerings.count_types(members)
-    chain, left, passed = [_type_count_text(total)], members, list[_Step]()
-    if there < total:
-        chain.append(f"{there} of the pool")
-    for step in _pod_steps(offerings, members, group):
-        if left & step.mask != left:
-            chain.append(f"{offerings.count_types(left & step.mask)} with {step.text}")
-        if not left & step.mask:
-            partner = _conflicting_step(step, passed)
-            advice = (
-                _step_advice(offerings, pool, (left, step), group)
-                if partner is None
-                else _pair_advice(offerings, step, partner, group)
-            )
+    remaining = pool_mask
+    applied: list[_Constraint] = []
+    for constraint in _pod_constraints(offerings, pool_mask, group):
+        narrowed = remaining & constraint.mask
+        if narrowed != remaining:
+            chain.append(f"{offerings.count_types(narrowed)} with {constraint.text}")
+        if not narrowed:
+            if (conflict := _find_conflict(constraint, applied)) is not None:
+                advice = _advice_for_conflict(offerings, constraint, conflict, group)
+            elif constraint.resource_index is not None:
+                advice = _advice_for_request(offerings, pool, remaining, constraint.resource_index, group)
+            else:
+                advice = _advice_for_label(offerings, pool, constraint, group)
             return f"{' → '.join(chain)}; {advice}"
-        left &= step.mask
-        passed.append(step)
+        remaining = narrowed
+        applied.append(constraint)
     return f"{' → '.join(chain)}; each of its constraints leaves some types, but all together leave none"
 
 
-def node_types(offerings: OfferingIndex, pool: PoolName) -> Sequence[object]:
-    """Return the instance types of the pool's node class."""
-    return next(t.types for t in offerings.templates if t.pool.name == pool)
+def _why_devices_are_missing(offerings: OfferingIndex, pool: NodePool, pool_mask: int, group: PodGroup) -> str:
+    """Return why the pool's nodes would lack the pod's devices, if one of its types would otherwise suit; else ""."""
+    missing_devices = [device for device in pool.missing_devices if group.requests.amount(device.resource)]
+    if not missing_devices:
+        return ""
+    matching = _with_matching_labels(offerings, group) & pool_mask
+    suitable = matching & offerings.mask(lambda entry: group.requests.fits_in(entry.type.allocatable))
+    suitable_types = [name for name, mask in offerings.of_type.items() if mask & suitable]
+
+    # The cause that rules out the most types is the one to fix.
+    type_count_by_cause = {}
+    for device in missing_devices:
+        type_count_by_cause[device.why] = sum(device.affects(name) for name in suitable_types)
+    causes = [cause for cause, type_count in type_count_by_cause.items() if type_count]
+    return max(causes, key=lambda cause: type_count_by_cause[cause], default="")
+
+
+# Offerings and constraints
+
+
+def _template_of(offerings: OfferingIndex, pool: PoolName) -> NodeTemplate:
+    return next(template for template in offerings.templates if template.pool.name == pool)
 
 
 def _class_offerings(offerings: OfferingIndex, pool: PoolName) -> OfferingIndex:
-    """Return an index of all offerings of the pool's node class, ignoring the pool's requirements and DaemonSets."""
-    template = next(template for template in offerings.templates if template.pool.name == pool)
-    free = node_template(msgspec.structs.replace(template.pool, requirements=(), labels={}), template.types)
-    return offerings.once((_class_offerings, pool), lambda: OfferingIndex((free,), offerings.resources, ()))
+    """Return an index of all offerings of the pool's EC2NodeClass, ignoring the pool's requirements and DaemonSets."""
+    template = _template_of(offerings, pool)
+    unrestricted_pool = msgspec.structs.replace(template.pool, requirements=(), labels={})
+    unrestricted = node_template(unrestricted_pool, template.types)
+    return offerings.once((_class_offerings, pool), lambda: OfferingIndex((unrestricted,), offerings.resources, ()))
 
 
-def _pool_steps(every: OfferingIndex, pool: NodePool) -> Iterator[_Step]:
-    """Yield a step for each of the pool's requirements that depends on the instance, in their written order."""
-    decided = {*OF_OFFERINGS, names.INSTANCE_TYPE, *every.templates[0].decided}
-    required = Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
-    for key, values in required:
-        if key in decided:
-            yield _Step(_requirement_text(key, values), every.select(Requirements({key: values})), key)
+def _with_matching_labels(offerings: OfferingIndex, group: PodGroup) -> int:
+    """Return the mask of the offerings that meet any of the pods' alternative node requirements."""
+    return union(offerings.select(requirements) for requirements in group.alternatives)
 
 
-def _pod_steps(offerings: OfferingIndex, members: int, group: PodGroup) -> Iterator[_Step]:
-    """Yield the pod's constraints as steps: first its label requirements, then its resource requests.
+def _with_free_amount(offerings: OfferingIndex, resource_index: int, amount: int) -> int:
+    """Return the mask of the offerings that have ``amount`` of one resource free for pods."""
+    amounts = [0] * len(offerings.resources)
+    amounts[resource_index] = amount
+    return offerings.with_room_for(tuple(amounts))
 
-    Only the first alternative of its node affinity is used. Each step has the offerings in ``members`` that meet it.
-    """
-    for key, values in widest(group.alternatives)[0]:
-        yield _Step(_requirement_text(key, values), offerings.select(Requirements({key: values})) & members, key)
+
+def _pool_requirements(pool: NodePool) -> Requirements:
+    return Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
+
+
+def _explained_requirements(group: PodGroup) -> Requirements:
+    """Return the one alternative of the pods' node requirements that messages explain: the first non-redundant one."""
+    return widest(group.alternatives)[0]
+
+
+def _pool_constraints(class_offerings: OfferingIndex, pool: NodePool) -> Iterator[_Constraint]:
+    """Yield the pool's requirements on the labels that depend on the instance, in their written order."""
+    instance_labels = {*OF_OFFERINGS, names.INSTANCE_TYPE, *class_offerings.templates[0].decided}
+    for key, values in _pool_requirements(pool):
+        if key in instance_labels:
+            mask = class_offerings.select(Requirements({key: values}))
+            yield _Constraint(_describe_requirement(key, values), mask, key=key)
+
+
+def _pod_constraints(offerings: OfferingIndex, pool_mask: int, group: PodGroup) -> Iterator[_Constraint]:
+    """Yield the pod's requirements on labels, and then its resource requests. Their masks lie within ``pool_mask``."""
+    for key, values in _explained_requirements(group):
+        mask = offerings.select(Requirements({key: values})) & pool_mask
+        yield _Constraint(_describe_requirement(key, values), mask, key=key)
+
     amounts = offerings.vector(group.requests)
-    for place, (name, amount) in enumerate(zip(offerings.resources, amounts, strict=True)):
-        if amount > 0:
-            text = _amount_text(name, amount)
-            if name == MEMORY and group.example.excess_bytes:
-                text += f" ({use_and_request(group.example)})"
-            yield _Step(text, _with_amount(offerings, place, amount) & members, resource=place)
+    for index, (resource, amount) in enumerate(zip(offerings.resources, amounts, strict=True)):
+        if amount <= 0:
+            continue
+        text = _describe_request(resource, amount)
+        if resource == MEMORY and group.example.excess_bytes:
+            # Joinery plans with the memory that the pod uses, which is more than its spec requests.
+            text += f" ({use_and_request(group.example)})"
+        yield _Constraint(text, _with_free_amount(offerings, index, amount) & pool_mask, resource_index=index)
 
 
-def _amount_text(name: str, amount: int) -> str:
-    """Return the description of a resource request for a message."""
-    if name.startswith(ALLOCATIONS):
-        return "the devices that the pod claims"
-    if name.startswith(DEVICES):
-        return f"{count(amount, 'free device')} of {name.removeprefix(DEVICES)}"
-    return f"{name} ≥ {format_amount(name, amount)} free for pods" if name != PODS else "room for a pod"
+def _find_conflict(constraint: _Constraint, applied: Iterable[_Constraint]) -> _Constraint | None:
+    """Return the first of the ``applied`` constraints that has no offering in common with ``constraint``.
 
-
-def _with_amount(offerings: OfferingIndex, place: int, amount: int) -> int:
-    """Return the mask of the offerings that have room for ``amount`` of the resource with index ``place``."""
-    return offerings.with_room_for(tuple([amount * (n == place) for n in range(len(offerings.resources))]))
-
-
-def _conflicting_step(step: _Step, passed: Iterable[_Step]) -> _Step | None:
-    """Return the first of the ``passed`` steps that has no offering in common with ``step``.
-
-    Returns None if there is no such step, or if ``step`` matches no offering even on its own.
+    Returns None if there is none, or if ``constraint`` matches no offering even on its own.
     """
-    return next((other for other in passed if step.mask and not other.mask & step.mask), None)
+    if not constraint.mask:
+        return None
+    return next((other for other in applied if not other.mask & constraint.mask), None)
 
 
-def describe_volume(group: PodGroup, key: str) -> str:
-    """Return the words "its volume ..." for a message, if the pod needs the label ``key`` only for its volume.
+def _excluding_pool_requirement(class_offerings: OfferingIndex, pool: NodePool, mask: int) -> str | None:
+    """Return the description of a pool requirement that alone excludes every offering in ``mask``, or None."""
+    if not mask:
+        return None
+    for constraint in _pool_constraints(class_offerings, pool):
+        if constraint.mask and not constraint.mask & mask:
+            return constraint.text
+    return None
 
-    Returns "" in every other case.
-    """
-    pod = group.example
-    of_volumes = any(key in Requirements.of(term).by_key for term in pod.volume_terms)
-    if not of_volumes or any(key in term.by_key for term in node_affinity(pod)):
+
+# Advice for the constraint that ruled out the last instance types
+
+
+def _advice_for_pool(
+    class_offerings: OfferingIndex, pool: NodePool, constraint: _Constraint, applied: Iterable[_Constraint]
+) -> str:
+    """Return advice for a pool requirement that leaves no instance type after the ``applied`` ones."""
+    if advice := _advice_for_missing_reservation(
+        class_offerings, pool, constraint.key, Requirements.of(pool.requirements)
+    ):
+        return advice
+    if not constraint.mask:
+        known_values = _list_if_few(class_offerings.values(_ALL_OFFERINGS, constraint.key))
+        hint = f"; there are {known_values}" if known_values is not None else ""
+        return f"no type has that{hint}; change the NodePool's requirement"
+    conflict = _find_conflict(constraint, applied)
+    if conflict is None:
+        return "each requirement leaves some types, but all together leave none; change one of them"
+    return f"no type has both {conflict.text} and {constraint.text}; change one of the NodePool's requirements"
+
+
+def _advice_for_missing_reservation(
+    class_offerings: OfferingIndex, pool: NodePool, key: str, requirements: Requirements
+) -> str:
+    """Return advice if the requirement on ``key`` asks for a capacity reservation that the class lacks, or else ""."""
+    values = requirements.get(key)
+    asks_for_reservation = key in names.OF_RESERVATIONS or (key == names.CAPACITY_TYPE and values.allows("reserved"))
+    if not asks_for_reservation or class_offerings.select(Requirements({key: values})):
         return ""
-    return f"its volume (PersistentVolumeClaim {' or '.join(pod.claims)})" if pod.claims else "its volume"
+    cause = f"EC2NodeClass {pool.node_class} finds no such capacity reservation now"
+    return f"{cause}; if one has yet to begin, pods wait for it"
 
 
-def _pair_advice(offerings: OfferingIndex, step: _Step, partner: _Step, group: PodGroup) -> str:
-    """Return advice for a pod with two constraints, ``step`` and ``partner``, that no instance type meets together."""
-    if step.resource < 0:
-        both = f"no type has both {partner.text} and {step.text}"
-        for other, mine in ((partner, step), (step, partner)):
-            if volume := describe_volume(group, other.key):
-                return f"{both}; {volume} needs {other.text}: remove {mine.text} from the pod"
-        return f"{both}; remove one of them from the pod"
-    if offerings.resources[step.resource].startswith(TOO_MANY_DEVICES):
-        return _TOO_MANY_DEVICES
-    if offerings.resources[step.resource].startswith(ALLOCATIONS):
-        return f"those with {partner.text} have no such devices: change the claim, or allow other types"
-    most = _most_room_text(offerings, partner.mask, step.resource, group)
-    remove = "" if describe_volume(group, partner.key) else f", or remove {partner.text}"
-    return f"those with {partner.text} have at most {most}: ask for less{remove}"
+def _advice_for_conflict(offerings: OfferingIndex, later: _Constraint, earlier: _Constraint, group: PodGroup) -> str:
+    """Return advice for a pod with two constraints that no instance type meets together."""
+    if later.resource_index is None:
+        cause = f"no type has both {earlier.text} and {later.text}"
+        # A constraint that comes from a volume cannot be removed from the pod, so the other one has to be.
+        for of_volume, removable in ((earlier, later), (later, earlier)):
+            if volume := describe_volume(group, of_volume.key):
+                return f"{cause}; {volume} needs {of_volume.text}: remove {removable.text} from the pod"
+        return f"{cause}; remove one of them from the pod"
+
+    # DRA ResourceClaims are planned as made-up resources with these prefixes. The first extends the second.
+    resource = offerings.resources[later.resource_index]
+    if resource.startswith(TOO_MANY_DEVICES):
+        return _TOO_MANY_DEVICES_ADVICE
+    if resource.startswith(ALLOCATIONS):
+        return f"those with {earlier.text} have no such devices: change the claim, or allow other types"
+
+    maximum = _describe_max_free(offerings, earlier.mask, later.resource_index, group)
+    alternative = "" if describe_volume(group, earlier.key) else f", or remove {earlier.text}"
+    return f"those with {earlier.text} have at most {maximum}: ask for less{alternative}"
 
 
-def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step], group: PodGroup) -> str:
-    """Return advice for a pod with a constraint that none of the pool's instance types meets.
+def _advice_for_request(
+    offerings: OfferingIndex, pool: NodePool, remaining: int, resource_index: int, group: PodGroup
+) -> str:
+    """Return advice for a pod that requests more of a resource than any of the ``remaining`` offerings has."""
+    resource = offerings.resources[resource_index]
+    amount = offerings.vector(group.requests)[resource_index]
+    class_offerings = _class_offerings(offerings, pool.name)
+    large_enough = _with_free_amount(class_offerings, resource_index, amount)
+    pool_requirement = _excluding_pool_requirement(class_offerings, pool, large_enough)
 
-    ``at`` is a pair. It holds the mask of the offerings that met all earlier constraints, and the failing constraint.
+    maximum = _describe_max_free(offerings, remaining, resource_index, group)
+    if maximum == "0" and (advice := _advice_for_missing_device(resource, pool_requirement)):
+        return advice
+    if resource == MEMORY:
+        maximum += _reserved_memory_note(offerings, remaining, resource_index, amount)
+    has_none = maximum == "0"
+
+    if pool_requirement is not None:
+        amount_text = "none" if has_none else f"at most {maximum}"
+        return f"those with the NodePool's {pool_requirement} have {amount_text}: ask for less, or relax the NodePool"
+    if has_none and not class_offerings.most(class_offerings.every, resource_index):
+        return f"no instance type is known to have {resource}; if some have it, say so in a NodeOverlay (spec.capacity)"
+    if has_none:
+        return "none of these have any: remove it from the pod, or allow types that have some"
+
+    if resource == EPHEMERAL_STORAGE:
+        alternative = _advice_for_storage(offerings, pool, remaining, amount)
+    else:
+        alternative = "allow larger types"
+    return f"the most that these have is {maximum}: ask for less, or {alternative}"
+
+
+def _advice_for_missing_device(resource: str, pool_requirement: str | None) -> str:
+    """Return advice if a resource that no offering has stands for local disks or DRA devices, or else "".
+
+    ``pool_requirement`` is the requirement of the pool that excludes the types which have the resource, if any.
     """
-    left, step = at
-    every = _class_offerings(offerings, pool.name)
-    if step.resource >= 0:
-        most = _most_room_text(offerings, left, step.resource, group)
-        amount = offerings.vector(group.requests)[step.resource]
-        partner = _excluding_requirement(every, pool, _with_amount(every, step.resource, amount))
-        if most == "0" and offerings.resources[step.resource] == INSTANCE_STORE:
-            return (
-                "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id, in an "
-                "EC2NodeClass without instanceStorePolicy"
-            )
-        if most == "0" and offerings.resources[step.resource].startswith(TOO_MANY_DEVICES):
-            return _TOO_MANY_DEVICES
-        if most == "0" and offerings.resources[step.resource].startswith((ALLOCATIONS, DEVICES)):
-            return "allow types that have such devices, or change the claim"
-        if most == "0" and offerings.resources[step.resource].startswith(CLASS_RESOURCE) and partner is None:
-            return "its DeviceClass is missing, or no type is known to have such devices (docs/nodes/gpu.md)"
-        if offerings.resources[step.resource] == MEMORY:
-            room = offerings.most(left, step.resource)
-            roomiest = offerings.listed[lowest(offerings.with_room_for(offerings.vector(Resources(0, room))) & left)]
-            if roomiest.type.overhead.memory_bytes >= max(amount - room, SYSTEM_MEMORY_MIB << 20):
-                most += f", since {_reserve_text(roomiest.type)}"
-        if partner is not None:
-            some = "none" if most == "0" else f"at most {most}"
-            return f"those with the NodePool's {partner} have {some}: ask for less, or relax the NodePool"
-        if most == "0" and not every.most(every.every, step.resource):
-            name = offerings.resources[step.resource]
-            return f"no instance type is known to have {name}; if some have it, say so in a NodeOverlay (spec.capacity)"
-        if most == "0":
-            return "none of these have any: remove it from the pod, or allow types that have some"
-        more = "allow larger types"
-        if offerings.resources[step.resource] == EPHEMERAL_STORAGE:
-            more = _storage_advice(offerings, pool, left, amount)
-        return f"the most that these have is {most}: ask for less, or {more}"
-    key, values = step.key, widest(group.alternatives)[0].get(step.key)
+    if resource == INSTANCE_STORE:
+        return (
+            "its volume needs local NVMe disks that its CSI driver supports: allow types such as m6id, in an "
+            "EC2NodeClass without instanceStorePolicy"
+        )
+    if resource.startswith(TOO_MANY_DEVICES):
+        return _TOO_MANY_DEVICES_ADVICE
+    if resource.startswith((ALLOCATIONS, DEVICES)):
+        return "allow types that have such devices, or change the claim"
+    if resource.startswith(CLASS_RESOURCE) and pool_requirement is None:
+        return "its DeviceClass is missing, or no type is known to have such devices (docs/nodes/gpu.md)"
+    return ""
+
+
+def _reserved_memory_note(offerings: OfferingIndex, remaining: int, memory_index: int, requested_bytes: int) -> str:
+    """Return ", since ..." if the pod would fit but for a large amount of reserved memory, or else ""."""
+    max_free_bytes = offerings.most(remaining, memory_index)
+    largest = offerings.with_room_for(offerings.vector(Resources(0, max_free_bytes))) & remaining
+    instance_type = offerings.listed[lowest(largest)].type
+    missing_bytes = requested_bytes - max_free_bytes
+    if instance_type.overhead.memory_bytes < max(missing_bytes, SYSTEM_MEMORY_MIB * _MIB):
+        return ""
+    return f", since {_describe_reserved_memory(instance_type)}"
+
+
+def _advice_for_storage(offerings: OfferingIndex, pool: NodePool, remaining: int, requested_bytes: int) -> str:
+    """Return how to get more ephemeral storage: from local disks if they are large enough, or else the root disk."""
+    class_text = f"EC2NodeClass {pool.node_class}"
+    local_disk_sizes_gb = (int(size) for size in offerings.values(remaining, names.LOCAL_NVME) if size.isdigit())
+    largest_gb = max(local_disk_sizes_gb, default=0)
+    if largest_gb * _USABLE_BYTES_PER_GB < requested_bytes:
+        return f"map a larger root disk in blockDeviceMappings of {class_text}"
+    return (
+        f"set instanceStorePolicy: RAID0 in {class_text}, so that pods use the local disks of these types "
+        f"(up to {largest_gb} GB), which cost nothing extra"
+    )
+
+
+def _advice_for_label(offerings: OfferingIndex, pool: NodePool, constraint: _Constraint, group: PodGroup) -> str:
+    """Return advice for a pod with a requirement on a label that none of the pool's remaining offerings meets."""
+    key = constraint.key
+    pod_requirements = _explained_requirements(group)
+    values = pod_requirements.get(key)
+    if advice := _advice_for_special_label(key, values, group):
+        return advice
+
+    class_offerings = _class_offerings(offerings, pool.name)
+    pool_requirements = _pool_requirements(pool)
+    if _lacks_zone_ids(class_offerings, key, pool_requirements):
+        return (
+            f"only the status of EC2NodeClass {pool.node_class} says which zone has which id, and it is missing: use "
+            f"only names or only ids, or add it: `kubectl get ec2nodeclass {shell(pool.node_class)} -o yaml`"
+        )
+    if not pool_requirements.get(key).intersects(values):
+        pool_text = _describe_requirement(key, pool_requirements.get(key))
+        return f"the NodePool has {pool_text}; remove {constraint.text} from the pod, or allow it in the NodePool"
+    if advice := _advice_for_missing_reservation(class_offerings, pool, key, pod_requirements):
+        return advice
+
+    matching = class_offerings.select(Requirements({key: values}))
+    if (excluding := _excluding_pool_requirement(class_offerings, pool, matching)) is not None:
+        return f"no type has both that and the NodePool's {excluding}; remove it from the pod, or relax the NodePool"
+
+    pool_values = offerings.values(offerings.of_pool(pool.name), key)
+    is_custom_label = not pool_values and not class_offerings.values(_ALL_OFFERINGS, key)
+    if is_custom_label:
+        return f"remove it from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
+    known_values = _list_if_few(pool_values)
+    hint = f" (its types have {known_values})" if known_values is not None else ""
+    return f"remove it from the pod, or let the NodePool have nodes with {constraint.text}{hint}"
+
+
+def _advice_for_special_label(key: str, values: ValueSet, group: PodGroup) -> str:
+    """Return advice for a well-known mistake, or for a label that only the pod's volume needs; or else ""."""
     if key == names.OS and values.single == "windows":
         return "it is a Windows pod, and Joinery launches only Linux nodes"
     if key in {names.CONTROL_PLANE, "node-role.kubernetes.io/master"}:
         return "it wants a control-plane node, and Joinery launches none; make room there, or remove that from the pod"
-    if key == _FORMER_NODEPOOL:
+    if key == _LEGACY_NODEPOOL_LABEL:
         return f"since Karpenter 0.32 that label is called {names.NODEPOOL}; write that in the pod"
     if volume := describe_volume(group, key):
         if NODE_NAME_LABEL.search(key):
@@ -331,77 +449,72 @@ def _step_advice(offerings: OfferingIndex, pool: NodePool, at: tuple[int, _Step]
         return "the name of a new node is not known in advance; remove it from the pod"
     if key == names.NODEPOOL:
         return "the pod asks for another NodePool"
-    required = Requirements.of(pool.requirements) & Requirements.from_labels(pool.labels)
-    if _lacks_zone_ids(every, key, required):
-        return (
-            f"only the status of EC2NodeClass {pool.node_class} says which zone has which id, and it is missing: use "
-            f"only names or only ids, or add it: `kubectl get ec2nodeclass {shell(pool.node_class)} -o yaml`"
-        )
-    if not required.get(key).intersects(values):
-        has = _requirement_text(key, required.get(key))
-        return f"the NodePool has {has}; remove {step.text} from the pod, or allow it in the NodePool"
-    if waits := _missing_reservation_text(every, pool, key, widest(group.alternatives)[0]):
-        return waits
-    partner = _excluding_requirement(every, pool, every.select(Requirements({key: values})))
-    if partner is not None:
-        return f"no type has both that and the NodePool's {partner}; remove it from the pod, or relax the NodePool"
-    there = offerings.values(offerings.of_pool(pool.name), key)
-    if not (there or every.values(-1, key)):
-        return f"remove it from the pod, or set {key} in the NodePool's spec.template.metadata.labels"
-    known = f" (its types have {', '.join(sorted(there))})" if 0 < len(there) <= FEW else ""
-    return f"remove it from the pod, or let the NodePool have nodes with {step.text}{known}"
+    return ""
 
 
-def _storage_advice(offerings: OfferingIndex, pool: NodePool, among: int, wanted_bytes: int) -> str:
-    """Return advice on how to get more ephemeral storage.
+def _lacks_zone_ids(class_offerings: OfferingIndex, key: str, pool_requirements: Requirements) -> bool:
+    """Return whether the pod's requirement on ``key`` cannot be checked because the IDs of the zones are unknown.
 
-    Suggests local disks if an offering in the bit mask ``among`` has enough of them, and otherwise a larger root disk.
+    That happens with manifest files that lack the EC2NodeClass's status. They give no IDs, or IDs in place of names.
     """
-    of_class = f"EC2NodeClass {pool.node_class}"
-    sizes = (int(gb) for gb in offerings.values(among, names.LOCAL_NVME) if gb.isdigit())
-    largest_gb = max(sizes, default=0)
-    if largest_gb * _USABLE_BYTES_PER_GB < wanted_bytes:
-        return f"map a larger root disk in blockDeviceMappings of {of_class}"
-    return (
-        f"set instanceStorePolicy: RAID0 in {of_class}, so that pods use the local disks of these types "
-        f"(up to {largest_gb} GB), which cost nothing extra"
-    )
-
-
-def _lacks_zone_ids(every: OfferingIndex, key: str, required: Requirements) -> bool:
-    """Return whether the pod's requirement on ``key`` cannot be checked because the ids of the zones are unknown.
-
-    That happens with manifest files that lack the node class's status. They give no ids, or ids in place of names.
-    """
-    if key != names.ZONE_ID and not (key == names.ZONE and names.ZONE_ID in required.by_key):
+    needs_zone_ids = key == names.ZONE_ID or (key == names.ZONE and names.ZONE_ID in pool_requirements.by_key)
+    if not needs_zone_ids:
         return False
-    return every.values(-1, names.ZONE_ID) <= every.values(-1, names.ZONE)
+    zone_ids = class_offerings.values(_ALL_OFFERINGS, names.ZONE_ID)
+    zone_names = class_offerings.values(_ALL_OFFERINGS, names.ZONE)
+    return zone_ids <= zone_names
 
 
-def _excluding_requirement(every: OfferingIndex, pool: NodePool, mask: int) -> str | None:
-    """Return the description of a pool requirement that alone excludes every offering in ``mask``, or None."""
-    return next((step.text for step in _pool_steps(every, pool) if mask and step.mask and not step.mask & mask), None)
+# Parts of messages
 
 
-def _most_room_text(offerings: OfferingIndex, among: int, resource: int, group: PodGroup) -> str:
-    """Return the most room for the resource on any offering in the mask ``among``, in Gi if the pods ask in those."""
-    name, most = offerings.resources[resource], offerings.most(among, resource)
-    if most >> 30 > 0 and format_amount(name, offerings.vector(group.requests)[resource]).endswith(("Gi", "Ti")):
-        return f"{(most * 10 >> 30) / 10:g}Gi"
-    return format_rounded(name, most)
+def describe_volume(group: PodGroup, key: str) -> str:
+    """Return the words "its volume ..." if the pod needs the label ``key`` only for its volume, or else ""."""
+    pod = group.example
+    is_needed_by_volume = any(key in Requirements.of(term).by_key for term in pod.volume_terms)
+    if not is_needed_by_volume or any(key in term.by_key for term in node_affinity(pod)):
+        return ""
+    return f"its volume (PersistentVolumeClaim {' or '.join(pod.claims)})" if pod.claims else "its volume"
 
 
-def _reserve_text(kind: InstanceType) -> str:
-    kept = format_rounded(MEMORY, kind.overhead.memory_bytes)
-    return f"a node keeps {kept} for its system (see kubelet.systemReserved of the EC2NodeClass)"
+def _describe_request(resource: str, amount: int) -> str:
+    if resource.startswith(ALLOCATIONS):
+        return "the devices that the pod claims"
+    if resource.startswith(DEVICES):
+        return f"{count(amount, 'free device')} of {resource.removeprefix(DEVICES)}"
+    if resource == PODS:
+        return "room for a pod"
+    return f"{resource} ≥ {format_amount(resource, amount)} free for pods"
 
 
-def _type_count_text(count: int) -> str:
-    return f"{count} type{'' if count == 1 else 's'}"
-
-
-def _requirement_text(key: str, values: ValueSet) -> str:
+def _describe_requirement(key: str, values: ValueSet) -> str:
     """Return the label requirement as a user would write it, without the prefix ``karpenter.k8s.aws/``."""
-    short = key.removeprefix("karpenter.k8s.aws/") if key != names.ARCH else key
-    written = (msgspec.structs.replace(r, key=short) for r in values.requirements(key))
-    return " and ".join(as_written(r) for r in written) or f"without {short}"
+    short_key = key.removeprefix("karpenter.k8s.aws/") if key != names.ARCH else key
+    parts = [as_written(msgspec.structs.replace(part, key=short_key)) for part in values.requirements(key)]
+    return " and ".join(parts) or f"without {short_key}"
+
+
+def _describe_max_free(offerings: OfferingIndex, mask: int, resource_index: int, group: PodGroup) -> str:
+    """Return the most that any offering in ``mask`` has free of a resource, in Gi if the pods ask in Gi or Ti."""
+    resource = offerings.resources[resource_index]
+    max_free = offerings.most(mask, resource_index)
+    if max_free >= _GIB:
+        requested = offerings.vector(group.requests)[resource_index]
+        if format_amount(resource, requested).endswith(("Gi", "Ti")):
+            tenths_of_gib = max_free * 10 // _GIB  # rounded down, so that a request of this size fits
+            return f"{tenths_of_gib / 10:g}Gi"
+    return format_rounded(resource, max_free)
+
+
+def _describe_reserved_memory(instance_type: InstanceType) -> str:
+    reserved = format_rounded(MEMORY, instance_type.overhead.memory_bytes)
+    return f"a node keeps {reserved} for its system (see kubelet.systemReserved of the EC2NodeClass)"
+
+
+def _describe_type_count(type_count: int) -> str:
+    return f"{type_count} type{'' if type_count == 1 else 's'}"
+
+
+def _list_if_few(values: frozenset[str]) -> str | None:
+    """Return a label's values as a sorted list for a message, or None if there are none or too many."""
+    return ", ".join(sorted(values)) if 0 < len(values) <= _MAX_LISTED_VALUES else None

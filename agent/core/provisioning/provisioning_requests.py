@@ -1,13 +1,19 @@
-"""Turns ProvisioningRequests into pods to schedule, and keeps the room that is booked for them.
+"""Turns ProvisioningRequests into pods to schedule, and reserves capacity for their real pods.
 
-Each pod of a request is a placeholder until the real pod comes. Together they are a gang with the request's name, so
-they get all of their nodes or none (``all_or_nothing_gangs``). A node that is bought for them is booked: it stays
-cordoned until they come (``provisioning_request_status``). A cordon is used because every DaemonSet tolerates it, and a
-node without its device plugin would never be ready.
+With a ProvisioningRequest, Kueue asks for capacity for all pods of a job before it creates them. A request of the class
+best-effort-atomic-scale-up (``ATOMIC``) gets new nodes if necessary. One of the class check-capacity only gets free
+capacity on nodes that are ready.
+
+Each requested pod is a *placeholder*, which exists only in the plan, until a real pod takes its place. Together they
+form a *gang* with the request's name, so they get all of their nodes or none (``all_or_nothing_gangs``).
+
+A node that is launched for them is *booked*: it stays cordoned until the real pods come
+(``provisioning_request_status``). A cordon is used because every DaemonSet tolerates it. With a taint, a node might
+lack its device plugin, and never be ready.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Final
 
@@ -28,19 +34,14 @@ from agent.model.plan import Snapshot
 from agent.model.provisioning_requests import ATOMIC, ProvisioningRequest
 from agent.model.reasons import Reason, Refusal, count
 
-CHECKS: Final = 32
+_MAX_CAPACITY_CHECKS: Final = 32
 """How many requests of the class check-capacity are tried in one decision. Each try is a scheduling run."""
 NOT_FOUND: Final = "CapacityIsNotFound"
-_LIKENESS: Final[tuple[Callable[[Pod], object], ...]] = (
-    lambda pod: (pod.requests, tuple(sorted(pod.node_selector.items())), pod.affinity_terms),
-    lambda pod: pod.requests,
-    lambda _: None,
-)
-"""Keys by which a real pod is matched to a placeholder, strictest first. Webhooks may have changed the real pod."""
+"""The reason in a request's condition if there is no capacity for it."""
 
 
 class RequestPods(msgspec.Struct, frozen=True):
-    """The pods of a request that still wants room."""
+    """A request that still needs capacity, with its pods."""
 
     request: ProvisioningRequest
     placeholders: tuple[Pod, ...]
@@ -57,136 +58,198 @@ class RequestPods(msgspec.Struct, frozen=True):
 
 
 def active_requests(cluster: ClusterState) -> list[RequestPods]:
-    """Return the requests that want room now, with their pods, oldest first."""
-    now = cluster.snapshot.now
-    active = [
-        request
-        for request in cluster.snapshot.requests
-        if request.provisioning_class and request.is_accepted and not request.is_finished and request.fault is None
-        if request.deadline is None or now < request.deadline
-    ]
-    if not active:
+    """Return the requests that need capacity now, with their pods, oldest first."""
+    snapshot = cluster.snapshot
+    requests = [request for request in snapshot.requests if _is_request_active(request, snapshot.now)]
+    if not requests:
         return []
-    real = defaultdict[str, list[Pod]](list)
-    for pod in cluster.snapshot.pods:
+    requests.sort(key=lambda request: (request.meta.created_at or snapshot.now, request.key))
+
+    # A pod that names a request has the request's name as its gang. Deleted pods count only if they have a node.
+    pods_by_request: dict[str, list[Pod]] = defaultdict(list)
+    for pod in snapshot.pods:
         if pod.gang and (pod.node_name is not None or pod.meta.deleted_at is None):
-            real[gang_name(pod)].append(pod)
-    waiting = {pod.key for pod in pending(cluster.snapshot)} if real else set()
-    promised = {key: c.name for c in cluster.snapshot.claims for key in promised_pods(c)}
-    active.sort(key=lambda request: (request.meta.created_at or now, request.key))
-    return [_request_pods(request, real[request.key], waiting, promised) for request in active]
+            pods_by_request[gang_name(pod)].append(pod)
+    pending_keys = {pod.key for pod in pending(snapshot)} if pods_by_request else set()
+    claim_by_pod: dict[PodKey, str] = {}
+    for claim in snapshot.claims:
+        claim_by_pod |= dict.fromkeys(promised_pods(claim), claim.name)
+
+    return [
+        _replace_placeholders(request, pods_by_request[request.key], pending_keys, claim_by_pod) for request in requests
+    ]
+
+
+def _is_request_active(request: ProvisioningRequest, now: datetime) -> bool:
+    # The class is empty if the request is meant for another autoscaler.
+    if not request.provisioning_class or not request.is_accepted:
+        return False
+    if request.is_finished or request.fault is not None:
+        return False
+    return request.deadline is None or now < request.deadline
 
 
 def with_merged_pod_sets(snapshot: Snapshot) -> Snapshot:
-    """Return the snapshot in which the pods of provisioned requests all name their request.
+    """Return the snapshot, changed so that all pods of a provisioned request are in the request's gang.
 
-    Kueue can merge equal pod sets, and then only the pods of the first name it. So a request that still lacks pods
-    takes those of its namespace that have come since it was provisioned, are in no gang, and are like its own. The
-    request that was provisioned last chooses first, because the pods of an earlier one may never come.
+    Kueue can merge equal pod sets, and then only the pods of the first set name the request. So a request that still
+    lacks pods adopts similar ones of its namespace. The request that was provisioned last chooses first, because the
+    pods of an earlier one may never come.
     """
-    provisioned = list[tuple[datetime, ProvisioningRequest]]()
-    for request in snapshot.requests:
-        found = request.condition("Provisioned") if request.is_true("Provisioned") else None
-        if found and found.last_transition and request.provisioning_class and not request.is_finished:
-            provisioned.append((found.last_transition, request))
-    taken = dict[PodKey, str]()
-    for since, request in sorted(provisioned, key=lambda pair: pair[0], reverse=True):
-        alike = {_LIKENESS[0](pod_set.pod) for pod_set in request.pod_sets if pod_set.pod is not None}
-        near = [pod for pod in snapshot.pods if pod.meta.namespace == request.meta.namespace]
-        unnamed = (
-            pod
-            for pod in near
-            if not (pod.gang or pod.is_daemon or pod.key in taken) and is_active(pod) and _LIKENESS[0](pod) in alike
-            if pod.meta.created_at is not None and pod.meta.created_at >= since
+    gang_by_adopted_pod: dict[PodKey, str] = {}
+    for provisioned_at, request in _provisioned_requests_newest_first(snapshot):
+        namespace_pods = [pod for pod in snapshot.pods if pod.meta.namespace == request.meta.namespace]
+        unassigned_pods = (
+            pod for pod in namespace_pods if not (pod.gang or pod.is_daemon or pod.key in gang_by_adopted_pod)
         )
-        lacking = max(0, request.count - sum(pod.gang == request.meta.name for pod in near))
-        taken |= {pod.key: request.meta.name for pod in sorted(unnamed, key=_age)[:lacking]}
-    if not taken:
+        adoptable_pods = sorted(_similar_new_pods(request, provisioned_at, unassigned_pods), key=_creation_order)
+        member_count = sum(pod.gang == request.meta.name for pod in namespace_pods)
+        missing_count = max(0, request.count - member_count)
+        for pod in adoptable_pods[:missing_count]:
+            gang_by_adopted_pod[pod.key] = request.meta.name
+
+    if not gang_by_adopted_pod:
         return snapshot
-    return replace(snapshot, pods=tuple(replace(p, gang=taken[p.key]) if p.key in taken else p for p in snapshot.pods))
+    pods = tuple(
+        replace(pod, gang=gang_by_adopted_pod[pod.key]) if pod.key in gang_by_adopted_pod else pod
+        for pod in snapshot.pods
+    )
+    return replace(snapshot, pods=pods)
 
 
-def _request_pods(
-    request: ProvisioningRequest, real: Iterable[Pod], waiting: set[PodKey], promised: Mapping[PodKey, str]
+def _provisioned_requests_newest_first(snapshot: Snapshot) -> list[tuple[datetime, ProvisioningRequest]]:
+    """Return Joinery's provisioned requests that have not finished, each with the time when it was provisioned."""
+    provisioned = []
+    for request in snapshot.requests:
+        condition = request.condition("Provisioned") if request.is_true("Provisioned") else None
+        if condition is None or condition.last_transition is None:
+            continue
+        if request.provisioning_class and not request.is_finished:
+            provisioned.append((condition.last_transition, request))
+    return sorted(provisioned, key=lambda entry: entry[0], reverse=True)
+
+
+def _similar_new_pods(request: ProvisioningRequest, provisioned_at: datetime, pods: Iterable[Pod]) -> Iterator[Pod]:
+    """Yield the active ``pods`` that are like the request's own, and were created since it was provisioned."""
+    requested_shapes = {_pod_shape(pod_set.pod) for pod_set in request.pod_sets if pod_set.pod is not None}
+    for pod in pods:
+        is_similar = is_active(pod) and _pod_shape(pod) in requested_shapes
+        if is_similar and pod.meta.created_at is not None and pod.meta.created_at >= provisioned_at:
+            yield pod
+
+
+def _pod_shape(pod: Pod) -> object:
+    """Return a key that is equal for pods with the same requests, node selector and node affinity."""
+    return pod.requests, tuple(sorted(pod.node_selector.items())), pod.affinity_terms
+
+
+def _creation_order(pod: Pod) -> tuple[float, str]:
+    """Return a sort key that puts the oldest pod first."""
+    timestamp = pod.meta.created_at.timestamp() if pod.meta.created_at is not None else 0.0
+    return timestamp, pod.key
+
+
+def _replace_placeholders(
+    request: ProvisioningRequest,
+    real_pods: Iterable[Pod],
+    pending_keys: set[PodKey],
+    claim_by_pod: Mapping[PodKey, str],
 ) -> RequestPods:
-    """Let the request's real pods replace its placeholders.
-
-    A pod that needs a node replaces a placeholder for which a node is booked. A pod that has a place of its own
-    replaces one without a booked node. A pod that kube-scheduler has not tried yet replaces none.
+    """Return the request's pods, in which each real pod has replaced one placeholder.
 
     Args:
         request: The request.
-        real: The pods that name the request.
-        waiting: The keys of all pods that need a node.
-        promised: The name of the NodeClaim that was bought or opened for each pod or placeholder.
+        real_pods: The pods that name the request.
+        pending_keys: The keys of all pods that need a node.
+        claim_by_pod: The name of the NodeClaim that was launched or uncordoned for each pod or placeholder.
     """
-    # The placeholders of one node stay together, so that its pods are complete as early as possible.
-    left = sorted(_placeholders(request), key=lambda pod: (promised.get(pod.key, ""), pod.key))
-    come = sorted((pod for pod in real if pod.key in waiting or pod.node_name or pod.nominated_node), key=_age)
-    seeking = [pod for pod in come if pod.key in waiting and pod.key not in promised]
-    settled = [pod for pod in come if pod.key not in waiting or pod.key in promised]
-    replaced = _match(settled, left)
-    replaced |= _match(seeking, [pod for pod in reversed(left) if pod.key not in replaced])
+    # Placeholders without a booked node sort first. Those of one node stay together, so that the node has all of its
+    # real pods as early as possible.
+    placeholders = sorted(_create_placeholders(request), key=lambda pod: (claim_by_pod.get(pod.key, ""), pod.key))
+    # A pod that kube-scheduler has not tried yet replaces no placeholder.
+    tried_pods = [pod for pod in real_pods if pod.key in pending_keys or pod.node_name or pod.nominated_node]
+    tried_pods.sort(key=_creation_order)
+
+    pods_needing_node = []
+    pods_with_own_node = []
+    for pod in tried_pods:
+        if pod.key in pending_keys and pod.key not in claim_by_pod:
+            pods_needing_node.append(pod)
+        else:
+            pods_with_own_node.append(pod)
+
+    # Pods with a node of their own take placeholders from the front, and leave the booked nodes to the others.
+    pod_by_placeholder = _match_to_placeholders(pods_with_own_node, placeholders)
+    booked_first = [placeholder for placeholder in reversed(placeholders) if placeholder.key not in pod_by_placeholder]
+    pod_by_placeholder |= _match_to_placeholders(pods_needing_node, booked_first)
     return RequestPods(
-        request,
-        tuple(pod for pod in left if pod.key not in replaced),
-        {key: pod for key, pod in replaced.items() if pod.key in waiting},
-        sum(pod.node_name is not None for pod in come),
+        request=request,
+        placeholders=tuple(placeholder for placeholder in placeholders if placeholder.key not in pod_by_placeholder),
+        pending={key: pod for key, pod in pod_by_placeholder.items() if pod.key in pending_keys},
+        bound=sum(pod.node_name is not None for pod in tried_pods),
     )
 
 
-def _age(pod: Pod) -> tuple[float, str]:
-    return pod.meta.created_at.timestamp() if pod.meta.created_at is not None else 0.0, pod.key
-
-
-def _placeholders(request: ProvisioningRequest) -> list[Pod]:
+def _create_placeholders(request: ProvisioningRequest) -> list[Pod]:
     """Return one placeholder for each pod of the request."""
-    samples = (s.pod for s in request.pod_sets if s.pod is not None for _ in range(s.count))
+    templates: list[Pod] = []
+    for pod_set in request.pod_sets:
+        if pod_set.pod is not None:
+            templates += [pod_set.pod] * pod_set.count
     return [
         replace(
-            pod,
-            meta=replace(pod.meta, name=request.placeholder_name(number), created_at=request.meta.created_at),
+            template,
+            meta=replace(template.meta, name=request.placeholder_name(index), created_at=request.meta.created_at),
             unschedulable=True,
             gang=request.meta.name,
             placeholder_for=Placeholder("ProvisioningRequest", request.key),
         )
-        for number, pod in enumerate(samples)
+        for index, template in enumerate(templates)
     ]
 
 
-def _match(real: Sequence[Pod], placeholders: Sequence[Pod]) -> dict[PodKey, Pod]:
-    """Pair each real pod with the first free placeholder that is most like it. Return them by placeholder key."""
-    matched = dict[PodKey, Pod]()
-    for likeness in _LIKENESS:
-        if not real:
+def _match_to_placeholders(real_pods: Sequence[Pod], placeholders: Sequence[Pod]) -> dict[PodKey, Pod]:
+    """Pair each real pod with the first free placeholder that is most like it. Return the pods by placeholder key."""
+    # Webhooks may have changed a real pod. So match by shape, then by requests alone, and then with any placeholder.
+    match_keys: tuple[Callable[[Pod], object], ...] = (_pod_shape, lambda pod: pod.requests, lambda _: None)
+    pod_by_placeholder: dict[PodKey, Pod] = {}
+    unmatched_pods = real_pods
+    for match_key in match_keys:
+        if not unmatched_pods:
             break
-        free, rest = defaultdict[object, list[PodKey]](list), []
-        for pod in reversed(placeholders):
-            if pod.key not in matched:
-                free[likeness(pod)].append(pod.key)
-        for pod in real:
-            if alike := free[likeness(pod)]:
-                matched[alike.pop()] = pod
+        # The lists are reversed, so that ``pop`` returns the first placeholder.
+        free_placeholders: dict[object, list[PodKey]] = defaultdict(list)
+        for placeholder in reversed(placeholders):
+            if placeholder.key not in pod_by_placeholder:
+                free_placeholders[match_key(placeholder)].append(placeholder.key)
+
+        still_unmatched = []
+        for pod in unmatched_pods:
+            if matching_keys := free_placeholders[match_key(pod)]:
+                pod_by_placeholder[matching_keys.pop()] = pod
             else:
-                rest.append(pod)
-        real = rest
-    return matched
+                still_unmatched.append(pod)
+        unmatched_pods = still_unmatched
+    return pod_by_placeholder
 
 
 def booked_for(claim: NodeClaim | None) -> str:
-    """Return ``namespace/name`` of the request that the claim's node is booked for, or "" if it is not booked."""
+    """Return ``namespace/name`` of the request that the NodeClaim is booked for, or "" if it is not booked."""
     return claim.meta.annotations.get(names.BOOKED_FOR, "") if claim is not None else ""
 
 
 def ready_nodes(cluster: ClusterState) -> frozenset[str]:
-    """Return the names of the nodes that have finished starting, are ready and report no fault."""
-    faulty = {node.name for node in faulty_nodes(cluster.snapshot)}
-    return frozenset(
-        pair.node.name
-        for pair in cluster.state_nodes()
-        if pair.node is not None and pair.node.ready == "True" and not awaits_agent(pair.node, cluster.snapshot.now)
-        if pair.node.name not in faulty and (pair.claim is None or pair.claim.is_true("Initialized"))
-    )
+    """Return the names of the nodes that have finished starting, are Ready and report no health problem."""
+    unhealthy_names = {node.name for node in faulty_nodes(cluster.snapshot)}
+    ready_names = []
+    for state_node in cluster.state_nodes():
+        node = state_node.node
+        if node is None or node.ready != "True" or awaits_agent(node, cluster.snapshot.now):
+            continue
+        is_initialized = state_node.claim is None or state_node.claim.is_true("Initialized")
+        if is_initialized and node.name not in unhealthy_names:
+            ready_names.append(node.name)
+    return frozenset(ready_names)
 
 
 def with_bookings(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingInput:
@@ -197,31 +260,42 @@ def with_bookings(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingI
     """
     if not cluster.snapshot.requests and not any(map(booked_for, cluster.snapshot.claims)):
         return inputs
-    booking = {one.request.key: one for one in active_requests(cluster) if one.request.provisioning_class == ATOMIC}
-    nodes = (_booked_node(pair, booking.get(key)) if (key := booked_for(pair.claim)) else pair for pair in inputs.nodes)
-    pods = (_tolerating(pod) if pod.node_name is None and gang_name(pod) in booking else pod for pod in inputs.pods)
-    return replace(inputs, nodes=tuple(nodes), pods=tuple(pods))
+    atomic_requests = {
+        active.request.key: active for active in active_requests(cluster) if active.request.provisioning_class == ATOMIC
+    }
+
+    nodes = list(inputs.nodes)
+    for index, state_node in enumerate(inputs.nodes):
+        if request_key := booked_for(state_node.claim):
+            nodes[index] = _booked_node_for_planning(state_node, atomic_requests.get(request_key))
+    pods = tuple(
+        _with_booking_toleration(pod) if pod.node_name is None and gang_name(pod) in atomic_requests else pod
+        for pod in inputs.pods
+    )
+    return replace(inputs, nodes=tuple(nodes), pods=pods)
 
 
-def _tolerating(pod: Pod) -> Pod:
+def _with_booking_toleration(pod: Pod) -> Pod:
     taint = booking_taint(gang_name(pod))
-    return replace(pod, tolerations=(*pod.tolerations, Toleration(taint.key, "Equal", taint.value, taint.effect)))
+    toleration = Toleration(taint.key, "Equal", taint.value, taint.effect)
+    return replace(pod, tolerations=(*pod.tolerations, toleration))
 
 
-def _booked_node(pair: StateNode, booking: RequestPods | None) -> StateNode:
-    """Return a copy of a booked node for planning: tainted for its request instead of cordoned.
-
-    The copy is also marked as bought for those of the request's pods that exist by now.
-    """
-    node, claim = pair.node, pair.claim
-    added = (booking_taint(booking.request.key),) if booking is not None else ()
+def _booked_node_for_planning(state_node: StateNode, active: RequestPods | None) -> StateNode:
+    """Return a copy of a booked node that is uncordoned, and tainted for its request unless ``active`` is None."""
+    node = state_node.node
+    claim = state_node.claim
+    booking_taints = (booking_taint(active.request.key),) if active is not None else ()
     if node is not None:
-        kept = (taint for taint in node.taints if taint.key != UNSCHEDULABLE.key)
-        node = replace(node, unschedulable=False, taints=(*kept, *added))
-    if claim is not None and booking is not None:
-        keys = [booking.pending[key].key if key in booking.pending else key for key in promised_pods(claim)]
-        annotations = claim.meta.annotations | {names.PODS: msgspec.json.encode(keys).decode()}
-        claim = replace(claim, meta=replace(claim.meta, annotations=annotations), taints=(*claim.taints, *added))
+        other_taints = [taint for taint in node.taints if taint.key != UNSCHEDULABLE.key]
+        node = replace(node, unschedulable=False, taints=(*other_taints, *booking_taints))
+
+    if claim is not None and active is not None:
+        # The NodeClaim lists the placeholders that it was launched for. Real pods inherit their places.
+        pod_keys = [active.pending[key].key if key in active.pending else key for key in promised_pods(claim)]
+        annotations = claim.meta.annotations | {names.PODS: msgspec.json.encode(pod_keys).decode()}
+        meta = replace(claim.meta, annotations=annotations)
+        claim = replace(claim, meta=meta, taints=(*claim.taints, *booking_taints))
     return StateNode(node, claim)
 
 
@@ -230,47 +304,83 @@ def place_on_ready_nodes(
 ) -> SchedulingResult:
     """Place the requests that must not depend on new nodes, before any other pod is scheduled.
 
-    Provisioned requests come first, so that their room is not promised twice. Then each waiting request of the class
-    check-capacity gets room for all of its pods, or a refusal for each.
+    Provisioned requests come first, so that their capacity is not promised twice. Then each waiting request of the
+    class check-capacity gets capacity for all of its pods, or for none.
 
-    The result has no launches. Its ``waiting`` and ``refusals`` list the placeholders for which no node may be bought.
+    The result has no launches. Its ``waiting`` and ``refusals`` list the placeholders for which no node may be
+    launched. The caller schedules all other pods that got no placement here like any pending pod.
     """
-    booked = [one for one in requests if one.request.is_true("Provisioned")]
-    checks = [one for one in requests if one.request.provisioning_class != ATOMIC]
-    if not (booked or checks):
+    provisioned = [active for active in requests if active.request.is_true("Provisioned")]
+    capacity_checks = [active for active in requests if active.request.provisioning_class != ATOMIC]
+    if not provisioned and not capacity_checks:
         return SchedulingResult()
-    ready, pods = ready_nodes(cluster), {pod.key: pod for pod in inputs.pods}
-    starting = (pair for pair in inputs.nodes if ready.isdisjoint(pair.names) and not booked_for(pair.claim))
-    inputs = replace(inputs, launch=False, closed=inputs.closed.union(*(pair.names for pair in starting)))
+    inputs = _restricted_to_ready_nodes(cluster, inputs)
+    pod_by_key = {pod.key: pod for pod in inputs.pods}
 
-    def placed_with(before: SchedulingResult, keys: Iterable[PodKey]) -> SchedulingResult:
-        asked = tuple(pods[key] for key in (*(placement.pod for placement in before.placements), *keys))
-        return schedule(replace(inputs, pods=asked, decided=SchedulingResult(placements=before.placements)))
+    def add_pods(previous: SchedulingResult, new_keys: Iterable[PodKey]) -> SchedulingResult:
+        """Schedule more pods, and keep the placements of ``previous``."""
+        keys = [placement.pod for placement in previous.placements]
+        keys += new_keys
+        pods = tuple(pod_by_key[key] for key in keys)
+        return schedule(replace(inputs, pods=pods, decided=SchedulingResult(placements=previous.placements)))
 
-    result = placed_with(SchedulingResult(), (key for one in booked for key in one.keys))
-    failed, refusals, tries = dict[object, Reason](), list[Refusal](), 0
-    for one in checks:
-        if one.request.is_true("Provisioned"):
+    provisioned_keys: list[PodKey] = []
+    for active in provisioned:
+        provisioned_keys += active.keys
+    result = add_pods(SchedulingResult(), provisioned_keys)
+
+    failures: list[Refusal] = []
+    reason_by_shape: dict[object, Reason] = {}  # a request that equals one which did not fit is not tried
+    checks_left = _MAX_CAPACITY_CHECKS
+    for active in capacity_checks:
+        if active.request.is_true("Provisioned"):
             continue
-
-        shape = (len(one.keys), msgspec.json.encode([(s.count, s.pod) for s in one.request.pod_sets]))
-        if shape not in failed and tries < CHECKS:
-            tries, tried = tries + 1, placed_with(result, one.keys)
-            if (room := len(tried.placements) - len(result.placements)) == len(one.keys):
-                result = tried
+        shape = _request_shape(active)
+        if shape not in reason_by_shape:
+            if not checks_left:
                 continue
-            failed[shape] = _no_room(one, room, tried.refusals)
-        if shape in failed:
-            refusals += [Refusal(pod.key, (("", failed[shape]),)) for pod in one.placeholders]
-    decided = {placement.pod for placement in result.placements} | {refusal.pod for refusal in refusals}
-    waiting = tuple(pod.key for one in checks for pod in one.placeholders if pod.key not in decided)
-    # Pods that got no place here are scheduled with all others, unless they are listed as waiting or refused.
-    return SchedulingResult(placements=result.placements, refusals=tuple(refusals), waiting=waiting)
+            checks_left -= 1
+            attempt = add_pods(result, active.keys)
+            fitting_count = len(attempt.placements) - len(result.placements)
+            if fitting_count == len(active.keys):
+                result = attempt
+                continue
+            reason_by_shape[shape] = _no_capacity_reason(active, fitting_count, attempt.refusals)
+        reasons = (("", reason_by_shape[shape]),)  # "" in place of a pool's name
+        failures += [Refusal(pod.key, reasons) for pod in active.placeholders]
+
+    decided_keys = {placement.pod for placement in result.placements} | {failure.pod for failure in failures}
+    waiting_keys = []
+    for active in capacity_checks:
+        waiting_keys += [pod.key for pod in active.placeholders if pod.key not in decided_keys]
+    return SchedulingResult(placements=result.placements, refusals=tuple(failures), waiting=tuple(waiting_keys))
 
 
-def _no_room(one: RequestPods, room: int, refusals: Iterable[Refusal]) -> Reason:
-    """Return why a request of the class check-capacity is not provisioned. ``room`` is how many of its pods fit."""
-    own = {pod.key for pod in one.placeholders}
-    obstacle = next((refusal.reasons[0][1] for refusal in refusals if refusal.pod in own), None)
-    found = f"the ready nodes have room for {room} of {count(len(one.keys), 'pod')}, and this class buys no nodes"
-    return Reason(NOT_FOUND, obstacle.message if obstacle is not None else found)
+def _restricted_to_ready_nodes(cluster: ClusterState, inputs: SchedulingInput) -> SchedulingInput:
+    """Return the input, changed so that nothing is launched and pods go only to nodes that are ready or booked."""
+    ready_names = ready_nodes(cluster)
+    excluded_names = set(inputs.closed)
+    for state_node in inputs.nodes:
+        if ready_names.isdisjoint(state_node.names) and not booked_for(state_node.claim):
+            excluded_names.update(state_node.names)
+    return replace(inputs, launch=False, closed=frozenset(excluded_names))
+
+
+def _request_shape(active: RequestPods) -> object:
+    """Return a key that is equal for requests that need the same capacity."""
+    pod_sets = [(pod_set.count, pod_set.pod) for pod_set in active.request.pod_sets]
+    # They are encoded because a Pod contains dicts, and cannot be hashed.
+    return len(active.keys), msgspec.json.encode(pod_sets)
+
+
+def _no_capacity_reason(active: RequestPods, fitting_count: int, failures: Iterable[Refusal]) -> Reason:
+    """Return why a request of the class check-capacity is not provisioned."""
+    placeholder_keys = {pod.key for pod in active.placeholders}
+    # Without launches, a pod has a failure only if something other than capacity is the cause, such as its volume.
+    for failure in failures:
+        if failure.pod in placeholder_keys:
+            _, reason = failure.reasons[0]
+            return Reason(NOT_FOUND, reason.message)
+    pods_text = count(len(active.keys), "pod")
+    message = f"the ready nodes have room for {fitting_count} of {pods_text}, and this class buys no nodes"
+    return Reason(NOT_FOUND, message)

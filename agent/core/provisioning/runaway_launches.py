@@ -1,8 +1,10 @@
-"""Stops buying nodes for pods that earlier purchases did not help.
+"""Stops launching nodes for pods that earlier launches did not help.
 
-Some pods are paused for a while (``lifecycle.launch_backoff``). If a taint keeps a pod off its new nodes, at most two
-nodes are bought for it. Otherwise a taint that appears on every new node would cause another purchase in each cycle.
-Karpenter calls this a runaway scale-up.
+Suppose that an agent taints every new node, and the NodePool does not declare that taint. The pod stays Pending, and
+another node is launched for it in each cycle. Karpenter calls this a runaway scale-up. Here, at most two nodes are
+launched for such a pod, and the NodePool gets a warning that names the *undeclared taint*.
+
+``blocked_pods`` combines this rule with two similar ones, from ``lifecycle.launch_backoff`` and ``failing_workloads``.
 """
 
 from collections import defaultdict
@@ -23,14 +25,19 @@ from agent.model.names import PodKey
 from agent.model.plan import Backoff, Notice
 from agent.model.reasons import Reason
 
-MOST: Final = 2
-"""How many new nodes may reject a pod before buying stops: the first may be an accident, the second is a pattern."""
-_OF_ONE_NODE: Final = ("node.kubernetes.io/", "node.cloudprovider.kubernetes.io/", "joinery.sh/", "karpenter.sh/")
-"""Prefixes of taints that mark one node as unhealthy, starting or leaving. Another node may well be fine."""
+_MAX_TAINTED_NODES: Final = 2
+"""Launches for a pod stop when taints keep it off this many of its new nodes. One such node may be an accident."""
+_NODE_STATE_TAINT_PREFIXES: Final = (
+    "node.kubernetes.io/",
+    "node.cloudprovider.kubernetes.io/",
+    "joinery.sh/",
+    "karpenter.sh/",
+)
+"""These taints say that one node is unhealthy, starting or being removed. The next node may well be fine."""
 
 
-class _Repelled(NamedTuple):
-    """A pod that an undeclared taint keeps off the node that was bought for it."""
+class _RepelledPod(NamedTuple):
+    """A pod that an undeclared taint keeps off the node that was launched for it."""
 
     pod: PodKey
     claim: NodeClaim
@@ -39,121 +46,157 @@ class _Repelled(NamedTuple):
 
 
 def blocked_pods(cluster: ClusterState, pods: Iterable[Pod], retried: Collection[PodKey] = ()) -> dict[PodKey, Reason]:
-    """Return the pods for which no more nodes are bought, each with the reason.
+    """Return the pods for which no more nodes are launched, each with the reason.
 
-    A pod is blocked while its launches are backing off. It is also blocked if taints keep it off two nodes that were
-    bought for it, or if its workload fails on two. The ``retried`` pods get a node although the scheduler has refused
-    them.
+    A pod is blocked while its launches are backing off, if its workload fails on two nodes that were launched for it,
+    or if taints keep it off two such nodes. The ``retried`` pods are to be tried on one new node, so they are not
+    blocked just because kube-scheduler has rejected them on the existing ones.
     """
     pods = tuple(pods)
-    reasons = held_back(cluster, pods, retried) | refused_pods(cluster, pods)
-    by_pod = defaultdict[PodKey, list[_Repelled]](list)
-    for repelled in _repelled_pods(cluster, pods):
+    reason_by_pod = held_back(cluster, pods, retried) | refused_pods(cluster, pods)
+
+    repelled_by_pod: dict[PodKey, list[_RepelledPod]] = defaultdict(list)
+    for repelled in _find_repelled_pods(cluster, pods):
+        # `joinery resume` allows new attempts, so the nodes from before it do not count.
         if not cluster.snapshot.configmap.is_resumed_since(repelled.node.meta.created_at):
-            by_pod[repelled.pod].append(repelled)
-    return reasons | {key: _runaway_reason(nodes) for key, nodes in by_pod.items() if len(nodes) >= MOST}
+            repelled_by_pod[repelled.pod].append(repelled)
+    for pod_key, attempts in repelled_by_pod.items():
+        if len(attempts) >= _MAX_TAINTED_NODES:
+            reason_by_pod[pod_key] = _runaway_reason(attempts)
+    return reason_by_pod
 
 
 def undeclared_taints(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[list[Notice], Backoffs]:
-    """Find taints that keep pods off new nodes, although the NodePool does not declare these taints.
+    """Find the taints that keep pods off new nodes, although the NodePool does not declare them.
 
-    Returns warnings for the pools, and records of how many nodes had each taint. The records are back-offs that
-    delay no launch.
+    Returns warnings for the pools, and the records that have changed. There is one record for each pool and taint key.
+    It is stored as a ``Backoff`` whose ``tries`` counts the nodes that had the taint, but it delays no launch.
 
-    A warning ends when the taint is gone. If two or more nodes had the taint, the warning lasts until the record
-    expires.
+    A warning ends when the taint is gone. If two or more nodes had the taint, it lasts until the record expires.
     """
-    known = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.UNDECLARED_TAINT)
     now = cluster.snapshot.now
-    records, current = dict[str, Backoff](), dict[str, Backoff]()
-    for one in sorted(
-        _repelled_pods(cluster, pods, unpromised=True), key=lambda r: (r.node.meta.created_at or now, r.claim.name)
-    ):
-        pool = cluster.pool.get(one.claim.pool) if one.claim.pool is not None else None
-        if pool is None or not is_new(one.node, now) or _declares(pool, one.taint):
+    stored_records = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.UNDECLARED_TAINT)
+    changed_records: dict[str, Backoff] = {}
+    records_of_present_taints: dict[str, Backoff] = {}
+
+    def join_order(repelled: _RepelledPod) -> tuple[datetime, str]:
+        return repelled.node.meta.created_at or now, repelled.claim.name
+
+    for repelled in sorted(_find_repelled_pods(cluster, pods, include_unpromised=True), key=join_order):
+        pool = cluster.pool.get(repelled.claim.pool) if repelled.claim.pool is not None else None
+        if pool is None or not is_new(repelled.node, now) or _is_declared(repelled.taint, pool):
             continue
-        key, joined = f"{pool.name}/{one.taint.key}", one.node.meta.created_at or now
-        record = records.get(key) or known.get(key)
-        if record is None or (joined, one.claim.name) > (record.ended_at, record.claim):
-            record = records[key] = _taint_record(cluster, pool, one, record, joined)
-        current[key] = record
-    told = sorted(({key: one for key, one in (known | records).items() if one.tries >= MOST} | current).items())
-    pools = ((cluster.pool.get(record.pool), record) for _, record in told)
-    notices = [Notice("NodePool", p.name, record.reason, uid=p.meta.uid) for p, record in pools if p is not None]
-    return notices, backoffs.keyed(BackoffKind.UNDECLARED_TAINT, records)
+        key = f"{pool.name}/{repelled.taint.key}"
+        record = changed_records.get(key) or stored_records.get(key)
+        # A record names the last node that it has counted, so that each node counts once however often it is seen.
+        if record is None or join_order(repelled) > (record.ended_at, record.claim):
+            record = _count_tainted_node(cluster, pool, repelled, record)
+            changed_records[key] = record
+        records_of_present_taints[key] = record
+
+    records_to_report = _only_recurring(stored_records | changed_records) | records_of_present_taints
+    notices = _pool_warnings(cluster, records_to_report)
+    return notices, backoffs.keyed(BackoffKind.UNDECLARED_TAINT, changed_records)
 
 
 def recurring_taints(stored: Mapping[str, Backoff]) -> dict[str, Backoff]:
-    """Return the records of undeclared taints that several new nodes have had."""
-    return {
-        key: one for key, one in backoffs.of_kind(stored, BackoffKind.UNDECLARED_TAINT).items() if one.tries >= MOST
-    }
+    """Return the records of the undeclared taints that several new nodes have had, from all ``stored`` back-offs."""
+    return _only_recurring(backoffs.of_kind(stored, BackoffKind.UNDECLARED_TAINT))
 
 
-def _repelled_pods(cluster: ClusterState, pods: Iterable[Pod], *, unpromised: bool = False) -> Iterator[_Repelled]:
-    """Yield the pods that cannot run on the node bought for them, because of an undeclared taint.
+def _only_recurring(records: Mapping[str, Backoff]) -> dict[str, Backoff]:
+    return {key: record for key, record in records.items() if record.tries >= _MAX_TAINTED_NODES}
 
-    With ``unpromised``, this also checks nodes that were not bought for particular pods. Such a node is tested with the
-    first pod that tolerates its declared taints.
+
+def _pool_warnings(cluster: ClusterState, records: Mapping[str, Backoff]) -> list[Notice]:
+    """Return a warning for each record whose NodePool still exists."""
+    notices = []
+    for _, record in sorted(records.items()):
+        pool = cluster.pool.get(record.pool)
+        if pool is not None:
+            notices.append(Notice("NodePool", pool.name, record.reason, uid=pool.meta.uid))
+    return notices
+
+
+def _find_repelled_pods(
+    cluster: ClusterState, pods: Iterable[Pod], *, include_unpromised: bool = False
+) -> Iterator[_RepelledPod]:
+    """Yield the ``pods`` that cannot run on the node that was launched for them, because of an undeclared taint.
+
+    With ``include_unpromised``, this also checks the nodes that were not launched for particular pods. Such a node is
+    tested with the first pod that tolerates its declared taints.
     """
-    tainted = [
-        (claim, node, taints)
-        for claim in cluster.snapshot.claims
-        if (node := cluster.node_of(claim)) is not None and node.taints
-        if (taints := _undeclared_node_taints(claim, node, cluster.snapshot.now))
-    ]
-    by_key = {pod.key: pod for pod in pods} if tainted else {}
-    for claim, node, taints in tainted:
-        welcome = (key for key, pod in by_key.items() if unpromised and tolerates(pod.tolerations, claim.taints))
-        for key in promised_pods(claim) or islice(welcome, 1):
-            if key in by_key and (taint := untolerated(by_key[key].tolerations, taints)) is not None:
-                yield _Repelled(key, claim, node, taint)
+    tainted_nodes = []
+    for claim in cluster.snapshot.claims:
+        node = cluster.node_of(claim)
+        if node is None or not node.taints:
+            continue
+        if taints := _undeclared_node_taints(claim, node, cluster.snapshot.now):
+            tainted_nodes.append((claim, node, taints))
+    if not tainted_nodes:
+        return
+
+    pod_by_key = {pod.key: pod for pod in pods}
+    for claim, node, taints in tainted_nodes:
+        keys_to_test = promised_pods(claim)
+        if not keys_to_test and include_unpromised:
+            tolerating_keys = (key for key, pod in pod_by_key.items() if tolerates(pod.tolerations, claim.taints))
+            keys_to_test = tuple(islice(tolerating_keys, 1))
+        for key in keys_to_test:
+            if key not in pod_by_key:
+                continue
+            taint = untolerated(pod_by_key[key].tolerations, taints)
+            if taint is not None:
+                yield _RepelledPod(key, claim, node, taint)
 
 
 def _undeclared_node_taints(claim: NodeClaim, node: Node, now: datetime) -> tuple[Taint, ...]:
-    """Return the taints that the node has but its claim does not declare; none if the node is being removed.
+    """Return the taints that the node has but its NodeClaim does not declare; none if the node is being removed.
 
-    Taints about the node's health, such as not-ready, are ignored. So are startup taints, unless they are still there
-    long after the node was initialized.
+    Taints about the node's state, such as not-ready, are ignored. So are well-known startup taints, unless they are
+    still there on an initialized node that is no longer new.
     """
     if claim.meta.deleted_at is not None or node.is_disrupted:
         return ()
-    overdue = claim.is_true("Initialized") and not is_new(node, now)
-    return tuple(
-        taint
-        for taint in node.taints
-        if not _declares(claim, taint) and not taint.key.startswith(_OF_ONE_NODE)
-        if not is_ephemeral(taint) or (overdue and is_startup_taint(taint.key))
-    )
+    should_have_started = claim.is_true("Initialized") and not is_new(node, now)
+    taints = []
+    for taint in node.taints:
+        if _is_declared(taint, claim) or taint.key.startswith(_NODE_STATE_TAINT_PREFIXES):
+            continue
+        if not is_ephemeral(taint) or (should_have_started and is_startup_taint(taint.key)):
+            taints.append(taint)
+    return tuple(taints)
 
 
-def _declares(owner: NodeClaim | NodePool, taint: Taint) -> bool:
-    return any((t.key, t.effect) == (taint.key, taint.effect) for t in (*owner.taints, *owner.startup_taints))
+def _is_declared(taint: Taint, owner: NodeClaim | NodePool) -> bool:
+    """Return whether the owner has a taint or startup taint with the same key and effect."""
+    declared_taints = (*owner.taints, *owner.startup_taints)
+    return any(declared.key == taint.key and declared.effect == taint.effect for declared in declared_taints)
 
 
-def _taint_record(
-    cluster: ClusterState, pool: NodePool, one: _Repelled, before: Backoff | None, joined: datetime
+def _count_tainted_node(
+    cluster: ClusterState, pool: NodePool, repelled: _RepelledPod, previous: Backoff | None
 ) -> Backoff:
-    """Return the record of an undeclared taint, updated because one more new node has that taint.
-
-    ``before`` is the previous record, if any. The result's ``tries`` is the number of nodes that had the taint.
-    """
-    sentence = (
-        f"the taint {describe(one.taint)} kept pods off their new node {one.node.name}, which costs a second node. If "
-        "the taint goes away by itself, add it to the NodePool's startupTaints; if it stays, to its taints"
+    """Return the record of an undeclared taint, with one more node counted than in the ``previous`` record."""
+    message = (
+        f"the taint {describe(repelled.taint)} kept pods off their new node {repelled.node.name}, "
+        "which costs a second node. If the taint goes away by itself, add it to the NodePool's startupTaints; "
+        "if it stays, to its taints"
     )
     kind = BackoffKind.UNDECLARED_TAINT
-    claim = one.claim.name
-    reason = Reason(kind.code, sentence)
-    return backoffs.after_failure(cluster, kind, before, reason, pool=pool, claim=claim, failed_at=joined)
+    joined_at = repelled.node.meta.created_at or cluster.snapshot.now
+    return backoffs.after_failure(
+        cluster, kind, previous, Reason(kind.code, message), pool=pool, claim=repelled.claim.name, failed_at=joined_at
+    )
 
 
-def _runaway_reason(repelled: list[_Repelled]) -> Reason:
-    """Return the refusal reason for a pod that taints have kept off these nodes."""
-    listed = ", ".join(sorted(f"{one.node.name} has {describe(one.taint)}" for one in repelled)[:MOST])
-    sentence = (
-        f"{len(repelled)} nodes were bought for it, but taints keep it off them ({listed}), so no more are bought. "
+def _runaway_reason(attempts: list[_RepelledPod]) -> Reason:
+    """Return why a pod gets no more nodes. ``attempts`` has one entry for each node that a taint keeps it off."""
+    descriptions = sorted(f"{attempt.node.name} has {describe(attempt.taint)}" for attempt in attempts)
+    examples = ", ".join(descriptions[:_MAX_TAINTED_NODES])
+    message = (
+        f"{len(attempts)} nodes were bought for it, but taints keep it off them ({examples}), so no more are bought. "
         "Find out what sets the taint. If it goes away by itself, add it to the NodePool's startupTaints; otherwise "
         "tolerate or remove it. To try new nodes all the same: `joinery resume`"
     )
-    return Reason("FailedScheduling", sentence)
+    return Reason("FailedScheduling", message)

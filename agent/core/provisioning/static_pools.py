@@ -1,7 +1,11 @@
-"""Static pools (``spec.replicas``): nodes that are kept whether pods ask for them or not.
+"""Launches the missing nodes of static NodePools, which keep ``spec.replicas`` nodes whether pods need them or not.
 
-Unlike Karpenter, scaling down keeps within the pool's disruption budgets, and the brakes of the settings hold for
-static pools too. As in Karpenter, nodes on their way out count against ``limits.nodes`` until they are gone.
+As in Karpenter, nodes that are being removed count against ``limits.nodes`` until they are gone. Unlike in Karpenter,
+the cluster-wide limits (maxNodes, launchesPerMinute and maxPricePerHour) apply to static pools too. Scaling down is in
+``disruption.methods.static_scale_down``, and respects the pool's disruption budgets.
+
+An *offering* is an instance type in one zone with one capacity type. A set of offerings is an ``int`` bit mask over an
+``OfferingIndex``, so ``a & ~b`` means the offerings of ``a`` that are not in ``b``.
 """
 
 import msgspec
@@ -28,112 +32,160 @@ from agent.model.resources import ZERO
 
 
 def missing_replicas(inputs: SchedulingInput) -> tuple[list[Launch], list[Notice]]:
-    """Return launches for the replicas that static pools lack, and notices for pools that cannot get them all.
+    """Return launches for the replicas that static pools lack, and notices for the pools that cannot get them all."""
+    usage = Usage.of(inputs)
+    launches: list[Launch] = []
+    notices: list[Notice] = []
+    if not inputs.launch:
+        return launches, notices
 
-    The launches stay within the pools' limits and the brakes of the settings.
-    """
-    usage, launches, notices = Usage.of(inputs), list[Launch](), list[Notice]()
-    for pool in sorted(inputs.pools, key=lambda p: p.name) if inputs.launch else ():
-        staying = (
-            node.claim for node in inputs.nodes if node.claim is not None and inputs.without.isdisjoint(node.names)
-        )
-        replicas = (claim for claim in (*staying, *inputs.coming) if not (claim.is_leaving or claim.is_trial))
-        there = sum(claim.pool == pool.name for claim in replicas)
-        if pool.replicas is None or there >= pool.replicas:
-            continue
-        reason = why_unready(pool, inputs)
-        if reason is None:
-            first, lacking = len(inputs.decided.launches) + len(launches), pool.replicas - there
-            going = sum(claim.pool == pool.name and not claim.is_trial for claim in inputs.counted) - there
-            # Without nodes on their way out, ``usage`` keeps the limit.
-            room = pool.limits[NODES] - there - going if going and NODES in pool.limits else lacking
-            bought, reason = (
-                _replica_launches(inputs, pool, usage, first, min(lacking, room)) if room > 0 else ([], None)
-            )
-            launches += bought
-            # Report the limit only when a replacement is simulated. Otherwise it resolves itself.
-            if reason is None and room < lacking and inputs.without:
-                reason = _at_limit(pool)
-        if reason is not None:
-            notices.append(Notice("NodePool", pool.name, reason, uid=pool.meta.uid))
+    for pool in sorted(inputs.pools, key=lambda pool: pool.name):
+        first_launch_id = len(inputs.decided.launches) + len(launches)
+        pool_launches, shortfall_reason = _scale_up(inputs, pool, usage, first_launch_id)
+        launches += pool_launches
+        if shortfall_reason is not None:
+            notices.append(Notice("NodePool", pool.name, shortfall_reason, uid=pool.meta.uid))
     return launches, notices
 
 
-def _at_limit(pool: NodePool) -> Reason:
+def _scale_up(
+    inputs: SchedulingInput, pool: NodePool, usage: Usage, first_launch_id: int
+) -> tuple[list[Launch], Reason | None]:
+    """Return the launches for one pool's missing replicas, and the reason to report if they are too few."""
+    if pool.replicas is None:
+        return [], None
+    replica_count = _count_replicas(inputs, pool)
+    missing_count = pool.replicas - replica_count
+    if missing_count <= 0:
+        return [], None
+    if (unready_reason := why_unready(pool, inputs)) is not None:
+        return [], unready_reason
+
+    # ``usage`` enforces limits.nodes too, but does not count the nodes that are being removed.
+    claim_count = sum(claim.pool == pool.name and not claim.is_trial for claim in inputs.counted)
+    has_terminating_nodes = claim_count != replica_count
+    allowed_count = missing_count
+    if has_terminating_nodes and NODES in pool.limits:
+        allowed_count = min(missing_count, pool.limits[NODES] - claim_count)
+
+    launches: list[Launch] = []
+    reason = None
+    if allowed_count > 0:
+        launches, reason = _launch_replicas(inputs, pool, usage, first_launch_id, allowed_count)
+    # Report that limit only when a replacement is simulated. Otherwise it resolves itself once the nodes are gone.
+    is_simulating_removal = bool(inputs.without)
+    if reason is None and allowed_count < missing_count and is_simulating_removal:
+        reason = _node_limit_reason(pool)
+    return launches, reason
+
+
+def _count_replicas(inputs: SchedulingInput, pool: NodePool) -> int:
+    """Return the number of the pool's existing and planned NodeClaims, except test nodes and those being removed."""
+    claims = [node.claim for node in inputs.nodes if node.claim is not None and inputs.without.isdisjoint(node.names)]
+    claims += inputs.coming
+    return sum(claim.pool == pool.name and not claim.is_leaving and not claim.is_trial for claim in claims)
+
+
+def _node_limit_reason(pool: NodePool) -> Reason:
     limit = count(pool.limits[NODES], "node")
     return Reason("LimitExceeded", f"NodePool {pool.name} may have {limit}, those on their way out included")
 
 
-def _replica_launches(
-    inputs: SchedulingInput, pool: NodePool, usage: Usage, first: int, lacking: int
+def _launch_replicas(
+    inputs: SchedulingInput, pool: NodePool, usage: Usage, first_launch_id: int, desired_count: int
 ) -> tuple[list[Launch], Reason | None]:
-    """Plan up to ``lacking`` launches for a static pool, with ids starting at ``first``, and count them in ``usage``.
+    """Plan up to ``desired_count`` launches for a static pool, and count them in ``usage``.
 
     Returns the launches and, if there are too few, the reason.
     """
     template = node_template(pool, inputs.instance_types.get(pool.node_class, ()))
     offerings = OfferingIndex((template,), BASE_RESOURCES, daemon_pods(inputs.daemonsets, inputs.bound))
-    keeps = f"NodePool {pool.name} keeps {pool.replicas} node{'' if pool.replicas == 1 else 's'}"
+    replicas_text = f"NodePool {pool.name} keeps {pool.replicas} node{'' if pool.replicas == 1 else 's'}"
     available = offerings.every & ~offerings.exhausted(inputs.refusals)
     if not offerings.every:
-        sentence = f"{keeps}, but none can be bought: {explain_no_types(offerings, pool.name)}"
-        return [], Reason("NoCompatibleInstanceTypes", sentence)
+        message = f"{replicas_text}, but none can be bought: {explain_no_types(offerings, pool.name)}"
+        return [], Reason("NoCompatibleInstanceTypes", message)
     if not available:
         return [], refused_by_ec2(inputs, offerings, pool.name, offerings.every)
-    usable = available & ~usage.reservations.closed(offerings)
-    near_volumes = _near_volumes(inputs, pool, offerings)
-    purchases = list[Purchase]()
-    # What is avoided is bought only if the rest is not enough, for example for minValues.
-    for avoided in avoidances(inputs.avoided):
-        wanted = usable & ~offerings.exhausted(avoided)
-        if not purchases:
-            near = [_empty_node(mask & wanted) for mask in near_volumes if mask & wanted]
-            purchases += usage.choose(offerings, near[:lacking])
-        purchases += usage.choose(offerings, [_empty_node(wanted)] * (lacking - len(purchases)))
-    writer = ClaimWriter(inputs)
-    for purchase in purchases:
-        usage.add_fallbacks(offerings, purchase)
-    reason = Reason("Static", f"{keeps} and needs {lacking} more")
-    launches = [
-        msgspec.structs.replace(writer.launch(offerings, purchase.offerings, number), reason=reason)
-        for number, purchase in enumerate(purchases, first)
-    ]
-    if len(purchases) == lacking:
+
+    allowed_launches = _choose_offerings(inputs, pool, usage, offerings, available, desired_count)
+    factory = ClaimWriter(inputs)
+    reason = Reason("Static", f"{replicas_text} and needs {desired_count} more")
+    launches = []
+    for launch_id, allowed_launch in enumerate(allowed_launches, first_launch_id):
+        launch = factory.launch(offerings, allowed_launch.offerings, launch_id)
+        launches.append(msgspec.structs.replace(launch, reason=reason))
+    if len(launches) == desired_count:
         return launches, None
-    refused = offerings.every & ~available
-    if refused and pool.name in usage.held and usage.why_forbidden(offerings, pool.name, refused) is None:
-        return launches, refused_by_ec2(inputs, offerings, pool.name, refused, " that the limits allow")
+
+    # A limit is not the real cause if it would allow one of the offerings for which EC2 has no capacity.
+    exhausted = offerings.every & ~available
+    has_hit_limit = pool.name in usage.held
+    if exhausted and has_hit_limit and usage.why_forbidden(offerings, pool.name, exhausted) is None:
+        return launches, refused_by_ec2(inputs, offerings, pool.name, exhausted, " that the limits allow")
     return launches, usage.held.get(pool.name) or usage.reservations.refusal(pool.name, offerings, available)
 
 
+def _choose_offerings(
+    inputs: SchedulingInput, pool: NodePool, usage: Usage, offerings: OfferingIndex, available: int, desired_count: int
+) -> list[Purchase]:
+    """Choose among the ``available`` offerings for up to ``desired_count`` nodes, as far as the limits allow."""
+    usable = available & ~usage.reservations.closed(offerings)
+    volume_masks = _offerings_near_volumes(inputs, pool, offerings)
+    allowed_launches: list[Purchase] = []
+
+    # Zones and types in which nodes have failed to join are left out at first. Later passes add them back, in case
+    # the others are not enough, for example for minValues.
+    for avoided in avoidances(inputs.avoided):
+        preferred = usable & ~offerings.exhausted(avoided)
+        if not allowed_launches:
+            nodes_near_volumes = [_empty_node(mask & preferred) for mask in volume_masks if mask & preferred]
+            allowed_launches += usage.choose(offerings, nodes_near_volumes[:desired_count])
+        remaining_count = desired_count - len(allowed_launches)
+        allowed_launches += usage.choose(offerings, [_empty_node(preferred)] * remaining_count)
+
+    # Fallback types come last, because they may use only what all these nodes leave of the limits.
+    for allowed_launch in allowed_launches:
+        usage.add_fallbacks(offerings, allowed_launch)
+    return allowed_launches
+
+
 def _empty_node(mask: int) -> NewNode:
-    return NewNode(mask, mask, (0,) * len(BASE_RESOURCES))
+    """Return a planned node without pods, which may be any of the offerings in ``mask``."""
+    no_requests = (0,) * len(BASE_RESOURCES)
+    return NewNode(mask, mask, no_requests)
 
 
-def _near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: OfferingIndex) -> list[int]:
-    """Return masks of the offerings that can reach the volumes of pods which need a node.
+def _offerings_near_volumes(inputs: SchedulingInput, pool: NodePool, offerings: OfferingIndex) -> list[int]:
+    """Return masks of the offerings that can reach the volumes of the pods which need a node.
 
-    The pods of one node share a mask, as do equal pending ones. Nodes that this plan removes come first.
+    The caller launches one replica for each mask, so that these pods can run. Running pods share a mask if they are on
+    the same node, and pending pods if they allow the same offerings. Nodes that this plan removes come first.
     """
-    masks = dict[str | int, int]()
-    tied = (pod for pod in inputs.pods if pod.volume_terms and may_run_in(pod, pool))
-    for pod in sorted(tied, key=lambda pod: pod.node_name not in inputs.without):
-        mask = union(map(offerings.select, alternatives(pod)))
-        key = pod.node_name or mask
-        masks[key] = masks.get(key, mask) & mask
-    return list(masks.values())
+    mask_by_group: dict[str | int, int] = {}
+    pods_with_volumes = (pod for pod in inputs.pods if pod.volume_terms and may_run_in(pod, pool))
+    for pod in sorted(pods_with_volumes, key=lambda pod: pod.node_name not in inputs.without):
+        mask = union(offerings.select(requirements) for requirements in alternatives(pod))
+        group = pod.node_name or mask
+        mask_by_group[group] = mask_by_group.get(group, mask) & mask
+    return list(mask_by_group.values())
 
 
 def as_written(launch: Launch, pool: NodePool) -> Launch:
     """Return the launch with its NodeClaim as it will be sent to the API server.
 
-    Most launches are returned unchanged. The exception is an empty replica of a static pool. Its claim gets no resource
-    requests, and only the pool's own requirements and its capacity reservation.
+    Most launches are returned unchanged. The exception is an empty replica of a static pool. Its NodeClaim gets no
+    resource requests, and only the pool's own requirements and its capacity reservation.
     """
-    if launch.pods or launch.reason.code != "Static":
+    is_empty_replica = not launch.pods and launch.reason.code == "Static"
+    if not is_empty_replica:
         return launch
-    required, chosen = node_template(pool, ()).requirements, Requirements.of(launch.draft.requirements)
-    if not chosen.get(names.RESERVATION).complement:
-        required &= Requirements({key: chosen.get(key) for key in (names.CAPACITY_TYPE, names.RESERVATION)})
-    draft = msgspec.structs.replace(launch.draft, requirements=written(required), requests=ZERO)
+
+    requirements = node_template(pool, ()).requirements
+    planned = Requirements.of(launch.draft.requirements)
+    # A value set is a complement if it allows any value, or all but some.
+    names_reservation = not planned.get(names.RESERVATION).complement
+    if names_reservation:
+        requirements &= Requirements({key: planned.get(key) for key in (names.CAPACITY_TYPE, names.RESERVATION)})
+    draft = msgspec.structs.replace(launch.draft, requirements=written(requirements), requests=ZERO)
     return msgspec.structs.replace(launch, draft=draft)

@@ -1,105 +1,146 @@
-"""Explains which affinity, anti-affinity or topology spread rule keeps a pod out of every domain."""
+"""Explains which affinity, anti-affinity or topology spread rule keeps a pod out of every topology domain.
+
+When a pod gets no node, the user needs to know whether rules about other pods are the cause. This module takes the
+domains that the pod could reach if there were no limits. If the rules forbid all of them, it describes those rules:
+
+    its anti-affinity by topology.kubernetes.io/zone to pods with app=db: there is one in us-east-1a, us-east-1b
+
+``TopologyRules.keys`` lists the topology keys that matter for the pod, and a rule's ``at`` is an index into it.
+A *location* (``Values``) is a tuple with a node's value for each of those keys, or None where it lacks the label.
+Rules about the hostname are not among the keys; they are in ``PodGroup.hosts``.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from agent.core.provisioning.node_or_zone_choice import PodPlacement
 from agent.core.provisioning.topology_domains import Domains
 from agent.core.scheduling.equivalent_pods import PodGroup
 from agent.core.scheduling.selectors import Selectors
-from agent.core.scheduling.topology import Domains as Counted
+from agent.core.scheduling.topology import Domains as PodCounts
 from agent.core.scheduling.topology import TopologyRules, Values
 from agent.model import names
 
-MOST = 3
-"""The most domains, and the most reasons, that a message lists."""
+_MAX_LISTED: Final = 3
+"""A message lists at most this many domains, and this many rules."""
 
 
-def topology_refusal(placement: PodPlacement, number: int, everything: Domains, selectors: Selectors) -> str | None:
-    """Return a message that names the topology rules that leave no domain for the group's next pod.
+def topology_refusal(placer: PodPlacement, group_index: int, all_domains: Domains, selectors: Selectors) -> str | None:
+    """Return a message that names the topology rules that leave no domain for the next pod of a group of equal pods.
 
-    Returns None if topology rules are not the obstacle. ``number`` is the group's index. ``everything`` holds the
-    domains in which nodes could be bought if there were no limits.
+    Returns None if topology rules are not the cause. ``all_domains`` has the domains in which nodes could be launched
+    if there were no limits.
     """
-    group, last = placement.groups[number], len(placement.groups[number].levels) - 1
-    rules = placement.rules(number, last)
-    waived = rules.waived()
-    needed = [selector for selector in group.hosts[last].needs if selector not in waived]
-    if needed:
-        others = selectors.text(needed[0])
-        return f"its affinity by {names.HOSTNAME} to pods with {others}: no node with one has room for it"
-    reachable = placement.reachable(number, last, everything) if rules.keys else []
-    if not reachable:
+    group = placer.groups[group_index]
+    # At the last level, all preferences are dropped and only the required rules are left.
+    required_level = len(group.levels) - 1
+    rules = placer.rules(group_index, required_level)
+    # The first pod of a workload with an affinity to itself need not meet that affinity.
+    waived_selectors = rules.waived()
+
+    host_affinities = [selector for selector in group.hosts[required_level].needs if selector not in waived_selectors]
+    if host_affinities:
+        selector_text = selectors.text(host_affinities[0])
+        return f"its affinity by {names.HOSTNAME} to pods with {selector_text}: no node with one has room for it"
+
+    if not rules.keys:
         return None
-    keys = {key for term in group.required.affinity for key in term.keys} | {s.key for s in group.required.spread}
-    for at, key in enumerate(rules.keys):
-        if key in keys and all(values[at] is None for values in reachable):
-            return f"no node on which it could run has the label {key}, which its affinity or topology spread needs"
-    leasts = rules.leasts()
-    if any(rules.allows(values, leasts, waived) for values in reachable):
+    locations = placer.reachable(group_index, required_level, all_domains)
+    if not locations:
         return None
-    sentences = dict.fromkeys(_blocking_rules(group, rules, selectors, reachable, waived))
-    return "; ".join(list(sentences)[:MOST]) or None
+    if (key := _missing_topology_key(group, rules, locations)) is not None:
+        return f"no node on which it could run has the label {key}, which its affinity or topology spread needs"
+
+    min_pod_counts = rules.leasts()
+    if any(rules.allows(location, min_pod_counts, waived_selectors) for location in locations):
+        return None
+    messages = _describe_blocking_rules(group, rules, selectors, locations, waived_selectors)
+    unique_messages = list(dict.fromkeys(messages))
+    return "; ".join(unique_messages[:_MAX_LISTED]) or None
 
 
-def _blocking_rules(
-    group: PodGroup, rules: TopologyRules, selectors: Selectors, reachable: Sequence[Values], waived: frozenset[int]
+def _missing_topology_key(group: PodGroup, rules: TopologyRules, locations: Sequence[Values]) -> str | None:
+    """Return a label that the pods' affinity or spread needs and that none of the locations has, or None."""
+    needed_keys = {constraint.key for constraint in group.required.spread}
+    for term in group.required.affinity:
+        needed_keys.update(term.keys)
+    for key_index, key in enumerate(rules.keys):
+        if key in needed_keys and all(location[key_index] is None for location in locations):
+            return key
+    return None
+
+
+def _describe_blocking_rules(
+    group: PodGroup,
+    rules: TopologyRules,
+    selectors: Selectors,
+    locations: Sequence[Values],
+    waived_selectors: frozenset[int],
 ) -> Iterator[str]:
-    """Yield a sentence for each spread, affinity or anti-affinity rule that blocks one of the reachable domains."""
-    for values in reachable:
-        yield from _exceeded_spreads(rules, values)
-    for near in rules.affinity:
-        if (
-            near.at >= 0
-            and near.selector not in waived
-            and (lacking := _domains_without_pods(near.at, near.domains, reachable))
-        ):
-            others = selectors.text(near.selector)
-            yield f"its affinity by {rules.keys[near.at]} to pods with {others}: none is {lacking}"
-    terms = [term for term in group.required.anti_affinity if term.key != names.HOSTNAME]
-    for term, (at, table) in zip(terms, rules.anti_affinity, strict=False):
-        if taken := _domains_with_pods(at, table, reachable):
-            others = selectors.text(term.selector)
-            yield f"its anti-affinity by {term.key} to pods with {others}: there is one in {taken}"
-    for at, table in rules.anti_affinity[len(terms) :]:
-        if taken := _domains_with_pods(at, table, reachable):
-            yield f"anti-affinity of other pods by {rules.keys[at]} keeps it out of {taken}"
+    """Yield a message for each spread, affinity or anti-affinity rule that forbids one of the locations."""
+    for location in locations:
+        yield from _describe_exceeded_spreads(rules, location)
+
+    for affinity in rules.affinity:
+        is_by_hostname = affinity.at < 0
+        if is_by_hostname or affinity.selector in waived_selectors:
+            continue
+        if empty_domains := _describe_domains_without_pods(affinity.at, affinity.domains, locations):
+            selector_text = selectors.text(affinity.selector)
+            yield f"its affinity by {rules.keys[affinity.at]} to pods with {selector_text}: none is {empty_domains}"
+
+    # ``rules.anti_affinity`` begins with the pod's own terms, in order. The terms of other pods against it follow.
+    own_terms = [term for term in group.required.anti_affinity if term.key != names.HOSTNAME]
+    for term, (key_index, pod_counts) in zip(own_terms, rules.anti_affinity, strict=False):
+        if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
+            selector_text = selectors.text(term.selector)
+            yield f"its anti-affinity by {term.key} to pods with {selector_text}: there is one in {occupied_domains}"
+    for key_index, pod_counts in rules.anti_affinity[len(own_terms) :]:
+        if occupied_domains := _describe_domains_with_pods(key_index, pod_counts, locations):
+            yield f"anti-affinity of other pods by {rules.keys[key_index]} keeps it out of {occupied_domains}"
 
 
-def _domains_without_pods(at: int, table: Counted, reachable: Sequence[Values]) -> str:
-    """Return a phrase for a message, naming the reachable domains in which ``table`` counts no pods.
-
-    Returns "" if there are no such domains. ``at`` is the index of the topology key.
-    """
-    without = {value for values in reachable if not table.get(value := values[at] or "")}
-    if len(without) == len({values[at] or "" for values in reachable}):
+def _describe_domains_without_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[Values]) -> str:
+    """Return a phrase such as "in us-east-1a" for the locations' domains without a matching pod, or "" if none."""
+    domains = {location[key_index] or "" for location in locations}
+    empty_domains = {domain for domain in domains if not pod_counts.get(domain)}
+    if empty_domains == domains:
         return "where it could go"
-    return f"in {_join_names(without)}" if without - {""} else ""
+    # "" stands for nodes without the label, which have no domain to name.
+    named_domains = empty_domains - {""}
+    return f"in {_join_domains(named_domains)}" if named_domains else ""
 
 
-def _domains_with_pods(at: int, table: Counted, reachable: Sequence[Values]) -> str:
-    """Return the names of the reachable domains in which ``table`` counts pods, joined for a message.
-
-    Returns "" if there are no such domains. ``at`` is the index of the topology key.
-    """
-    return _join_names({value for values in reachable if (value := values[at]) is not None and table.get(value)})
+def _describe_domains_with_pods(key_index: int, pod_counts: PodCounts, locations: Sequence[Values]) -> str:
+    """Return the names of the locations' domains that have a matching pod, or "" if there are none."""
+    domains = {location[key_index] for location in locations}
+    return _join_domains(domain for domain in domains if domain is not None and pod_counts.get(domain))
 
 
-def _join_names(domains: Iterable[str]) -> str:
-    named = sorted(filter(None, domains))
-    return ", ".join(named[:MOST]) + (f" and {len(named) - MOST} more" if len(named) > MOST else "")
+def _join_domains(domains: Iterable[str]) -> str:
+    """Return a sorted list for a message, such as "a, b, c and 2 more"."""
+    sorted_domains = sorted(domain for domain in domains if domain)
+    text = ", ".join(sorted_domains[:_MAX_LISTED])
+    omitted_count = len(sorted_domains) - _MAX_LISTED
+    return f"{text} and {omitted_count} more" if omitted_count > 0 else text
 
 
-def _exceeded_spreads(rules: TopologyRules, values: Values) -> Iterator[str]:
-    """Yield a sentence for each topology spread whose maxSkew one more pod in this domain would exceed."""
-    for rule, least in zip(rules.spread, rules.leasts(), strict=True):
-        here, domains = values[rule.at] or "", rule.counts.domains
-        count = domains.get(here, 0) + rule.self_match
-        if count - least <= rule.max_skew:
+def _describe_exceeded_spreads(rules: TopologyRules, location: Values) -> Iterator[str]:
+    """Yield a message for each topology spread whose maxSkew one more pod in this location would exceed."""
+    for rule, min_pod_count in zip(rules.spread, rules.leasts(), strict=True):
+        domain = location[rule.at] or ""
+        pod_counts = rule.counts.domains
+        new_count = pod_counts.get(domain, 0) + rule.self_match
+        if new_count - min_pod_count <= rule.max_skew:
             continue
-        head = f"topology spread on {rule.counts.key} with maxSkew {rule.max_skew}: {here} would have {count}"
-        if len(domains) < rule.min_domains:
-            yield f"{head}, and there are {len(domains)} domains of the {rule.min_domains} that minDomains asks for"
-            continue
-        empty = sorted(value for value, pods in domains.items() if pods == least)
-        named = ", ".join(empty[:MOST])
-        yield f"{head} and {named} has {least}, where no node has room for it and none can be bought"
+
+        prefix = f"topology spread on {rule.counts.key} with maxSkew {rule.max_skew}: {domain} would have {new_count}"
+        if len(pod_counts) < rule.min_domains:
+            # With fewer domains than minDomains, Kubernetes takes the minimum to be 0.
+            yield (
+                f"{prefix}, and there are {len(pod_counts)} domains of the {rule.min_domains} that minDomains asks for"
+            )
+        else:
+            emptiest_domains = sorted(name for name, pod_count in pod_counts.items() if pod_count == min_pod_count)
+            listed = ", ".join(emptiest_domains[:_MAX_LISTED])
+            yield f"{prefix} and {listed} has {min_pod_count}, where no node has room for it and none can be bought"

@@ -1,9 +1,12 @@
 """Launches no node for a pod that needs files which only a fixed worker has.
 
-Somebody has put a website into ``/srv/www`` on a worker, and a Deployment reads it through a hostPath volume. On a new
-node that directory is empty, and a further replica may be Ready there and serve nothing. So while a pod of the same
-workload reads the directory on a fixed worker, its pods are planned only for fixed workers, and for pools whose
-class's userData names the path. Marking the workload as disposable ends that.
+A *fixed worker* is a node that Joinery did not launch. Suppose that somebody has put a website into ``/srv/www`` on
+one, and a Deployment reads it through a hostPath volume. On a new node that directory is empty, so another replica
+may be Ready there and serve nothing.
+
+So while a pod of the workload reads the directory on a fixed worker, its other pods are planned only for fixed
+workers, and for NodePools whose EC2NodeClass names the path in its userData. The user can lift this restriction by
+marking the workload as *disposable*, which allows the loss of its data.
 """
 
 from msgspec.structs import replace
@@ -15,6 +18,7 @@ from agent.core.draining.workloads.read_directories import (
     workers_of_readers,
 )
 from agent.core.provisioning.nodepool_fit import may_run_in
+from agent.core.scheduling.volumes import ANYWHERE
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, NodePool, Pod
@@ -30,36 +34,47 @@ def restricted_to_nodes_with_directory(
 ) -> tuple[tuple[Pod, ...], dict[PodKey, ReasonsByPool]]:
     """Keep each pod off the pools whose nodes lack a directory that its workload reads on a fixed worker.
 
-    Returns the pods, and for each restricted one the reason of every pool that would otherwise suit it.
+    Returns the pods, and for each restricted pod the reason why each otherwise suitable pool is excluded.
     """
     if not any(pod.read_folder for pod in pods):
         return pods, {}
+    # A reader is a workload together with the hostPath directory that it reads.
     workers_by_reader = cluster.once(workers_of_readers)
     restricted_pods = list(pods)
     reasons_by_pod: dict[PodKey, ReasonsByPool] = {}
     reasons_by_controller: dict[str, ReasonsByPool] = {}
+
     for index, pod in enumerate(pods):
         reader = reader_of(cluster, pod)
         if reader is None or reader not in workers_by_reader:
             continue
-        pools = cluster.once(pools_without, reader.directory)
-        if not pools:
+        excluded_pools = cluster.once(pools_without, reader.directory)
+        if not excluded_pools:
             continue
-        # As a node affinity, the restriction would also change the pod's topology spread.
-        elsewhere = Requirement(names.NODEPOOL, "NotIn", tuple(pools))
-        terms = tuple((*term, elsewhere) for term in pod.volume_terms or ((),))
-        restricted_pods[index] = replace(pod, volume_terms=terms)
+        restricted_pods[index] = _without_pools(pod, tuple(excluded_pools))
+
+        # The pods of one controller share their reasons, which are computed only for the first of them.
         controller = pod.owner_uid or pod.key
         if controller not in reasons_by_controller:
             worker = workers_by_reader[reader][0]
-            suitable_pools = [pool for pool in pools.values() if may_run_in(pod, pool)]
-            reasons = {str(pool.name): _refusal(cluster, pod, worker, pool) for pool in suitable_pools}
-            reasons_by_controller[controller] = reasons
+            reasons_by_controller[controller] = {
+                str(pool.name): _exclusion_reason(cluster, pod, worker, pool)
+                for pool in excluded_pools.values()
+                if may_run_in(pod, pool)
+            }
         reasons_by_pod[pod.key] = reasons_by_controller[controller]
     return tuple(restricted_pods), reasons_by_pod
 
 
-def _refusal(cluster: ClusterState, pod: Pod, worker: Node, pool: NodePool) -> Reason:
+def _without_pools(pod: Pod, pool_names: tuple[str, ...]) -> Pod:
+    """Return a copy of the pod that cannot be scheduled on the nodes of these NodePools."""
+    # ``volume_terms`` only restrict where the pod can run. A node affinity would also change its topology spread.
+    not_in_pools = Requirement(names.NODEPOOL, "NotIn", pool_names)
+    terms = pod.volume_terms or ANYWHERE
+    return replace(pod, volume_terms=tuple((*term, not_in_pools) for term in terms))
+
+
+def _exclusion_reason(cluster: ClusterState, pod: Pod, worker: Node, pool: NodePool) -> Reason:
     cause = (
         f"its workload reads {pod.read_folder} on fixed worker {worker.name}, "
         f"and the userData of EC2NodeClass {pool.node_class} does not name that path"
