@@ -1,12 +1,18 @@
-"""Decides which pods get new nodes first when limits do not allow nodes for all.
+"""Decides which pods get new nodes first when there cannot be nodes for all.
 
-Higher priorities come first. Workloads of equal priority take turns, and the next pod is always of the one that will
-then have cost least. So a small workload is served in full beside a burst, and two bursts get equal shares.
+Without an order, one workload's burst could use up a limit, and leave every other workload's pods pending. So higher
+priorities come first, and workloads of equal priority take turns. A small workload is then served in full beside a
+burst, and two bursts get equal shares.
+
+* ``order_pods_fairly`` orders pods, for the limits that Joinery knows.
+* ``with_turns`` orders launches, for EC2's quotas, which only show when a launch fails.
+
+A *gang* is a set of pods that is useful only if all of them run, such as the workers of one training job.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,51 +21,100 @@ from agent.model.actions import Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import PodKey
 
-MOST_TIERS: Final = 4
-"""Each tier of launches delays the next by one call to EC2."""
-_LAST: Final = (2**31, 0, 0)
-"""The rank of a launch for which no pod waits."""
+_MAX_LAUNCH_TIERS: Final = 4
+"""Each tier of launches delays the next by one call to EC2. So all further tiers are merged into the last one."""
 
 
-def in_turn(costs: Sequence[tuple[Pod, float]]) -> list[PodKey]:
-    """Return the keys of the pods in the order in which they are served. Each pod comes with its estimated cost.
+_Workload = tuple[int, Hashable]
+"""The pods of one workload that have the same priority, as (priority, workload key)."""
 
-    The pods of a workload keep their order. Those of a gang have one turn together, because a part of them is useless.
+
+class _LaunchRank(NamedTuple):
+    """Sorts launches. Lower is earlier."""
+
+    negated_priority: int
+    size_class: int
+    """The number of binary digits of the workload's number of launches, so that 4 to 7 launches count as equal."""
+    position: int
+    """1 for the workload's first launch, 2 for its second, and so on."""
+
+    @property
+    def tier_key(self) -> tuple[int, int]:
+        return self.negated_priority, self.size_class
+
+
+_RANK_WITHOUT_PODS: Final = _LaunchRank(2**31, 0, 0)
+"""A launch for which no pod waits ranks below every pod priority."""
+
+
+def order_pods_fairly(pods_and_costs: Sequence[tuple[Pod, float]]) -> list[PodKey]:
+    """Return the keys of the pods in the order in which they get nodes. Each pod comes with its estimated cost.
+
+    Within one priority, pods are sorted by what their workload has cost up to and including them. For example, if the
+    pods of workload a cost 5 each and those of b cost 2 each, the order is b1 (2), b2 (4), a1 (5), b3 (6).
     """
-    spent, shares = defaultdict[object, float](float), list[float]()
-    for pod, cost in costs:
-        spent[_workload(pod)] += cost
-        shares.append(spent[_workload(pod)])
-    turns = (
-        (-pod.priority, spent[_workload(pod)] if pod.gang else share, pod.gang, number, pod.key)
-        for number, ((pod, _), share) in enumerate(zip(costs, shares, strict=True))
-    )
-    return [turn[-1] for turn in sorted(turns)]
+    cost_by_workload: defaultdict[Hashable, float] = defaultdict(float)
+    running_costs = []
+    for pod, cost in pods_and_costs:
+        workload = _workload_key(pod)
+        cost_by_workload[workload] += cost
+        running_costs.append(cost_by_workload[workload])
+
+    sort_keys = []
+    for position, (pod, _) in enumerate(pods_and_costs):
+        # A part of a gang is useless, so its pods are kept together: all are sorted by its total cost and its name.
+        cost_so_far = cost_by_workload[_workload_key(pod)] if pod.gang else running_costs[position]
+        sort_keys.append((-pod.priority, cost_so_far, pod.gang, position, pod.key))
+    return [pod_key for *_, pod_key in sorted(sort_keys)]
 
 
 def with_turns(launches: Sequence[Launch], pods: Iterable[Pod]) -> tuple[Launch, ...]:
-    """Return the launches with their turns, by which they get what is left of an EC2 quota that no plan knows.
+    """Return the launches with ``turn`` set to (tier, position), the order in which they are sent to EC2.
 
-    Higher priorities come first, then the workloads that need fewer nodes. Those that need about equally many share a
-    tier and alternate in it. A launch goes by the best of its pods.
+    A tier waits for EC2's responses to the earlier ones, so the early tiers get what is left of a quota. Higher
+    priorities come first, then the workloads that need fewer nodes. Workloads that need about equally many share a
+    tier, and alternate in it.
     """
     if len(launches) <= 1:
         return tuple(launches)
-    by_key = {pod.key: pod for pod in pods}
-    carried = [{(pod.priority, _workload(pod)) for key in x.pods if (pod := by_key.get(key))} for x in launches]
-    needed, served, ranks = Counter(one for each in carried for one in each), Counter[object](), []
-    for each in carried:
-        served.update(each)
-        ranks.append(min(((-one[0], needed[one].bit_length(), served[one]) for one in each), default=_LAST))
-    tiers = sorted({rank[:2] for rank in ranks})
-    return tuple(
-        replace(launch, turn=(min(tiers.index(rank[:2]), MOST_TIERS - 1), rank[2]))
-        for launch, rank in zip(launches, ranks, strict=True)
-    )
+    ranks = _rank_launches(launches, pods)
+    tier_keys = sorted({rank.tier_key for rank in ranks})
+    ordered = []
+    for launch, rank in zip(launches, ranks, strict=True):
+        tier = min(tier_keys.index(rank.tier_key), _MAX_LAUNCH_TIERS - 1)
+        ordered.append(replace(launch, turn=(tier, rank.position)))
+    return tuple(ordered)
 
 
-def _workload(pod: Pod) -> object:
-    """Return a key that is equal for the pods of one workload. Pods in files may have no owner, only labels."""
+def _rank_launches(launches: Sequence[Launch], pods: Iterable[Pod]) -> list[_LaunchRank]:
+    """Return the rank of each launch. A launch with pods of several workloads gets the best of their ranks."""
+    pod_by_key = {pod.key: pod for pod in pods}
+    workloads_by_launch = []
+    total_launches: Counter[_Workload] = Counter()
+    for launch in launches:
+        launch_pods = [pod_by_key[key] for key in launch.pods if key in pod_by_key]
+        workloads = {(pod.priority, _workload_key(pod)) for pod in launch_pods}
+        workloads_by_launch.append(workloads)
+        total_launches.update(workloads)
+
+    ranks = []
+    launches_so_far: Counter[_Workload] = Counter()
+    for workloads in workloads_by_launch:
+        launches_so_far.update(workloads)
+        workload_ranks = []
+        for workload in workloads:
+            priority, _ = workload
+            size_class = total_launches[workload].bit_length()
+            workload_ranks.append(_LaunchRank(-priority, size_class, launches_so_far[workload]))
+        ranks.append(min(workload_ranks, default=_RANK_WITHOUT_PODS))
+    return ranks
+
+
+def _workload_key(pod: Pod) -> Hashable:
+    """Return a key that is equal for the pods of one workload."""
     if pod.gang:
         return gang_name(pod)
-    return pod.owner_uid or (pod.meta.namespace, pod.priority, pod.requests, *sorted(pod.meta.labels.items()))
+    if pod.owner_uid:
+        return pod.owner_uid
+    # Pods that were read from files may have no owner. They count as one workload if they look alike.
+    return (pod.meta.namespace, pod.priority, pod.requests, *sorted(pod.meta.labels.items()))

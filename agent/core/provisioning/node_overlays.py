@@ -1,7 +1,15 @@
-"""Applies NodeOverlays to the catalogue of instance types.
+"""Applies NodeOverlays to the instance types, and reports in each overlay's status whether it is in effect.
 
-Prices can be set per pool: if pools that share a class get different prices, the offering is split by the pool's label.
-A type's capacity is the same for all pools of its class, so an overlay that sets it for only some of them is refused.
+A NodeOverlay changes the price of some offerings, for example for a discount, or adds resources to the capacity of some
+instance types. ``apply_overlays`` edits the types before each decision, so that scheduling need not know of overlays.
+
+Instance types are listed per EC2NodeClass, but an overlay can select by the labels of a NodePool. That matters when
+several pools share a class:
+
+* If the pools get different prices, the offering is split into one copy per price, each restricted to its pools.
+* A type has one capacity for all pools of its class. So an overlay that changes it for only some of them is rejected.
+
+An overlay's ``faults`` are its error messages. An overlay with any has no effect.
 """
 
 from collections import defaultdict
@@ -25,220 +33,266 @@ from agent.model.reasons import Reason
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
-Types = Mapping[ClassName, tuple[InstanceType, ...]]
-_OFFERED: Final = frozenset({names.ZONE, names.ZONE_ID, names.CAPACITY_TYPE, names.RESERVATION, names.TENANCY})
-"""Labels that differ between the offerings of one type."""
-_TYPES: Final = ("ValidationSucceeded", "Ready")
+_OFFERING_LABELS: Final = frozenset({names.ZONE, names.ZONE_ID, names.CAPACITY_TYPE, names.RESERVATION, names.TENANCY})
+"""Labels that differ between the offerings of one instance type."""
+_CONDITION_TYPES: Final = ("ValidationSucceeded", "Ready")
+"""Karpenter's condition, and Ready, which always has the same status."""
+
+_TypesByClass = Mapping[ClassName, tuple[InstanceType, ...]]
+_PoolKey = PoolName | None
+"""A pool's name. A class that no pool uses has the single key None, so that overlays still apply to it."""
+_LabelsByPool = dict[_PoolKey, dict[str, str]]
+_OfferingKey = tuple[Zone, CapacityType, str | None, str]
+"""Identifies an offering of one type: zone, capacity type, capacity reservation and tenancy."""
+_PriceKey = tuple[ClassName, InstanceTypeName, _OfferingKey, _PoolKey]
+"""Identifies one price that an overlay can set."""
+_ResourceKey = tuple[ClassName, InstanceTypeName, str]
+"""Identifies one amount that an overlay can set. The last item is the resource's name."""
 
 
 class Overlaid(msgspec.Struct, frozen=True):
-    """The corrected catalogue, and the overlays with their faults."""
+    """The result of applying the NodeOverlays."""
 
     instance_types: dict[ClassName, tuple[InstanceType, ...]]
     overlays: tuple[NodeOverlay, ...]
+    """All overlays, sorted by name, with any errors that were found while applying them."""
 
 
-def apply_overlays(types: Types, pools: Sequence[NodePool], overlays: Iterable[NodeOverlay]) -> Overlaid:
-    """Apply the NodeOverlays to the instance types, after adding offerings with dedicated tenancy.
+def apply_overlays(
+    types_by_class: _TypesByClass, pools: Sequence[NodePool], overlays: Iterable[NodeOverlay]
+) -> Overlaid:
+    """Add the offerings with dedicated tenancy to the instance types, and then apply the NodeOverlays to all offerings.
 
-    For each price and resource, the overlay with the highest weight wins. The result also holds the overlays, each
-    with any faults that were found.
+    For each price and resource, the overlay with the highest weight wins.
     """
-    types = with_dedicated(types, pools)
-    # Overlays of equal weight go in reverse order of their names, as Karpenter resolves conflicts.
-    ordered = sorted(sorted(overlays, key=lambda o: o.meta.name, reverse=True), key=lambda o: -o.weight)
-    if not ordered:
-        return Overlaid(dict(types), ())
-    corrections = _Corrections(types, _pool_labels_by_class(types, pools))
-    judged = {overlay.meta.name: corrections.apply(overlay) for overlay in ordered}
-    corrected: dict[ClassName, tuple[InstanceType, ...]] = {
-        name: Catalogue.of(listed).edited(corrections.corrected(name, kind) for kind in listed)
-        for name, listed in types.items()
-    }
-    return Overlaid(corrected, tuple(judged[name] for name in sorted(judged)))
+    types_by_class = with_dedicated(types_by_class, pools)
+    # As in Karpenter, the overlay whose name is later in the alphabet wins a conflict at equal weight.
+    by_precedence = sorted(overlays, key=lambda overlay: (overlay.weight, overlay.meta.name), reverse=True)
+    if not by_precedence:
+        return Overlaid(dict(types_by_class), ())
+
+    resolver = _OverlayResolver(types_by_class, _pool_labels_by_class(types_by_class, pools))
+    checked_overlays = {}
+    for overlay in by_precedence:
+        checked_overlays[overlay.meta.name] = resolver.add(overlay)
+
+    edited_types: dict[ClassName, tuple[InstanceType, ...]] = {}
+    for class_name, types in types_by_class.items():
+        overlaid_types = [resolver.overlaid_type(class_name, instance_type) for instance_type in types]
+        edited_types[class_name] = Catalogue.of(types).edited(overlaid_types)
+    return Overlaid(edited_types, tuple(checked_overlays[name] for name in sorted(checked_overlays)))
 
 
 def statuses(cluster: ClusterState) -> tuple[WriteOverlayStatus, ...]:
     """Return one status update for each NodeOverlay whose conditions are out of date."""
     actions = []
     for overlay in cluster.snapshot.overlays:
-        conditions = _conditions(overlay)
-        # Until the whole catalogue is known, an overlay without faults may still turn out to conflict.
-        known = overlay.faults or cluster.snapshot.provision
-        if (
-            known
-            and overlay.meta.deleted_at is None
-            and not {*map(_without_transition_time, conditions)} <= {*map(_without_transition_time, overlay.conditions)}
-        ):
-            sentence = f"NodeOverlay {overlay.meta.name} {'has no effect' if overlay.faults else 'is in effect'}"
-            reason = Reason("StatusChanged", sentence)
-            actions.append(WriteOverlayStatus(reason=reason, overlay=target(overlay.meta), conditions=conditions))
+        # Until all instance types are known, an overlay without errors may still turn out to conflict.
+        is_status_known = overlay.faults or cluster.snapshot.provision
+        if not is_status_known or overlay.meta.deleted_at is not None:
+            continue
+        conditions = _desired_conditions(overlay)
+        if _without_transition_times(conditions) <= _without_transition_times(overlay.conditions):
+            continue
+        state = "has no effect" if overlay.faults else "is in effect"
+        reason = Reason("StatusChanged", f"NodeOverlay {overlay.meta.name} {state}")
+        actions.append(WriteOverlayStatus(reason=reason, overlay=target(overlay.meta), conditions=conditions))
     return tuple(actions)
 
 
-def _conditions(overlay: NodeOverlay) -> tuple[Condition, ...]:
-    """Return the overlay's conditions: Karpenter's ValidationSucceeded, and Ready, which follows from it."""
+def _desired_conditions(overlay: NodeOverlay) -> tuple[Condition, ...]:
     generation = overlay.meta.generation
     if not overlay.faults:
-        return tuple(Condition(kind, "True", kind, observed_generation=generation) for kind in _TYPES)
-    code = "Conflict" if overlay.conflicts else "NodeOverlayValidationFailed"
+        # The reason of a true condition repeats its type.
+        return tuple(Condition(name, "True", name, observed_generation=generation) for name in _CONDITION_TYPES)
+    reason = "Conflict" if overlay.conflicts else "NodeOverlayValidationFailed"
     message = "; ".join(overlay.faults)
-    return tuple(Condition(kind, "False", code, message, observed_generation=generation) for kind in _TYPES)
+    return tuple(Condition(name, "False", reason, message, observed_generation=generation) for name in _CONDITION_TYPES)
 
 
-def _without_transition_time(condition: Condition) -> Condition:
-    return msgspec.structs.replace(condition, last_transition=None)
-
-
-_Pool = PoolName | None
-"""A pool's name, or None for a class that no pool uses."""
-_Price = tuple[ClassName, InstanceTypeName, tuple[Zone, CapacityType, str | None, str], _Pool]
-"""Identifies one price. The inner tuple is the offering: zone, capacity type, capacity reservation and tenancy."""
-_Resource = tuple[ClassName, InstanceTypeName, str]
+def _without_transition_times(conditions: Iterable[Condition]) -> set[Condition]:
+    return {msgspec.structs.replace(condition, last_transition=None) for condition in conditions}
 
 
 class _Targets(msgspec.Struct, frozen=True):
-    """The things that an overlay changes: prices of offerings for pools, and resources of types."""
+    """The prices and resources that one overlay would set."""
 
-    prices: tuple[_Price, ...]
-    resources: tuple[_Resource, ...]
-    divided: str = ""
-    """The fault if the overlay sets a capacity for only some of the pools of a class, else empty."""
+    prices: tuple[_PriceKey, ...]
+    resources: tuple[_ResourceKey, ...]
+    error: str = ""
+    """Set if the overlay changes a capacity for only some of the pools of a class. The other fields are then empty."""
 
 
-class _Corrections(msgspec.Struct):
-    """Records which NodeOverlay sets each price and resource. Overlays are applied highest weight first."""
+class _OverlayResolver(msgspec.Struct):
+    """Records which NodeOverlay sets each price and resource. Overlays must be added highest weight first."""
 
-    types: Types
-    pools: dict[ClassName, dict[_Pool, dict[str, str]]]
-    """Per class: the labels that nodes of each of its pools have."""
-    _prices: dict[_Price, NodeOverlay] = {}
-    _resources: dict[_Resource, NodeOverlay] = {}
+    types_by_class: _TypesByClass
+    pool_labels_by_class: dict[ClassName, _LabelsByPool]
+    _overlay_by_price: dict[_PriceKey, NodeOverlay] = {}
+    _overlay_by_resource: dict[_ResourceKey, NodeOverlay] = {}
 
-    def apply(self, overlay: NodeOverlay) -> NodeOverlay:
+    def add(self, overlay: NodeOverlay) -> NodeOverlay:
         """Record the prices and resources that the overlay sets, unless an earlier overlay has set them.
 
         Returns the overlay. If it is invalid or conflicts with another overlay, nothing is recorded, and the returned
-        copy lists the fault.
+        copy has the error.
         """
         if overlay.faults:
             return overlay
-        targets = self._targets(overlay, Requirements.of(overlay.requirements))
-        if targets.divided:
-            return msgspec.structs.replace(overlay, faults=(targets.divided,))
-        if conflict := self._conflict(overlay, targets):
+        targets = self._find_targets(overlay)
+        if targets.error:
+            return msgspec.structs.replace(overlay, faults=(targets.error,))
+        if conflict := self._describe_conflict(overlay, targets):
             return msgspec.structs.replace(overlay, faults=(conflict,), conflicts=True)
-        for price in targets.prices:
-            self._prices.setdefault(price, overlay)
-        for resource in targets.resources:
-            self._resources.setdefault(resource, overlay)
+
+        for price_key in targets.prices:
+            self._overlay_by_price.setdefault(price_key, overlay)
+        for resource_key in targets.resources:
+            self._overlay_by_resource.setdefault(resource_key, overlay)
         return overlay
 
-    def corrected(self, name: ClassName, kind: InstanceType) -> InstanceType:
+    def overlaid_type(self, class_name: ClassName, instance_type: InstanceType) -> InstanceType:
         """Return the instance type of this class with the prices and capacity that the overlays set."""
-        offerings = tuple(o for offering in kind.offerings for o in self._priced_offerings(name, kind, offering))
-        resources = {resource for *_, resource in self._resources}
-        amounts = {
-            resource: overlay.capacity.amount(resource)
-            for resource in sorted(resources)
-            if (overlay := self._resources.get((name, kind.name, resource))) is not None
-        }
-        if not amounts and offerings == kind.offerings:
-            return kind
-        capacity = Resources.of(dict(kind.capacity.items()) | amounts)
-        marks = ((names.PRICE_OVERLAY,) if offerings != kind.offerings else ()) + (
-            (names.CAPACITY_OVERLAY,) if amounts else ()
-        )
-        return msgspec.structs.replace(kind, capacity=capacity, offerings=offerings, overlaid=marks)
+        repriced: list[Offering] = []
+        for offering in instance_type.offerings:
+            repriced += self._repriced_offerings(class_name, instance_type, offering)
+        offerings = tuple(repriced)
+        has_new_prices = offerings != instance_type.offerings
 
-    def _priced_offerings(self, name: ClassName, kind: InstanceType, offering: Offering) -> Iterator[Offering]:
+        new_amounts = {}
+        for resource in sorted({resource for _, _, resource in self._overlay_by_resource}):
+            overlay = self._overlay_by_resource.get((class_name, instance_type.name, resource))
+            if overlay is not None:
+                new_amounts[resource] = overlay.capacity.amount(resource)
+        if not new_amounts and not has_new_prices:
+            return instance_type
+
+        # NodeClaims that list this type get these annotations.
+        annotations = []
+        if has_new_prices:
+            annotations.append(names.PRICE_OVERLAY)
+        if new_amounts:
+            annotations.append(names.CAPACITY_OVERLAY)
+        capacity = Resources.of(dict(instance_type.capacity.items()) | new_amounts)
+        return msgspec.structs.replace(
+            instance_type, capacity=capacity, offerings=offerings, overlaid=tuple(annotations)
+        )
+
+    def _repriced_offerings(
+        self, class_name: ClassName, instance_type: InstanceType, offering: Offering
+    ) -> Iterator[Offering]:
         """Yield the offering with the price that the overlays give it.
 
-        If the pools of the class get different prices, yields one copy per price. Each copy is restricted to the
-        pools that pay that price.
+        If the pools of the class get different prices, yields one copy per price, restricted to the pools that pay it.
         """
+        list_price = offering.price_nano_usd
+        offering_key = _offering_key(offering)
         pools_by_price: defaultdict[int, list[str]] = defaultdict(list)
-        for pool in self.pools[name]:
-            overlay = self._prices.get((name, kind.name, _offering_key(offering), pool))
-            listed = offering.price_nano_usd
-            pools_by_price[overlay.price(listed) if overlay is not None else listed].append(str(pool))
+        for pool in self.pool_labels_by_class[class_name]:
+            overlay = self._overlay_by_price.get((class_name, instance_type.name, offering_key, pool))
+            price = list_price if overlay is None else overlay.price(list_price)
+            pools_by_price[price].append(str(pool))
+
         for price, pools in sorted(pools_by_price.items()):
-            of_pools = (Requirement(names.NODEPOOL, "In", tuple(sorted(pools))),) if len(pools_by_price) > 1 else ()
+            requirements = offering.requirements
+            if len(pools_by_price) > 1:
+                requirements = (*requirements, Requirement(names.NODEPOOL, "In", tuple(sorted(pools))))
             yield msgspec.structs.replace(
                 offering,
                 price_nano_usd=price,
-                requirements=(*offering.requirements, *of_pools),
-                list_price_nano_usd=offering.price_nano_usd if price != offering.price_nano_usd else None,
+                requirements=requirements,
+                list_price_nano_usd=list_price if price != list_price else None,
             )
 
-    def _conflict(self, overlay: NodeOverlay, targets: _Targets) -> str:
-        """Return a fault message if an overlay of the same weight already sets one of the targets.
-
-        Returns "" if there is no such conflict.
-        """
-        held = [(self._prices.get(p), "price", p[1]) for p in targets.prices]
-        held += [(self._resources.get(r), r[2], r[1]) for r in targets.resources]
-        for other, what, kind in held:
+    def _describe_conflict(self, overlay: NodeOverlay, targets: _Targets) -> str:
+        """Return an error message if an overlay of the same weight already sets one of the targets, or else ""."""
+        for price_key in targets.prices:
+            other = self._overlay_by_price.get(price_key)
             if other is not None and other.weight == overlay.weight:
-                return (
-                    f"it conflicts with NodeOverlay {other.meta.name}, which has the same weight, over the {what} of "
-                    f"{kind}; give one of them more weight. Until then, this one has no effect"
-                )
+                _, type_name, _, _ = price_key
+                return _conflict_message(other, "price", type_name)
+        for resource_key in targets.resources:
+            other = self._overlay_by_resource.get(resource_key)
+            if other is not None and other.weight == overlay.weight:
+                _, type_name, resource = resource_key
+                return _conflict_message(other, resource, type_name)
         return ""
 
-    def _targets(self, overlay: NodeOverlay, selected: Requirements) -> _Targets:
-        """Return the prices and resources that the overlay changes, given its requirements ``selected``."""
-        prices: list[_Price] = []
-        resources: list[_Resource] = []
-        amounts = [resource for resource, _ in overlay.capacity.items()]
-        for name, listed in self.types.items():
-            for kind in listed:
-                meant = [o for o in kind.offerings if _selects_offering(selected, o)]
-                pools = [p for p, labels in self.pools[name].items() if meant and _selects_type(labels, kind, selected)]
+    def _find_targets(self, overlay: NodeOverlay) -> _Targets:
+        selector = Requirements.of(overlay.requirements)
+        resource_names = [name for name, _ in overlay.capacity.items()]
+        prices: list[_PriceKey] = []
+        resources: list[_ResourceKey] = []
+        for class_name, types in self.types_by_class.items():
+            labels_by_pool = self.pool_labels_by_class[class_name]
+            for instance_type in types:
+                offerings = [offering for offering in instance_type.offerings if _selects_offering(selector, offering)]
+                if not offerings:
+                    continue
+                pools = [
+                    pool for pool, labels in labels_by_pool.items() if _selects_type(selector, instance_type, labels)
+                ]
+                if not pools:
+                    continue
+
+                if resource_names and len(pools) < len(labels_by_pool):
+                    return _Targets((), (), error=_partial_class_message(class_name, pools, labels_by_pool))
+                resources += [(class_name, instance_type.name, name) for name in resource_names]
                 if overlay.has_price:
-                    prices += [(name, kind.name, _offering_key(o), pool) for o in meant for pool in pools]
-                if amounts and pools and len(pools) < len(self.pools[name]):
-                    return _Targets((), (), _divided_class_fault(name, pools, self.pools[name]))
-                resources += [(name, kind.name, resource) for resource in amounts if pools]
+                    for offering in offerings:
+                        prices += [(class_name, instance_type.name, _offering_key(offering), pool) for pool in pools]
         return _Targets(tuple(prices), tuple(resources))
 
 
-def _selects_type(labels: Mapping[str, str], kind: InstanceType, selected: Requirements) -> bool:
-    """Return whether an overlay's requirements, ``selected``, match this type in a pool with these labels.
+def _selects_type(selector: Requirements, instance_type: InstanceType, labels_of_pool: Mapping[str, str]) -> bool:
+    """Return whether an overlay's requirements match this type in a pool with these labels.
 
     A label that neither the type nor the pool has counts as absent. Labels of offerings, such as the zone, are ignored.
     """
-    given = Requirements.from_labels({**labels, names.INSTANCE_TYPE: str(kind.name)})
-    return (given & type_labels(kind.requirements)).incompatible(selected.without(_OFFERED)) is None
+    node_labels = Requirements.from_labels({**labels_of_pool, names.INSTANCE_TYPE: str(instance_type.name)})
+    node_labels &= type_labels(instance_type.requirements)
+    return node_labels.incompatible(selector.without(_OFFERING_LABELS)) is None
 
 
-def _divided_class_fault(name: ClassName, meant: Iterable[_Pool], pools: Iterable[_Pool]) -> str:
-    """Return the fault message for an overlay that changes capacity for some pools of a class, but not for all.
-
-    ``meant`` are the pools that the overlay selects, and ``pools`` are all pools that use the class.
-    """
-    selected = sorted(str(p) for p in meant)
-    others = sorted(str(p) for p in pools if str(p) not in selected)
-    return (
-        f"it gives a capacity to nodes of NodePool {', '.join(selected)} but not of {', '.join(others)}, which share "
-        f"EC2NodeClass {name}; give them separate classes. Until then, it has no effect"
-    )
-
-
-def _selects_offering(selected: Requirements, offering: Offering) -> bool:
-    labels = offering.labels | ({names.RESERVATION: offering.reservation} if offering.reservation is not None else {})
+def _selects_offering(selector: Requirements, offering: Offering) -> bool:
+    """Return whether an overlay's requirements on the labels of offerings match this one. Others are ignored."""
+    labels = dict(offering.labels)
+    if offering.reservation is not None:
+        labels[names.RESERVATION] = offering.reservation
     labels[names.TENANCY] = offering.tenancy
-    return all(values.allows(labels.get(key)) for key, values in selected if key in _OFFERED)
+    return all(values.allows(labels.get(key)) for key, values in selector if key in _OFFERING_LABELS)
 
 
-def _offering_key(offering: Offering) -> tuple[Zone, CapacityType, str | None, str]:
+def _offering_key(offering: Offering) -> _OfferingKey:
     return offering.zone, offering.capacity_type, offering.reservation, offering.tenancy
 
 
-def _pool_labels_by_class(types: Types, pools: Iterable[NodePool]) -> dict[ClassName, dict[_Pool, dict[str, str]]]:
-    """Return the node labels of each pool, by class and pool. A class without pools has one entry, under None."""
-    by_class: dict[ClassName, dict[_Pool, dict[str, str]]] = {name: {} for name in types}
-    for pool in sorted(pools, key=lambda p: p.name):
+def _pool_labels_by_class(types_by_class: _TypesByClass, pools: Iterable[NodePool]) -> dict[ClassName, _LabelsByPool]:
+    """Return the labels that each pool gives its nodes, by class and pool."""
+    by_class: dict[ClassName, _LabelsByPool] = {class_name: {} for class_name in types_by_class}
+    for pool in sorted(pools, key=lambda pool: pool.name):
         if pool.node_class in by_class:
             by_class[pool.node_class][pool.name] = pool_labels(pool)
-    return {name: pools_of_class or {None: {names.NODECLASS: str(name)}} for name, pools_of_class in by_class.items()}
+    for class_name, labels_by_pool in by_class.items():
+        if not labels_by_pool:
+            labels_by_pool[None] = {names.NODECLASS: str(class_name)}
+    return by_class
+
+
+def _conflict_message(other: NodeOverlay, price_or_resource: str, type_name: InstanceTypeName) -> str:
+    return (
+        f"it conflicts with NodeOverlay {other.meta.name}, which has the same weight, over the {price_or_resource} of "
+        f"{type_name}; give one of them more weight. Until then, this one has no effect"
+    )
+
+
+def _partial_class_message(
+    class_name: ClassName, selected_pools: Iterable[_PoolKey], all_pools: Iterable[_PoolKey]
+) -> str:
+    """Return the error of an overlay that changes a capacity for only some of the pools that share a class."""
+    selected = sorted(str(pool) for pool in selected_pools)
+    others = sorted(str(pool) for pool in all_pools if str(pool) not in selected)
+    return (
+        f"it gives a capacity to nodes of NodePool {', '.join(selected)} but not of {', '.join(others)}, which share "
+        f"EC2NodeClass {class_name}; give them separate classes. Until then, it has no effect"
+    )

@@ -1,8 +1,9 @@
 """Gives scarce capacity to pods of higher priority first, as kube-scheduler does.
 
-Karpenter ignores priority. Here it matters only when limits or brakes leave a pod without a node while a pod of lower
-priority has one. Then the pods are scheduled again, highest priority first, and later ones fill the room left on the
-earlier ones' nodes. While there is enough for all, all pods are packed together, which is cheaper.
+Karpenter ignores pod priority. Here it matters only when a limit leaves a pod without a node, while a pod of lower
+priority has one. Then the pods are scheduled again in *tiers*, highest priority first, and each tier fills the free
+capacity on the nodes of the earlier ones. While there is enough for all, all pods are packed together, which is
+cheaper.
 """
 
 from typing import Final
@@ -11,55 +12,73 @@ import msgspec
 
 from agent.core.provisioning.scheduler import schedule
 from agent.core.scheduling.input_and_result import SchedulingInput, SchedulingResult
+from agent.model.reasons import Refusal
 
 TIERS: Final = 8
-"""The most priority tiers; the lowest priorities share the last one. Each tier costs one or two scheduling runs."""
+"""The maximum number of tiers, since each takes one or two scheduling runs. The lowest priorities share the last."""
 SCARCE: Final = frozenset(
     {"LimitExceeded", "MaxNodes", "MaxPricePerHour", "LaunchRate", "ProtectedMode", "ReservationsFull"}
 )
-"""The refusal codes which mean that a suitable node exists, but a limit or brake forbids it."""
+"""The reason codes which mean that a suitable node could be launched, but a limit forbids it."""
 
 
 def schedule_by_priority(inputs: SchedulingInput) -> SchedulingResult:
-    """Schedule all pods; if limits leave too little capacity, give it to pods of higher priority first.
+    """Schedule all pods. If limits leave too little capacity, give it to pods of higher priority first.
 
     Raises:
-        PlanInvalid: as ``schedule``.
+        PlanInvalid: the result failed verification because of a bug.
     """
-    together = schedule(inputs)
-    refused = [r.pod for r in together.refusals if any(reason.code in SCARCE for _, reason in r.reasons)]
-    if not refused or not together.placements:
-        return together
-    priorities = {pod.key: pod.priority for pod in inputs.pods}
-    waiting = {priorities[key] for key in refused}
-    if max(waiting) > min(priorities[p.pod] for p in together.placements):
-        return _schedule_in_tiers(inputs, set(priorities.values()))
-    if len(together.launches) == len(inputs.decided.launches):
-        return together
-    # The new nodes may have spare room for refused pods.
-    filled = _schedule_in_tiers(msgspec.structs.replace(inputs, decided=together), {*waiting, min(priorities.values())})
-    return filled if len(filled.placements) > len(together.placements) else together
+    result = schedule(inputs)
+    blocked_pods = [failure.pod for failure in result.refusals if _is_blocked_by_limit(failure)]
+    if not blocked_pods or not result.placements:
+        return result
+
+    priority_by_pod = {pod.key: pod.priority for pod in inputs.pods}
+    blocked_priorities = {priority_by_pod[key] for key in blocked_pods}
+    lowest_placed_priority = min(priority_by_pod[placement.pod] for placement in result.placements)
+    if max(blocked_priorities) > lowest_placed_priority:
+        return _schedule_in_tiers(inputs, set(priority_by_pod.values()))
+
+    # The priorities are respected. But if this run added nodes, they may have free capacity for blocked pods.
+    has_new_launches = len(result.launches) != len(inputs.decided.launches)
+    if not has_new_launches:
+        return result
+    # The last tier must have the lowest priority of all, so that it includes every pod.
+    tier_priorities = blocked_priorities | {min(priority_by_pod.values())}
+    extended_result = _schedule_in_tiers(msgspec.structs.replace(inputs, decided=result), tier_priorities)
+    return extended_result if len(extended_result.placements) > len(result.placements) else result
+
+
+def _is_blocked_by_limit(failure: Refusal) -> bool:
+    return any(reason.code in SCARCE for _, reason in failure.reasons)
 
 
 def _schedule_in_tiers(inputs: SchedulingInput, priorities: set[int]) -> SchedulingResult:
-    """Schedule the pods in tiers of these ``priorities``, highest first; pods of earlier tiers keep their places."""
-    *higher, lowest = sorted(priorities, reverse=True)
+    """Schedule the pods in one tier for each of these priorities, highest first.
+
+    A tier has all pods of at least its priority. Those of earlier tiers keep their placements, through ``decided``.
+    """
+    *higher_priorities, lowest_priority = sorted(priorities, reverse=True)
     result = inputs.decided
-    for least in (*higher[: TIERS - 1], lowest):
-        pods = tuple(pod for pod in inputs.pods if pod.priority >= least)
-        narrow = inputs.narrow or least != lowest
+    for min_priority in [*higher_priorities[: TIERS - 1], lowest_priority]:
+        pods = tuple(pod for pod in inputs.pods if pod.priority >= min_priority)
+        # `narrow` keeps a launch's fallback types from using up the limits that later tiers need.
+        is_last_tier = min_priority == lowest_priority
+        narrow = inputs.narrow or not is_last_tier
         result = _schedule_until_stable(msgspec.structs.replace(inputs, pods=pods, decided=result, narrow=narrow))
     return result
 
 
-def _schedule_until_stable(asked: SchedulingInput) -> SchedulingResult:
-    """Run the scheduler repeatedly until no more pods get a place, and return the last result.
+def _schedule_until_stable(inputs: SchedulingInput) -> SchedulingResult:
+    """Run the scheduler until it makes no more progress, and return the last result.
 
-    Repeating helps because the nodes bought in one run may have spare room for pods that this run refused.
+    Repeating helps because the nodes that one run plans may have free capacity for pods that it left unschedulable.
     """
     while True:
-        before, result = asked.decided, schedule(asked)
-        is_same = len(result.launches) == len(before.launches) or len(result.placements) == len(before.placements)
-        if is_same or not result.refusals:
+        previous = inputs.decided
+        result = schedule(inputs)
+        has_new_launches = len(result.launches) != len(previous.launches)
+        has_new_placements = len(result.placements) != len(previous.placements)
+        if not (has_new_launches and has_new_placements and result.refusals):
             return result
-        asked = msgspec.structs.replace(asked, decided=result)
+        inputs = msgspec.structs.replace(inputs, decided=result)

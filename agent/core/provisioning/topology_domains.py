@@ -1,4 +1,18 @@
-"""Finds the topology domains (such as zones) in which nodes could be bought for a pod, and their offerings."""
+"""Finds the topology domains, such as zones, in which a new node could be launched for a pod.
+
+A pod with topology spread or pod (anti-)affinity is assigned to a domain before its node is chosen. For that,
+``node_or_zone_choice`` has to know which domains have a suitable offering, and how expensive each is. This module
+splits the offerings by domain, and caches the results, since many pods ask the same question.
+
+Terms:
+
+* A *domain* is a tuple with one label value for each topology key. For the keys (zone, capacity type), one domain is
+  ``("us-east-1a", "spot")``. None stands for nodes without the label. With no keys, the only domain is ``()``.
+* A *weight rank* numbers the distinct NodePool weights. 0 is the highest weight.
+* A *mask* is a set of offerings, as the bits of an int.
+* A *level* says which of a pod's preferences apply: level 0 has all of them, and the last level has none.
+* The *alternatives* of a pod or a filter are its node affinity terms, of which a node must meet one.
+"""
 
 from collections.abc import Callable, Sequence
 from itertools import product
@@ -6,7 +20,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.offering_index import OfferingIndex, union
+from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, OfferingIndex, OfferingMask, union
 from agent.core.provisioning.bin_packing.problem import Packing
 from agent.core.scheduling.equivalent_pods import PodGroup, PodRules
 from agent.core.scheduling.hostname_constraints import EMPTY, FREE, HostRule
@@ -17,241 +31,246 @@ from agent.model import names
 from agent.model.kubernetes import Taint
 from agent.model.resources import Resources
 
-USUAL: Final = Resources(1000, 4 << 30, 1)
-"""The resources whose price is compared between domains. Fixed, so that one pod cannot change what others get."""
+_REFERENCE_POD: Final = Resources(cpu_milli=1000, memory_bytes=4 << 30, pods=1)
+"""Domains are compared by the price of this pod, with 1 CPU and 4 GiB, so that no real pod changes what others get."""
 
 
 class DomainOfferings(msgspec.Struct, frozen=True, gc=False):
-    """The offerings in one topology domain that suit a group of pods."""
+    """The offerings in one domain, from the NodePools of one weight, that suit a group of pods."""
 
-    weight: int
-    """The rank of its pools by weight: 0 is the highest weight."""
-    offerings: int
-    required: Requirements
-    """The requirements for its nodes, including the domain's labels."""
-    price: float
-    """The lowest price of ``USUAL`` resources here, relative to the cheapest domain."""
-    turn: int = 0
-    """The index of the node affinity alternative that it meets."""
+    weight_rank: int
+    mask: OfferingMask
+    requirements: Requirements
+    """The requirements for its nodes: the pods' node affinity term, and the domain's labels."""
+    relative_price: float
+    """The price of the reference pod here, divided by that in the cheapest domain."""
+    term_index: int = 0
+    """The index of the node affinity term that the offerings meet. Earlier terms are preferred."""
 
 
 class _DomainPart(NamedTuple):
-    """The offerings of one domain."""
+    """The part of some offerings that lies in one domain."""
 
     values: Values
-    domain: Requirements
+    requirements: Requirements
     """``values`` expressed as requirements."""
-    offerings: int
+    mask: OfferingMask
     price: float
-    """The lowest price of ``USUAL`` resources here, relative to the cheapest domain."""
+    """The price of the reference pod here."""
+
+
+_OfferingsByDomain = dict[Values, DomainOfferings]
 
 
 class Domains(msgspec.Struct):
-    """Finds the topology domains, such as zones, in which new nodes can be launched for a pod.
-
-    A domain is a tuple with one label value for each topology key. A mask is an int with one bit for each offering. The
-    parameter ``weight`` is an index that selects all NodePools of one weight; 0 is the highest weight.
-    """
+    """Finds the domains in which new nodes can be launched for a pod. Build a new one when the limits have changed."""
 
     offerings: Sequence[OfferingIndex]
-    open: list[int]
-    """For each weight, the mask of the offerings that may be bought now."""
-    daemons: Sequence[HostRule] = ()
-    """The host rule of each DaemonSet's pods."""
+    """One index for each weight rank."""
+    launchable_masks: list[OfferingMask]
+    """For each weight rank, the offerings that may be launched now."""
+    daemon_rules: Sequence[HostRule] = ()
+    """For each DaemonSet, its pods' host ports and anti-affinity."""
     best_effort: bool = False
-    _by_alternative: dict[tuple[int, PodRules, int, tuple[str, ...]], list[dict[Values, DomainOfferings]]] = {}
-    _with_room: dict[tuple[int, PodRules, int, tuple[str, ...], int], dict[Values, DomainOfferings]] = {}
-    _parts: dict[tuple[int, int, tuple[str, ...]], list[_DomainPart]] = {}
-    _tolerated: dict[tuple[int, object], int] = {}
+    """Whether the minValues policy is BestEffort."""
 
-    def of(self, group: PodGroup, level: int, keys: tuple[str, ...]) -> list[dict[Values, DomainOfferings]]:
-        """Return the domains in which a node can be launched for a pod of the group, one mapping per NodePool weight.
+    # Each cache is keyed by the arguments of the method that fills it.
+    _by_term_cache: dict[tuple[int, PodRules, int, tuple[str, ...]], list[_OfferingsByDomain]] = {}
+    _fitting_cache: dict[tuple[int, PodRules, int, tuple[str, ...], OfferingMask], _OfferingsByDomain] = {}
+    _split_cache: dict[tuple[int, OfferingMask, tuple[str, ...]], list[_DomainPart]] = {}
+    _tolerated_cache: dict[tuple[int, object, bool], OfferingMask] = {}
 
-        Each domain maps to its suitable offerings. They meet the first node affinity term that leaves room for the pod.
+    def launchable_for(self, group: PodGroup, level: int, topology_keys: tuple[str, ...]) -> list[_OfferingsByDomain]:
+        """Return, for each weight rank, the domains in which a node can be launched for a pod of the group.
+
+        Each domain maps to the offerings of the first node affinity term that has a large enough offering there.
         """
-        by_weight = []
-        for weight, offerings in enumerate(self.offerings):
-            large_enough = offerings.with_room_for(offerings.vector(group.requests)) & self.open[weight]
-            by_weight.append(self._domains_with_room(weight, group.rules, level, keys, large_enough))
-        return by_weight
+        domains_by_rank = []
+        for rank, offerings in enumerate(self.offerings):
+            large_enough = offerings.with_room_for(offerings.vector(group.requests)) & self.launchable_masks[rank]
+            domains_by_rank.append(self._fitting_domains(rank, group.rules, level, topology_keys, large_enough))
+        return domains_by_rank
 
-    def _domains_with_room(
-        self, weight: int, rules: PodRules, level: int, keys: tuple[str, ...], holding: int
-    ) -> dict[Values, DomainOfferings]:
-        """Return the domains in which a large enough node can be launched for the pod, each with its offerings.
-
-        ``holding`` is the mask of the offerings that are large enough. A domain is left out if too few of them remain
-        to meet minValues.
-        """
-        if not holding:
+    def _fitting_domains(
+        self, rank: int, rules: PodRules, level: int, topology_keys: tuple[str, ...], large_enough: OfferingMask
+    ) -> _OfferingsByDomain:
+        """Return the domains that have suitable offerings in ``large_enough``: one, or as many as minValues asks."""
+        if not large_enough:
             return {}
-        key = (weight, rules, level, keys, holding)
-        if key in self._with_room:
-            return self._with_room[key]
-        packing = Packing(self.offerings[weight], (), best_effort=self.best_effort)
-        domains = dict[Values, DomainOfferings]()
-        for alternative in self._domains_by_alternative(weight, rules, level, keys):
-            for values, domain in alternative.items():
+        key = (rank, rules, level, topology_keys, large_enough)
+        if key in self._fitting_cache:
+            return self._fitting_cache[key]
+
+        # A packing problem without pods, only for its check of minValues.
+        empty_problem = Packing(self.offerings[rank], (), best_effort=self.best_effort)
+        domains: _OfferingsByDomain = {}
+        for term_domains in self._domains_by_term(rank, rules, level, topology_keys):
+            for values, domain_offerings in term_domains.items():
                 if values in domains:
                     continue  # an earlier term of the node affinity is met there
-                mask = domain.offerings & holding
-                if mask and packing.meeting_min_values(mask, mask):
-                    domains[values] = domain
-        self._with_room[key] = domains
+                mask = domain_offerings.mask & large_enough
+                if mask and empty_problem.narrow_to_min_values(mask, first_pod_mask=mask):
+                    domains[values] = domain_offerings
+        self._fitting_cache[key] = domains
         return domains
 
-    def _domains_by_alternative(
-        self, weight: int, rules: PodRules, level: int, keys: tuple[str, ...]
-    ) -> list[dict[Values, DomainOfferings]]:
-        """Return the domains in which these pods could get a new node, ignoring the pods' size.
+    def _domains_by_term(
+        self, rank: int, rules: PodRules, level: int, topology_keys: tuple[str, ...]
+    ) -> list[_OfferingsByDomain]:
+        """Return, for each node affinity term, the domains in which these pods could get a node if they were small."""
+        key = (rank, rules, level, topology_keys)
+        if key in self._by_term_cache:
+            return self._by_term_cache[key]
 
-        The result has one mapping for each of the pods' node affinity terms.
-        """
-        key = (weight, rules, level, keys)
-        if key in self._by_alternative:
-            return self._by_alternative[key]
-        offerings = self.offerings[weight]
-        terms = rules.levels[level]
-        usable = self.open[weight] & self.tolerated(weight, rules, terms)
+        offerings = self.offerings[rank]
+        constraints = rules.levels[level]
+        usable = self.launchable_masks[rank] & self.tolerated(rank, rules, constraints)
         usable &= self._compatible_with_daemons(offerings, rules.hosts[level])
-        by_alternative = []
-        for position, alternative in enumerate(terms.alternatives):
-            domains = dict[Values, DomainOfferings]()
-            for part in self._split_by_domain(weight, offerings.select(alternative) & usable, keys):
-                # An offering may leave a label open, and so match both although they conflict with each other.
-                required = alternative & part.domain
-                if required.conflict is None:
-                    domains[part.values] = DomainOfferings(weight, part.offerings, required, part.price, position)
-            by_alternative.append(domains)
-        self._by_alternative[key] = by_alternative
-        return by_alternative
+        domains_by_term = []
+        for term_index, term in enumerate(constraints.alternatives):
+            domains: _OfferingsByDomain = {}
+            for part in self._split_by_domain(rank, offerings.select(term) & usable, topology_keys):
+                # An offering may leave a label open, and so match both the term and a domain that contradicts it.
+                requirements = term & part.requirements
+                if requirements.conflict is None:
+                    domains[part.values] = DomainOfferings(rank, part.mask, requirements, part.price, term_index)
+            domains_by_term.append(domains)
+        self._by_term_cache[key] = domains_by_term
+        return domains_by_term
 
-    def _split_by_domain(self, weight: int, mask: int, keys: tuple[str, ...]) -> list[_DomainPart]:
-        """Split the offerings in ``mask`` by the values of the topology keys; return the non-empty parts."""
+    def _split_by_domain(self, rank: int, mask: OfferingMask, topology_keys: tuple[str, ...]) -> list[_DomainPart]:
+        """Split the offerings in ``mask`` by domain. Return the non-empty parts, priced relative to the cheapest."""
         if not mask:
             return []
-        key = (weight, mask, keys)
-        if key in self._parts:
-            return self._parts[key]
-        offerings = self.offerings[weight]
+        key = (rank, mask, topology_keys)
+        if key in self._split_cache:
+            return self._split_cache[key]
+
+        offerings = self.offerings[rank]
         # None stands for the nodes that lack the label.
-        values_by_key = [[*sorted(offerings.values(mask, label)), None] for label in keys]
-        parts = list[_DomainPart]()
+        values_by_key = [[*sorted(offerings.values(mask, topology_key)), None] for topology_key in topology_keys]
+        parts = []
         for values in product(*values_by_key):
-            domain = _as_requirements(keys, values)
-            in_domain = offerings.select(domain) & mask
-            if in_domain:
-                price = _usual_price(offerings, in_domain) if keys else 1.0
-                parts.append(_DomainPart(values, domain, in_domain, price))
+            requirements = _as_requirements(topology_keys, values)
+            part_mask = offerings.select(requirements) & mask
+            if part_mask:
+                price = _reference_pod_price(offerings, part_mask) if topology_keys else 1.0
+                parts.append(_DomainPart(values, requirements, part_mask, price))
+
         # Prices are rounded, so that a difference of less than a percent does not decide between domains.
-        cheapest = min((part.price for part in parts), default=1.0) or 1.0
-        self._parts[key] = [part._replace(price=round(part.price / cheapest, 2)) for part in parts]
-        return self._parts[key]
+        lowest_price = min((part.price for part in parts), default=1.0) or 1.0
+        self._split_cache[key] = [part._replace(price=round(part.price / lowest_price, 2)) for part in parts]
+        return self._split_cache[key]
 
-    def pods_per_node(self, where: DomainOfferings, group: PodGroup, limit: int) -> int:
-        """Return how many pods of the group fit on one new node in the domain ``where``, at most ``limit``."""
-        offerings = self.offerings[where.weight]
-        amounts = offerings.vector(group.requests)
-        for count in range(limit):
-            with_one_more = tuple([amount * (count + 1) for amount in amounts])
-            if not where.offerings & offerings.with_room_for(with_one_more):
-                return count
-        return limit
+    def pods_per_node(self, domain_offerings: DomainOfferings, group: PodGroup, max_pods: int) -> int:
+        """Return how many pods of the group fit on the largest of these offerings, at most ``max_pods``."""
+        offerings = self.offerings[domain_offerings.weight_rank]
+        pod_requests = offerings.vector(group.requests)
+        for pod_count in range(max_pods):
+            requests_with_one_more = tuple([amount * (pod_count + 1) for amount in pod_requests])
+            if not domain_offerings.mask & offerings.with_room_for(requests_with_one_more):
+                return pod_count
+        return max_pods
 
-    def universe(self, key: str, node_filter: NodeFilter) -> frozenset[str]:
-        """Return all values that the label ``key`` could have on new nodes that pass the filter.
+    # A ``NodeFilter`` selects the nodes that a topology spread constraint counts, according to its nodeAffinityPolicy
+    # and nodeTaintsPolicy. The next three methods apply it to nodes that do not exist yet.
+
+    def possible_values(self, topology_key: str, node_filter: NodeFilter) -> frozenset[str]:
+        """Return all values that the label could have on new nodes that pass the filter.
 
         A topology spread constraint counts these domains even while they have no node.
         """
-        domains: set[str] = set()
+        alternatives = node_filter.alternatives or (Requirements(),)
+        possible: set[str] = set()
         for offerings in self.offerings:
-            tolerated = _of_tolerated_pools(offerings, node_filter.tolerates)
-            for alternative in node_filter.alternatives or (Requirements(),):
-                values = offerings.values(offerings.select(alternative) & tolerated & offerings.every, key)
-                domains |= {value for value in values if alternative.get(key).allows(value)}
-        return frozenset(domains)
+            tolerated = _mask_of_tolerated_pools(offerings, node_filter.tolerates)
+            for alternative in alternatives:
+                mask = offerings.select(alternative) & tolerated & offerings.every
+                values = offerings.values(mask, topology_key)
+                possible |= {value for value in values if alternative.get(topology_key).allows(value)}
+        return frozenset(possible)
 
-    def deciding_keys(self, node_filter: NodeFilter) -> frozenset[str]:
+    def keys_tested_by(self, node_filter: NodeFilter) -> frozenset[str]:
         """Return the label keys that the filter's node affinity tests, apart from the host name.
 
         Returns an empty set if every new node would pass the filter anyway.
         """
-        keys = frozenset(key for alternative in node_filter.alternatives for key, _ in alternative) - {names.HOSTNAME}
+        keys: set[str] = set()
+        for alternative in node_filter.alternatives:
+            keys.update(key for key, _ in alternative)
+        keys.discard(names.HOSTNAME)
         if not keys:
-            return keys
+            return frozenset()
+
         for offerings in self.offerings:
             passing = union(map(offerings.select, node_filter.alternatives))
             if offerings.every & ~passing:
-                return keys
+                return frozenset(keys)
         return frozenset()
 
-    def counts(self, node_filter: NodeFilter, where: DomainOfferings) -> bool:
-        """Return whether a topology spread constraint would count new nodes in the domain ``where``.
-
-        ``node_filter`` holds the constraint's conditions on node taints and node affinity.
-        """
-        offerings = self.offerings[where.weight]
-        if node_filter.tolerations and where.offerings & ~_of_tolerated_pools(offerings, node_filter.tolerates):
+    def passes_filter(self, domain_offerings: DomainOfferings, node_filter: NodeFilter) -> bool:
+        """Return whether a topology spread constraint with this filter would count a new node from these offerings."""
+        offerings = self.offerings[domain_offerings.weight_rank]
+        mask = domain_offerings.mask
+        if node_filter.tolerations and mask & ~_mask_of_tolerated_pools(offerings, node_filter.tolerates):
             return False  # the node might come from a pool that the constraint ignores
         if not node_filter.alternatives:
             return True
         for alternative in node_filter.alternatives:
-            if not alternative.overlaps(where.required):
+            if not alternative.overlaps(domain_offerings.requirements):
                 continue
-            if offerings.select(alternative & where.required) & where.offerings:
+            if offerings.select(alternative & domain_offerings.requirements) & mask:
                 return True
         return False
 
-    def tolerated(self, weight: int, rules: PodRules, level: Level) -> int:
-        """Return the mask of the offerings of pools whose taints the pods tolerate."""
+    def tolerated(self, rank: int, rules: PodRules, level: Level) -> OfferingMask:
+        """Return the offerings of the pools whose taints the pods tolerate. The level decides on PreferNoSchedule."""
 
         def tolerates(taints: tuple[Taint, ...]) -> bool:
             return rules.repelled_by(taints, soft=level.minds_soft_taints) is None
 
-        key = (weight, (rules.example.tolerations, level.minds_soft_taints))
-        if key not in self._tolerated:
-            self._tolerated[key] = _of_tolerated_pools(self.offerings[weight], tolerates)
-        return self._tolerated[key]
+        key = (rank, rules.example.tolerations, level.minds_soft_taints)
+        if key not in self._tolerated_cache:
+            self._tolerated_cache[key] = _mask_of_tolerated_pools(self.offerings[rank], tolerates)
+        return self._tolerated_cache[key]
 
-    def _compatible_with_daemons(self, offerings: OfferingIndex, rule: HostRule) -> int:
-        """Return a mask of the offerings on which the pod does not conflict with a DaemonSet pod.
-
-        Conflicts come from host ports or anti-affinity.
-        """
-        compatible = -1  # all bits are set
-        if rule is FREE:
-            return compatible
-        conflicts_only = HostRule(rule.matches, rule.caps)
-        for daemon, runs_on in zip(self.daemons, offerings.running, strict=True):
-            if not EMPTY.plus(daemon, 1).room(conflicts_only, 1):
-                compatible &= ~runs_on
+    def _compatible_with_daemons(self, offerings: OfferingIndex, host_rule: HostRule) -> OfferingMask:
+        """Return the offerings on which no DaemonSet pod conflicts with the pod, by host ports or anti-affinity."""
+        if host_rule is FREE:
+            return ALL_OFFERINGS
+        # The pod's affinity and preferences are left out, because they are no conflicts.
+        conflicts_only = HostRule(host_rule.matches, host_rule.caps)
+        compatible = ALL_OFFERINGS
+        for daemon_rule, daemon_mask in zip(self.daemon_rules, offerings.daemon_masks, strict=True):
+            node_with_daemon = EMPTY.plus(daemon_rule, 1)
+            if not node_with_daemon.room(conflicts_only, 1):
+                compatible &= ~daemon_mask
         return compatible
 
 
-def _as_requirements(keys: tuple[str, ...], values: Values) -> Requirements:
+def _as_requirements(topology_keys: tuple[str, ...], values: Values) -> Requirements:
     """Return the requirements that select the nodes of one domain."""
-    labels = zip(keys, values, strict=True)
+    labels = zip(topology_keys, values, strict=True)
     return Requirements({key: ABSENT if value is None else exactly(value) for key, value in labels})
 
 
-def _of_tolerated_pools(offerings: OfferingIndex, tolerates: Callable[[tuple[Taint, ...]], bool]) -> int:
-    """Return the mask of the offerings of the pools whose taints are tolerated."""
+def _mask_of_tolerated_pools(offerings: OfferingIndex, tolerates: Callable[[tuple[Taint, ...]], bool]) -> OfferingMask:
     mask = 0
-    for number, template in enumerate(offerings.templates):
+    for template_index, template in enumerate(offerings.templates):
         if tolerates(template.pool.taints):
-            mask |= offerings.mask_of_template(number)
+            mask |= offerings.mask_of_template(template_index)
     return mask
 
 
-def _usual_price(offerings: OfferingIndex, mask: int) -> float:
-    """Return the lowest price of one core with 4 GiB of memory, among the offerings in ``mask``.
+def _reference_pod_price(offerings: OfferingIndex, mask: OfferingMask) -> float:
+    """Return the lowest price of the reference pod among the offerings in ``mask``, in nano-dollars per hour.
 
     The price is that pod's share of a node that is filled with such pods.
     """
-    amounts = offerings.vector(USUAL)
+    requests = offerings.vector(_REFERENCE_POD)
     prices = []
-    for number in offerings.efficient(mask, amounts):
-        free = offerings.free[number]
-        share = max(amount / max(free[resource], 1) for resource, amount in enumerate(amounts) if amount)
-        prices.append(offerings.listed[number].price * share)
+    for bit in offerings.non_dominated(mask, requests):
+        capacity = offerings.free_capacity[bit]
+        share = max(amount / max(capacity[dimension], 1) for dimension, amount in enumerate(requests) if amount)
+        prices.append(offerings.listed[bit].price * share)
     return min(prices)

@@ -1,1 +1,14 @@
-"""Packs pods onto the cheapest set of new nodes."""
+"""Chooses the cheapest set of new nodes for some pending pods.
+
+This is bin packing with several resources (CPU, memory, pod slots, ...) and with bins of many sizes and prices. Each
+pod's zone has been chosen before, and limits are checked afterwards; see ``provisioning.scheduler``.
+
+Read the modules in this order:
+
+* ``offering_index`` lists what can be launched, and represents sets of offerings as bit masks.
+* ``problem`` defines the input and the output, and how pods are added to one node.
+* ``cheapest_nodes`` is the entry point. It solves small problems exactly, and compares heuristics for large ones.
+* ``greedy_heuristic`` is the main heuristic.
+* ``linear_programme`` computes a price for each resource, which guides that heuristic.
+* ``lower_bound`` uses such prices to prove how far a result can be from the optimum.
+"""

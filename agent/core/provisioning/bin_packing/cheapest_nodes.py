@@ -1,159 +1,239 @@
-"""Packs pending pods onto the cheapest new nodes: exactly for a few pods, and with several heuristics for many.
+"""Packs pending pods onto the cheapest new nodes: exactly for a few pods, and with heuristics for many.
 
-The exact method is dynamic programming over all ways to distribute the pods. Some node must hold the first remaining
-pod. So the lowest cost is the minimum, over all possible contents of that node, of its price plus the lowest cost of
-the rest. Identical pods count as one kind, so even a hundred of them make few cases.
+Bin packing is NP-hard, so ``solve_exactly`` only accepts small problems. For the others, ``solve_heuristically`` runs
+several heuristics and keeps the best result. The fewer pods there are, the more heuristics it can afford.
+
+A *demand* is a set of identical pods, and a *unit* is one of its pods (or several that must share a node). A *mask* is
+a set of offerings, as the bits of an int. Prices are in nano-dollars per hour. See ``problem`` for the data types.
 """
 
 from collections import Counter
 from collections.abc import Iterable
-from functools import reduce
 from itertools import product
 from math import inf, prod
-from operator import add, le, or_, sub
-from typing import Final
+from operator import add, le, sub
+from typing import Final, NamedTuple
 
-from agent.core.provisioning.bin_packing.greedy_heuristic import fill_nodes
-from agent.core.provisioning.bin_packing.linear_programme import dual_prices, worth_of
+from agent.core.provisioning.bin_packing.greedy_heuristic import pack_greedily
+from agent.core.provisioning.bin_packing.linear_programme import solve_lp, value_of
+from agent.core.provisioning.bin_packing.offering_index import ALL_OFFERINGS, union
 from agent.core.provisioning.bin_packing.problem import NewNode, OpenNode, Packing, filled_with
 from agent.core.scheduling.hostname_constraints import FREE
 
-FEW: Final = 100
-"""Up to this many pods, more heuristics are tried: one wrong choice can easily be a fifth of their cost."""
-CEILINGS: Final = 6
-"""How many ceilings on the price of a node are tried with first fit."""
-FEW_NODES: Final = 32
-"""Up to this many nodes, pairs of them are tried for merging."""
-MANY: Final = 300
-"""Above this many pods, only one heuristic is used, unless its result costs over ``FAR`` times the lower bound."""
-FAR: Final = 1.03
+_SMALL_PROBLEM_UNITS: Final = 100
+"""Up to this many units, all heuristics are tried: one wrong choice can easily be a fifth of the price."""
+_LARGE_PROBLEM_UNITS: Final = 300
+"""Above this many units, the thorough greedy pass runs only if the quick one misses ``_ACCEPTABLE_PRICE_RATIO``."""
+_ACCEPTABLE_PRICE_RATIO: Final = 1.03
+"""A result's price divided by the lower bound."""
+_FIRST_PODS_IF_SMALL: Final = 4
+"""In a small problem, the greedy heuristic tries this many different pods as the first pod of each node."""
+_MAX_PRICE_CEILINGS: Final = 6
+"""How many different ceilings on a node's price are tried with first fit."""
+_MAX_NODES_TO_MERGE: Final = 32
+"""Up to this many nodes, every pair is tried for merging."""
+_MAX_EXACT_SUBSETS: Final = 128
+"""The exact method accepts pods that have at most this many distinct subsets, which takes a few milliseconds.
 
-MOST_CASES: Final = 128
-"""The most combinations of pod counts to solve exactly: seven different pods, or two kinds of ten each.
-
-All pairs of them are compared, which takes a few milliseconds.
+That is enough for seven different pods (2**7), or for two demands of ten pods each (11 * 11).
 """
 
-_Counts = tuple[int, ...]
+_Subset = tuple[int, ...]
+"""Some of the pods, as the number of units of each demand."""
 
 
-def cheapest_nodes(packing: Packing) -> list[NewNode]:
-    """Pack the pods onto new nodes with several heuristics, and return the best result.
+def solve_heuristically(problem: Packing) -> list[NewNode]:
+    """Pack the pods with several heuristics, and return the nodes of the best result.
 
-    The best result places most pods. Ties go to the result that stays within ``packing.most_nodes`` or comes closest to
-    that, then to the cheapest, then to the one with fewest nodes.
+    The result may leave pods out, and may have more nodes than ``problem.max_nodes``.
     """
-    if not packing.demands:
+    if not problem.demands:
         return []
-    count, most = sum(demand.count for demand in packing.demands), packing.most_nodes
-    few = count <= FEW
-    ways = [fill_nodes(packing)]
-    if count <= MANY or packing.price(ways[0]) > _resource_price_bound(packing) * FAR:
-        ways.append(fill_nodes(packing, every=True, firsts=4 if few else 1))
-    if few or packing.min_values:
-        ways.append(first_fit(packing))
-    if few:
-        alone = {packing.offerings.price(mask) for demand in packing.demands if (mask := packing.with_room_for(demand))}
-        ways += [first_fit(packing, ceiling) for ceiling in sorted(alone)[:CEILINGS]]
-    # A heuristic may leave pods out, as when a ceiling leaves too few types for minValues.
-    placed = max(map(packing.placed, ways))
-    ways = [nodes for nodes in ways if packing.placed(nodes) == placed]
-    price_of_each = min(map(packing.price, ways)) // max(most, 1)
-    for times in (1, 2, 4):
-        if 0 < most < min(map(len, ways)):
-            ways.append(fill_nodes(packing, least=price_of_each * times))
-    best = min(
-        ways, key=lambda nodes: (-packing.placed(nodes), max(0, len(nodes) - most), packing.price(nodes), len(nodes))
-    )
-    return _merge_pairs(packing, best) if len(best) <= FEW_NODES else best
+    results = _run_heuristics(problem)
+
+    # A heuristic may leave pods out, as when a price ceiling leaves too few instance types for minValues.
+    max_pods = max(map(problem.count_pods, results))
+    results = [nodes for nodes in results if problem.count_pods(nodes) == max_pods]
+
+    # While every result has too many nodes, try again with more expensive, and so larger, nodes.
+    price_per_allowed_node = min(map(problem.total_price, results)) // max(problem.max_nodes, 1)
+    for factor in (1, 2, 4):
+        fewest_nodes = min(map(len, results))
+        if 0 < problem.max_nodes < fewest_nodes:
+            results.append(pack_greedily(problem, min_node_price=price_per_allowed_node * factor))
+
+    def rank(nodes: list[NewNode]) -> tuple[int, int, int, int]:
+        excess_nodes = max(0, len(nodes) - problem.max_nodes)
+        return (-problem.count_pods(nodes), excess_nodes, problem.total_price(nodes), len(nodes))
+
+    best = min(results, key=rank)
+    return _merge_pairs(problem, best) if len(best) <= _MAX_NODES_TO_MERGE else best
 
 
-def first_fit(packing: Packing, ceiling: int | None = None) -> list[NewNode]:
-    """Pack the pods onto new nodes by first fit, largest pods first, and return the nodes.
+def _run_heuristics(problem: Packing) -> list[list[NewNode]]:
+    """Return the result of each heuristic that is worth its time for a problem of this size."""
+    units = sum(demand.count for demand in problem.demands)
+    is_small = units <= _SMALL_PROBLEM_UNITS
+    is_large = units > _LARGE_PROBLEM_UNITS
 
-    A pod fits a node if some instance type has room for it along with the node's other pods. With a ``ceiling``, no
-    node costs more than that price, unless its first pod needs a more expensive type.
+    quick_result = pack_greedily(problem)
+    results = [quick_result]
+    if not is_large or problem.total_price(quick_result) > _quick_lower_bound(problem) * _ACCEPTABLE_PRICE_RATIO:
+        first_pod_choices = _FIRST_PODS_IF_SMALL if is_small else 1
+        results.append(pack_greedily(problem, thorough=True, first_pod_choices=first_pod_choices))
+    if is_small or problem.min_values:
+        results.append(_first_fit(problem))
+    if is_small:
+        for ceiling in _single_unit_prices(problem)[:_MAX_PRICE_CEILINGS]:
+            results.append(_first_fit(problem, ceiling))
+    return results
+
+
+def _single_unit_prices(problem: Packing) -> list[int]:
+    """Return the distinct prices of the cheapest node for one unit of each demand, in ascending order."""
+    masks = [problem.with_room_for(demand) for demand in problem.demands]
+    return sorted({problem.offerings.price(mask) for mask in masks if mask})
+
+
+def _first_fit(problem: Packing, price_ceiling: int | None = None) -> list[NewNode]:
+    """Put each pod on the first node that can take it, or else on a new one, and return the nodes.
+
+    Demands are taken in their given order, in which the scheduler has put the largest first. A node can take a pod if
+    some instance type is large enough for all its pods. With a ``price_ceiling``, no node costs more than that, unless
+    its first pod needs a more expensive type.
     """
-    nodes = list[OpenNode]()
-    cheap = packing.offerings.up_to(ceiling) if ceiling is not None else -1
-    for number in _dependents_last(packing, range(len(packing.demands))):
-        left = packing.demands[number].count
+    nodes: list[OpenNode] = []
+    below_ceiling = ALL_OFFERINGS if price_ceiling is None else problem.offerings.up_to(price_ceiling)
+    for demand_index in _dependents_last(problem, range(len(problem.demands))):
+        demand = problem.demands[demand_index]
+        remaining = demand.count
         for node in nodes:
-            left -= node.add(number, left) if left else 0
-        while left:
-            held = cheap & packing.with_room_for(packing.demands[number])
-            nodes.append(OpenNode.of_any_type(packing, cheap if held else -1))
-            count = nodes[-1].add(number, left)
-            if not count:
-                nodes.pop()
+            if not remaining:
                 break
-            left -= count
-    return [node.done() for node in nodes]
+            remaining -= node.add(demand_index, remaining)
+
+        while remaining:
+            fits_below_ceiling = below_ceiling & problem.with_room_for(demand)
+            node = OpenNode.of_any_type(problem, below_ceiling if fits_below_ceiling else ALL_OFFERINGS)
+            added = node.add(demand_index, remaining)
+            if not added:
+                break  # not even an empty node can take these pods
+            nodes.append(node)
+            remaining -= added
+    return [node.finish() for node in nodes]
 
 
-def _resource_price_bound(packing: Packing) -> float:
+def _quick_lower_bound(problem: Packing) -> float:
     """Return a lower bound on the price of nodes for all pods, based on their total requests alone.
 
-    Returns infinity if some pod limits its neighbours, as with anti-affinity or host ports. Requests say too little
-    about the price then.
+    Returns infinity if some pod restricts the other pods on its node, as with anti-affinity or host ports. Requests say
+    too little about the price then, so the caller accepts the result that it has.
     """
-    held = [demand for demand in packing.demands if packing.with_room_for(demand)]
-    if any(demand.host is not FREE for demand in held):
+    demands = [demand for demand in problem.demands if problem.with_room_for(demand)]
+    if any(demand.host is not FREE for demand in demands):
         return inf
-    total = tuple(sum(d.amounts[n] * d.count for d in held) for n in range(len(packing.offerings.resources)))
-    types = packing.offerings.efficient(reduce(or_, (demand.offerings for demand in held), 0), total)
-    offers = [(packing.offerings.listed[n].price, packing.usable(n)) for n in types]
-    return worth_of(total, dual_prices(total, offers).prices)
+
+    offerings = problem.offerings
+    total_requests = []
+    for dimension in range(len(offerings.resources)):
+        total_requests.append(sum(demand.amounts[dimension] * demand.count for demand in demands))
+    bits = offerings.non_dominated(union(demand.offerings for demand in demands), total_requests)
+    offers = [(offerings.listed[bit].price, problem.usable_capacity(bit)) for bit in bits]
+    return value_of(total_requests, solve_lp(total_requests, offers).unit_prices)
 
 
-def _merge_pairs(packing: Packing, nodes: Iterable[NewNode]) -> list[NewNode]:
+def _merge_pairs(problem: Packing, nodes: Iterable[NewNode]) -> list[NewNode]:
     """Return the nodes after merging pairs of them into one node, wherever that does not raise the price."""
-    kept, offerings = list[NewNode](), packing.offerings
-    for node in sorted(nodes, key=lambda node: (-packing.price((node,)), node.content)):
-        for at, other in enumerate(kept):
-            used, price = tuple(map(add, node.used, other.used)), packing.price((node, other))
-            mask = node.offerings & other.offerings & offerings.with_room_for(used)
-            if mask and offerings.price(mask) <= price:
-                both = OpenNode.of_any_type(packing)
-                units = Counter(dict(node.content)) + Counter(dict(other.content))
-                held = all(
-                    both.add(number, units[number]) == units[number] for number in _dependents_last(packing, units)
-                )
-                if held and packing.price((both.done(),)) <= price:
-                    kept[at] = both.done()
-                    break
+    result: list[NewNode] = []
+    most_expensive_first = sorted(nodes, key=lambda node: (-problem.total_price([node]), node.contents))
+    for node in most_expensive_first:
+        for position, other in enumerate(result):
+            merged = _merge(problem, node, other)
+            if merged is not None:
+                result[position] = merged
+                break
         else:
-            kept.append(node)
-    return kept
+            result.append(node)
+    return result
 
 
-def _dependents_last(packing: Packing, numbers: Iterable[int]) -> list[int]:
-    """Sort these indexes into ``packing.demands``, so that pods which need other pods on their node come last."""
-    return sorted(numbers, key=lambda number: (bool(packing.demands[number].host.needs), number))
+def _merge(problem: Packing, first: NewNode, second: NewNode) -> NewNode | None:
+    """Return one node with the pods of both, or None if there is none or it would cost more than the two."""
+    offerings = problem.offerings
+    separate_price = problem.total_price([first, second])
 
-
-def exact_nodes(packing: Packing) -> list[NewNode] | None:
-    """Return the cheapest possible set of new nodes for the pods, found by trying every combination.
-
-    Pods that fit no offering are ignored. At equal price, fewer nodes win.
-
-    Returns None if this method does not apply: no pod fits, there are too many combinations, a pool has minValues, or a
-    pod must share a node with other pods.
-    """
-    counts = tuple(demand.count if packing.with_room_for(demand) else 0 for demand in packing.demands)
-    followers = any(demand.host.needs for demand in packing.demands)
-    if packing.min_values or followers or not 1 < prod(count + 1 for count in counts) <= MOST_CASES:
+    # A quick test by masks alone, before the pods are added one demand at a time.
+    requests = tuple(map(add, first.used, second.used))
+    mask = first.offerings & second.offerings & offerings.with_room_for(requests)
+    if not mask or offerings.price(mask) > separate_price:
         return None
-    cases = [case for case in product(*(range(count + 1) for count in counts)) if any(case)]
-    contents = [(case, node, packing.price((node,))) for case in cases if (node := filled_with(packing, case))]
-    least: dict[_Counts, tuple[int, int, list[NewNode]]] = {(0,) * len(counts): (0, 0, [])}
-    # In this order, every subset of a case is solved before the case itself.
-    for left in cases:
-        first = next(number for number, count in enumerate(left) if count)
-        ways = []
-        for content, node, price in contents:
-            if content[first] and all(map(le, content, left)):
-                cost, nodes, rest = least[tuple(map(sub, left, content))]
-                ways.append((cost + price, nodes + 1, [*rest, node]))
-        least[left] = min(ways, key=lambda way: way[:2])
-    return sorted(least[counts][2], key=lambda node: -packing.price((node,)))
+
+    node = OpenNode.of_any_type(problem)
+    units_by_demand = Counter(dict(first.contents)) + Counter(dict(second.contents))
+    for demand_index in _dependents_last(problem, units_by_demand):
+        units = units_by_demand[demand_index]
+        if node.add(demand_index, units) != units:
+            return None
+    merged = node.finish()
+    return merged if problem.total_price([merged]) <= separate_price else None
+
+
+def _dependents_last(problem: Packing, demand_indexes: Iterable[int]) -> list[int]:
+    """Sort the demands so that pods whose affinity requires other pods on their node come after all others."""
+    return sorted(demand_indexes, key=lambda index: (bool(problem.demands[index].host.needs), index))
+
+
+class _Solution(NamedTuple):
+    """Nodes that hold one subset of the pods."""
+
+    price: int
+    nodes: list[NewNode]
+
+
+def solve_exactly(problem: Packing) -> list[NewNode] | None:
+    """Return the cheapest possible nodes for the pods, most expensive first. At equal price, fewer nodes win.
+
+    Pods that fit no offering are ignored, and so is ``problem.max_nodes``. Returns None if the method does not apply:
+    no pod fits, there are too many pods, a pool has minValues, or a pod's affinity requires other pods on its node.
+
+    The method is dynamic programming over the subsets of the pods. Some node must hold a subset's first pod. So the
+    best solution is the cheapest choice of that node's contents, plus the best solution for the other pods. With two
+    pods A and one pod B, for example::
+
+        best(AAB) = min(node(A) + best(AB), node(AA) + best(B), node(AB) + best(A), node(AAB))
+    """
+    all_pods = tuple(demand.count if problem.with_room_for(demand) else 0 for demand in problem.demands)
+    has_dependent_pods = any(demand.host.needs for demand in problem.demands)
+    if problem.min_values or has_dependent_pods:
+        return None
+    subset_count = prod(units + 1 for units in all_pods)  # including the empty subset
+    if not 1 < subset_count <= _MAX_EXACT_SUBSETS:
+        return None
+
+    # `product` counts upward like an odometer, so each subset comes after all subsets that it contains.
+    unit_ranges = [range(units + 1) for units in all_pods]
+    subsets = [subset for subset in product(*unit_ranges) if any(subset)]
+
+    single_nodes: list[tuple[_Subset, NewNode, int]] = []
+    for subset in subsets:
+        node = filled_with(problem, subset)
+        if node is not None:
+            single_nodes.append((subset, node, problem.total_price([node])))
+
+    no_pods = (0,) * len(all_pods)
+    best: dict[_Subset, _Solution] = {no_pods: _Solution(0, [])}
+    for subset in subsets:
+        first_demand = next(index for index, units in enumerate(subset) if units)
+        candidates = []  # plain (price, nodes) pairs, because this loop is hot
+        for contents, node, node_price in single_nodes:
+            holds_first_pod = contents[first_demand] > 0
+            if holds_first_pod and all(map(le, contents, subset)):
+                others = best[tuple(map(sub, subset, contents))]
+                candidates.append((others.price + node_price, [*others.nodes, node]))
+        best[subset] = _Solution(*min(candidates, key=_price_and_node_count))
+    return sorted(best[all_pods].nodes, key=lambda node: -problem.total_price([node]))
+
+
+def _price_and_node_count(candidate: tuple[int, list[NewNode]]) -> tuple[int, int]:
+    price, nodes = candidate
+    return price, len(nodes)

@@ -1,13 +1,24 @@
-"""A greedy packing heuristic: fills one node after another with the pods that give the most value for its price.
+"""The main packing heuristic: fills one new node after another with the pods that give the most value for its price.
 
-The value of a unit of each resource comes from a linear programme that buys fractions of instances for all remaining
-pods at the lowest price. A node repeatedly picks its least used resource and takes the largest fitting pod that is
-dominated by it, so that no resource runs out long before the others. A few instance types are filled on trial. The one
-with the most value for its price is bought, several times over if there are many such pods.
+First fit ignores prices, and wastes a node's memory when its CPU runs out first, or the reverse. This heuristic works
+as follows instead:
 
-Pods that may use the fewest offerings go first, and others fill the gaps. If host rules (such as anti-affinity) force
-more nodes than resources would, every node gets an equal share. Such pods are also divided among the zones in which
-other pods need nodes anyway.
+1. Pods that may use the same offerings form a *batch*. The batch with the fewest offerings is packed first, and the
+   pods of later batches fill the gaps on its nodes.
+2. A linear program (LP) gives each resource a unit price, for the pods that remain; see ``linear_programme``. The
+   *value* of a pod or an instance type is its resources at those prices.
+3. A trial node is filled for each of the few instance types with the lowest price per value. Filling repeatedly finds
+   the node's least used resource, and adds the largest pod that mainly needs that resource. For example, a node whose
+   CPU is 60% used and whose memory is 20% used gets a memory-heavy pod next.
+4. The trial node with the lowest price per value of its pods is kept, several times if there are many such pods. Then
+   the heuristic goes back to step 2.
+
+Anti-affinity may force more nodes than the resources would. Then each node is sized for an equal share of the pods.
+
+A *demand* is a set of identical pods, referred to by its index in ``Packing.demands``. A *unit* is one of its pods, or
+several that must share a node. A *mask* is a set of offerings, as the bits of an int. A *dimension* is the index of a
+resource. A *host rule* restricts the pods that share a node: its ``caps`` and ``wishes`` are required and preferred
+limits on the number of pods that match a selector, and its ``needs`` are selectors that some pod there must match.
 """
 
 from bisect import bisect_left
@@ -20,332 +31,484 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.core.provisioning.bin_packing.linear_programme import dual_prices, worth_of
-from agent.core.provisioning.bin_packing.offering_index import Vector
+from agent.core.provisioning.bin_packing.linear_programme import solve_lp, value_of
+from agent.core.provisioning.bin_packing.offering_index import OfferingMask, ResourceVector, sum_vectors
 from agent.core.provisioning.bin_packing.problem import NewNode, OpenNode, Packing
 from agent.core.scheduling.hostname_constraints import HostRule
 
-SLACK: Final = 0.03
+# These constants trade the price of the result against speed. No value makes a result invalid.
+_PRICE_TOLERANCE: Final = 0.03
 """A type is tried only if its price per value is within this fraction of the best type's."""
-TRIED: Final = 5
+_MAX_TRIAL_TYPES: Final = 5
 """How many types are tried for each node."""
-SPARE: Final = 1.5
+_MAX_OVERSIZE: Final = 1.5
 """A type is tried only if it costs at most this many times the value of all remaining pods."""
-REPEAT: Final = 3
-"""If the remaining pods could fill n identical nodes, n divided by this number are bought at once."""
-STALE: Final = 0.8
-"""The demands are sorted again when the remaining pods have shrunk to this fraction."""
-BLOCK: Final = 24
-"""The number of demands in a block of a queue. A block is skipped if not even its smallest amounts fit."""
-AHEAD: Final = 0.1
-"""How far one resource may get ahead of the others in one step, as a fraction of the node's remaining room."""
+_COPIES_DIVISOR: Final = 3
+"""If the remaining pods could fill n copies of the best trial node, n divided by this number are kept at once."""
+_RESORT_FRACTION: Final = 0.8
+"""The demands are sorted again when the remaining requests have shrunk to this fraction since the last sort."""
+_BLOCK_SIZE: Final = 24
+"""The number of demands in a block of a ``_DemandQueue``."""
+_MAX_LEAD: Final = 0.1
+"""How far one resource's use may get ahead of the others in one step, as a fraction of its unused part."""
 
 
-def fill_nodes(packing: Packing, *, every: bool = False, least: int = 0, firsts: int = 1) -> list[NewNode]:
-    """Pack the pods onto new nodes, filling one node at a time, and return the nodes.
-
-    The pods with the narrowest choice of offerings are packed first. Pods that fit no offering are ignored.
+def pack_greedily(
+    problem: Packing, *, thorough: bool = False, min_node_price: int = 0, first_pod_choices: int = 1
+) -> list[NewNode]:
+    """Pack the pods onto new nodes, and return the nodes. Pods that fit no offering are left out.
 
     Args:
-        packing: The pods and the offerings.
-        every: Whether to try all instance types now and then. By default only the most promising types are tried.
-        least: The minimum price of a node. It is ignored if all suitable types are cheaper.
-        firsts: How many different pods to try as the first pod of each node.
+        problem: The pods and the offerings.
+        thorough: Whether to try all instance types after each sort, and not only those that the LP favors. A pod's
+            value is then its share of its own cheapest node (``Packing.cost``). This is slower.
+        min_node_price: Cheaper types are avoided, unless all suitable types are cheaper. This leads to fewer nodes.
+        first_pod_choices: How many different demands to try as the first pod of each node.
     """
-    demands, by_offerings = packing.demands, defaultdict[int, list[int]](list)
-    for number, demand in enumerate(demands):
-        if packing.with_room_for(demand):
-            by_offerings[demand.offerings].append(number)
-    turns = [[number] for numbers in by_offerings.values() for number in numbers if demands[number].host.needs]
-    turns += [by_offerings[mask] for mask in sorted(by_offerings, key=lambda mask: (mask.bit_count(), mask))]
-    left = [demand.count for demand in demands]
-    nodes = list[NewNode]()
-    for turn, served in enumerate(turns):
-        mask = demands[served[0]].offerings
-        reserved = _reserved_for_later_batches(packing, left, turns[turn:])
-        for number, units in reserved.items():
-            left[number] -= units
-        sharing = [number for number, demand in enumerate(demands) if demand.offerings & mask and left[number]]
-        nodes += _Filling(packing, left, sharing, frozenset(served), every, firsts).nodes(mask, least)
-        for number, units in reserved.items():
-            left[number] += units
+    demands = problem.demands
+    batches = _form_batches(problem)
+    remaining_units = [demand.count for demand in demands]
+    nodes: list[NewNode] = []
+    for position, batch in enumerate(batches):
+        # Units that are reserved for later batches are hidden from this one.
+        reserved = _reserved_for_later_batches(problem, remaining_units, batches[position:])
+        for index, units in reserved.items():
+            remaining_units[index] -= units
+
+        mask = demands[batch[0]].offerings
+        eligible = [index for index, demand in enumerate(demands) if demand.offerings & mask and remaining_units[index]]
+        packer = _BatchPacker(problem, remaining_units, eligible, frozenset(batch), thorough, first_pod_choices)
+        nodes += packer.pack(mask, min_node_price)
+
+        for index, units in reserved.items():
+            remaining_units[index] += units
     return nodes
 
 
-def _reserved_for_later_batches(packing: Packing, left: Sequence[int], batches: Sequence[list[int]]) -> dict[int, int]:
+def _form_batches(problem: Packing) -> list[list[int]]:
+    """Return the batches in the order in which they are packed, each as a list of demand indexes."""
+    demands_by_mask: defaultdict[OfferingMask, list[int]] = defaultdict(list)
+    for index, demand in enumerate(problem.demands):
+        if problem.with_room_for(demand):
+            demands_by_mask[demand.offerings].append(index)
+
+    # A demand whose affinity requires other pods on its node first gets a batch of its own, while those are unplaced.
+    batches = []
+    for indexes in demands_by_mask.values():
+        batches += [[index] for index in indexes if problem.demands[index].host.needs]
+    for mask in sorted(demands_by_mask, key=lambda mask: (mask.bit_count(), mask)):
+        batches.append(demands_by_mask[mask])
+    return batches
+
+
+def _reserved_for_later_batches(
+    problem: Packing, remaining_units: Sequence[int], batches: Sequence[list[int]]
+) -> dict[int, int]:
     """Return how many units of each demand the first of the batches must leave for the later ones.
 
     Suppose that 90 pods each need a node of their own in any zone, and that each of three zones has a batch of other
     pods. If the first zone took all 90, the other zones would need further nodes. So each batch gets a share of such
-    pods, in proportion to its own. ``left`` has the unplaced units of each demand.
+    pods, in proportion to its own size.
     """
-    demands = packing.demands
+    demands = problem.demands
     # A pod that needs other pods on its node must be able to get any of them.
-    if any(left[number] and demands[number].host.needs for number in batches[0]):
+    if any(remaining_units[index] and demands[index].host.needs for index in batches[0]):
         return {}
+
     masks = [demands[batch[0]].offerings for batch in batches]
-    sizes = [sum(left[number] for number in batch) for batch in batches]
+    sizes = []
+    for batch in batches:
+        sizes.append(sum(remaining_units[index] for index in batch))
+
     reserved: dict[int, int] = {}
     for later in range(1, len(batches)):
         if not sizes[0] or not masks[0] & masks[later]:
             continue
-        capped = [number for number in batches[later] if left[number] and _limits_own_pods(demands[number].host)]
+        capped = [index for index in batches[later] if remaining_units[index] and _caps_own_pods(demands[index].host)]
         if not capped:
             continue
         competing_units = sum(sizes[earlier] for earlier in range(later) if masks[earlier] & masks[later])
         # Many demands have a single unit, so each one's rounding error is carried over to the next.
         share = 0.0
-        for number in capped:
-            share += left[number] * sizes[0] / competing_units
-            usable = min(left[number], ceil(share))
+        for index in capped:
+            share += remaining_units[index] * sizes[0] / competing_units
+            usable = min(remaining_units[index], ceil(share))
             share -= usable
-            reserved[number] = left[number] - usable
+            reserved[index] = remaining_units[index] - usable
     return reserved
 
 
-def _limits_own_pods(rule: HostRule) -> bool:
+def _caps_own_pods(rule: HostRule) -> bool:
     """Return whether the rule limits how many of its own pods share a node, as anti-affinity among replicas does."""
     return any(selector in rule.matches for selector, _ in (*rule.caps, *rule.wishes))
 
 
-class _Type(NamedTuple):
-    offering: int
+class _NodeType(NamedTuple):
+    """An offering that a trial node can have."""
+
+    offering_bit: int
     price: int
-    free: Vector
+    capacity: ResourceVector
 
-    def holds(self, amounts: Iterable[float]) -> bool:
-        return all(map(le, amounts, self.free))
+    def can_hold(self, requests: Iterable[float]) -> bool:
+        return all(map(le, requests, self.capacity))
 
 
-class _Filling(msgspec.Struct):
-    """Fills new nodes with one batch of pods, all of which may use the same offerings.
+class _DemandQueue(msgspec.Struct):
+    """The demands that mainly need one resource, sorted for finding the largest that fits on a node."""
 
-    A demand is a set of identical pods, given by its index in ``packing.demands``. The parameter ``total`` is the sum
-    of the requests of the pods that are still unplaced.
+    demand_indexes: list[int]
+    """Sorted by their request for the resource, largest first."""
+    negated_requests: list[int]
+    """Those requests, negated so that they ascend, as ``bisect`` requires."""
+    block_minimums: list[ResourceVector]
+    """For each block of demands, the smallest request in each dimension. If that does not fit, none of them does."""
+
+    @classmethod
+    def build(cls, problem: Packing, demand_indexes: Iterable[int], dimension: int) -> _DemandQueue:
+        demands = problem.demands
+        largest_first = sorted(demand_indexes, key=lambda index: -demands[index].amounts[dimension])
+        requests = [demands[index].amounts for index in largest_first]
+        block_minimums = []
+        for start in range(0, len(requests), _BLOCK_SIZE):
+            requests_by_dimension = zip(*requests[start : start + _BLOCK_SIZE], strict=True)
+            block_minimums.append(tuple(map(min, requests_by_dimension)))
+        return cls(largest_first, [-amounts[dimension] for amounts in requests], block_minimums)
+
+
+class _BatchPacker(msgspec.Struct):
+    """Fills new nodes until the pods of one batch are placed.
+
+    In its methods, ``total_requests`` is the sum of the requests of all eligible pods that are still unplaced, and
+    ``all_types`` are the types that the batch may use, cheapest first.
     """
 
-    packing: Packing
-    left: list[int]
-    """For each demand, the units that have no node yet."""
-    sharing: list[int]
-    """All demands that may use some of these offerings, most valuable first."""
-    served: frozenset[int]
-    """The demands of this batch. Each node starts with one of them; the others in ``sharing`` only fill gaps."""
-    every: bool
-    firsts: int
-    prices: tuple[float, ...] = ()
-    """The value of one unit of each resource."""
+    problem: Packing
+    remaining_units: list[int]
+    """For each demand, the units that have no node yet. The list is shared with the caller, and updated in place."""
+    eligible_demands: list[int]
+    """All demands that may use some of the batch's offerings, in the order in which they are tried as a first pod."""
+    batch: frozenset[int]
+    """The demands of this batch. Each node starts with one of them; the other eligible demands only fill gaps."""
+    thorough: bool
+    first_pod_choices: int
+
+    # Set by ``_update_prices``.
+    unit_prices: tuple[float, ...] = ()
     scale: tuple[float, ...] = ()
-    """For each resource, 1 divided by the total capacity that the linear programme buys."""
-    bought: tuple[int, ...] = ()
-    """The types that the linear programme last bought."""
-    forced: bool = False
-    """Whether host rules force more nodes than resources would."""
-    capped_guests: list[int] = []
-    """The demands of later batches whose host rule forces the number of nodes. Empty unless ``forced`` is set."""
-    types: list[_Type] = []
+    """For each resource, 1 divided by the total capacity in the LP's solution. It makes CPUs and bytes comparable."""
+    lp_type_indexes: tuple[int, ...] = ()
+    """The types in the LP's last solution, from which the next LP starts."""
+    trial_types: list[_NodeType] = []
     """The types worth trying, best first."""
-    queues: list[list[int]] = []
-    """For each resource, the demands for which it is the dominant resource, largest first."""
-    negated: list[list[int]] = []
-    """The amounts of that resource in each queue, negated so that they ascend and allow a binary search."""
-    block_least: list[list[Vector]] = []
-    """For each block of each queue, the smallest amount of each resource among its demands."""
 
-    def nodes(self, mask: int, least: int) -> Iterator[NewNode]:
-        """Yield new nodes until all pods of this batch are placed, and subtract the placed pods from ``self.left``.
+    # Set by ``_sort_demands``.
+    caps_force_nodes: bool = False
+    """Whether a cap on the pods per node, such as an anti-affinity, forces more nodes than the resources would."""
+    capped_gap_fillers: list[int] = []
+    """If ``caps_force_nodes``, the demands of later batches that are under that cap."""
+    queues: list[_DemandQueue] = []
+    """One for each dimension."""
 
-        Only the offerings in ``mask`` are used. Types cheaper than ``least`` are avoided if possible.
-        """
-        demands, offerings = self.packing.demands, self.packing.offerings
-        amounts = ([a * self.left[n] for a in demands[n].amounts] for n in self.sharing)
-        total = tuple(map(sum, zip(*amounts, strict=True)))
-        types = [_Type(n, offerings.listed[n].price, self.packing.usable(n)) for n in offerings.efficient(mask, total)]
-        types = [t for t in types if t.price >= least] or types
-        scale, before = self.scale, inf
-        while firsts := list(islice((n for n in self.sharing if self.left[n] and n in self.served), self.firsts)):
-            if sum(map(mul, total, scale)) <= before * STALE:
-                self._sort_demands(total, types)
-                scale, before = self.scale, sum(map(mul, total, self.scale))
-            elif not self.forced:
-                self._update_prices(total, types)
-            node = self._best_node(total, types, firsts)
+    def pack(self, mask: OfferingMask, min_node_price: int) -> Iterator[NewNode]:
+        """Yield new nodes from the offerings in ``mask``, and subtract their pods from ``remaining_units``."""
+        total_requests = sum_vectors(self._remaining_requests(index) for index in self.eligible_demands)
+        all_types = self._node_types(mask, total_requests, min_node_price)
+
+        # Progress is measured at the scale of the last sort, because `self.scale` shrinks with the remaining pods.
+        scale_at_sort = self.scale
+        size_at_sort = inf
+        while first_demands := self._first_pod_candidates():
+            size = sum(map(mul, total_requests, scale_at_sort))
+            if size <= size_at_sort * _RESORT_FRACTION:
+                self._sort_demands(total_requests, all_types)
+                scale_at_sort = self.scale
+                size_at_sort = sum(map(mul, total_requests, scale_at_sort))
+            elif not self.caps_force_nodes:
+                self._update_prices(total_requests, all_types)
+
+            node = self._best_node(total_requests, all_types, first_demands)
             if node is None:
                 return
-            times = max(1, min(self.left[n] // units for n, units in node.content.items()) // REPEAT)
-            for n, units in node.content.items():
-                self.left[n] -= units * times
-                total = tuple([t - a * units * times for t, a in zip(total, demands[n].amounts, strict=True)])
-            yield from [node.done()] * times
 
-    def _update_prices(self, total: Vector, types: list[_Type]) -> float:
-        """Solve the linear programme, then update the resource prices and the instance types worth trying.
+            possible_copies = min(self.remaining_units[index] // units for index, units in node.units_by_demand.items())
+            copies = max(1, possible_copies // _COPIES_DIVISOR)
+            for index, units in node.units_by_demand.items():
+                self.remaining_units[index] -= units * copies
+            total_requests = tuple(
+                [total - used * copies for total, used in zip(total_requests, node.used, strict=True)]
+            )
+            yield from [node.finish()] * copies
 
-        Returns the number of nodes in the solution, which may be fractional.
-        """
-        optimum = dual_prices(total, [(t.price, t.free) for t in types], self.bought)
-        self.bought = tuple(optimum.bought)
-        capacity = [sum(y * types[i].free[d] for i, y in optimum.bought.items()) for d in range(len(total))]
-        self.prices, self.scale = optimum.prices, tuple([1.0 / amount if amount else 0.0 for amount in capacity])
-        if not (self.every and self.types):
-            rates = sorted((t.price / (worth_of(t.free, optimum.prices) or 1.0), t) for t in types)
-            self.types = [t for rate, t in rates if rate <= rates[0][0] * (1 + SLACK) or self.every]
-        return sum(optimum.bought.values())
+    def _remaining_requests(self, demand_index: int) -> list[int]:
+        units = self.remaining_units[demand_index]
+        return [amount * units for amount in self.problem.demands[demand_index].amounts]
 
-    def _sort_demands(self, total: Vector, types: list[_Type]) -> None:
-        """Prepare to fill the next nodes: update the resource prices, and sort the remaining demands by value.
+    def _node_types(self, mask: OfferingMask, total_requests: ResourceVector, min_price: int) -> list[_NodeType]:
+        """Return the offerings in ``mask`` that no cheaper one dominates, and that cost ``min_price`` if any does."""
+        offerings = self.problem.offerings
+        node_types = [
+            _NodeType(bit, offerings.listed[bit].price, self.problem.usable_capacity(bit))
+            for bit in offerings.non_dominated(mask, total_requests)
+        ]
+        expensive_enough = [node_type for node_type in node_types if node_type.price >= min_price]
+        return expensive_enough or node_types
 
-        Also sorts each demand into the queue of the resource that it needs most.
+    def _first_pod_candidates(self) -> list[int]:
+        """Return the demands to try as the first pod of the next node. The list is empty once the batch is placed."""
+        unplaced = (index for index in self.eligible_demands if self.remaining_units[index] and index in self.batch)
+        return list(islice(unplaced, self.first_pod_choices))
 
-        If anti-affinity forces the pods onto many nodes, ``self.types`` is narrowed to types that fit an even share of
-        the pods.
-        """
-        demands, self.types = self.packing.demands, []
-        self.sharing = [n for n in self.sharing if self.left[n]]
-        by_resources = self._update_prices(total, types)
-        apart, by_rules = self._tightest_cap()
-        self.forced = by_rules > max(1.0, by_resources)
-        if self.forced:
-            at = next((i for i, t in enumerate(types) if t.holds([a / by_rules for a in total])), len(types) - 1)
-            self.types = types[max(0, at - 1) : at + 1]
-        self.sharing.sort(key=lambda n: (n not in self.served, n not in apart, -self._unit_value(n), n))
-        self.capped_guests = [n for n in self.sharing if n in apart and n not in self.served] if self.forced else []
-        self.queues = [[] for _ in total]
-        for n in self.sharing:
-            shares = list(map(mul, demands[n].amounts, self.scale))
-            self.queues[shares.index(max(shares))].append(n)
-        for d, queue in enumerate(self.queues):
-            queue.sort(key=lambda n: -demands[n].amounts[d])
-        self.negated = [[-demands[n].amounts[d] for n in queue] for d, queue in enumerate(self.queues)]
-        self.block_least = [
-            [
-                tuple(map(min, zip(*(demands[n].amounts for n in queue[at : at + BLOCK]), strict=True)))
-                for at in range(0, len(queue), BLOCK)
+    def _update_prices(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> float:
+        """Solve the LP, and update the fields that depend on it. Return its fractional number of nodes."""
+        offers = [(node_type.price, node_type.capacity) for node_type in all_types]
+        solution = solve_lp(total_requests, offers, self.lp_type_indexes)
+        self.lp_type_indexes = tuple(solution.instances)
+        self.unit_prices = solution.unit_prices
+
+        scale = []
+        for dimension in range(len(total_requests)):
+            capacity = sum(count * all_types[index].capacity[dimension] for index, count in solution.instances.items())
+            scale.append(1.0 / capacity if capacity else 0.0)
+        self.scale = tuple(scale)
+
+        # In thorough mode, the types that did best in the trials are kept until the next sort.
+        if not (self.thorough and self.trial_types):
+            self.trial_types = self._promising_types(all_types)
+        return sum(solution.instances.values())
+
+    def _promising_types(self, all_types: list[_NodeType]) -> list[_NodeType]:
+        """Return the types with about the lowest price per value, or in thorough mode all types, best first."""
+        if not all_types:
+            return []
+        unit_prices = self.unit_prices
+        ranked = sorted(
+            (node_type.price / (value_of(node_type.capacity, unit_prices) or 1.0), node_type) for node_type in all_types
+        )
+        best_ratio, _ = ranked[0]
+        max_ratio = best_ratio * (1 + _PRICE_TOLERANCE)
+        return [node_type for ratio, node_type in ranked if ratio <= max_ratio or self.thorough]
+
+    def _sort_demands(self, total_requests: ResourceVector, all_types: list[_NodeType]) -> None:
+        """Update the prices, choose the trial types anew, sort the remaining demands and rebuild the queues."""
+        self.trial_types = []
+        self.eligible_demands = [index for index in self.eligible_demands if self.remaining_units[index]]
+        nodes_for_resources = self._update_prices(total_requests, all_types)
+
+        capped_demands, nodes_for_cap = self._tightest_cap()
+        self.caps_force_nodes = nodes_for_cap > max(1.0, nodes_for_resources)
+        if self.caps_force_nodes:
+            equal_share = [amount / nodes_for_cap for amount in total_requests]
+            self.trial_types = _types_around(equal_share, all_types)
+
+        # The batch's own demands come first, among them the capped ones, and among those the most valuable.
+        self.eligible_demands.sort(
+            key=lambda index: (index not in self.batch, index not in capped_demands, -self._unit_value(index), index)
+        )
+        self.capped_gap_fillers = []
+        if self.caps_force_nodes:
+            self.capped_gap_fillers = [
+                index for index in self.eligible_demands if index in capped_demands and index not in self.batch
             ]
-            for queue in self.queues
+        self.queues = self._build_queues(len(total_requests))
+
+    def _build_queues(self, dimension_count: int) -> list[_DemandQueue]:
+        """Put each demand in the queue of the resource of which it takes the largest share."""
+        demands_by_dimension: list[list[int]] = [[] for _ in range(dimension_count)]
+        for index in self.eligible_demands:
+            shares = list(map(mul, self.problem.demands[index].amounts, self.scale))
+            dominant_dimension = shares.index(max(shares))
+            demands_by_dimension[dominant_dimension].append(index)
+        return [
+            _DemandQueue.build(self.problem, indexes, dimension)
+            for dimension, indexes in enumerate(demands_by_dimension)
         ]
 
-    def _unit_value(self, number: int) -> float:
-        """Return the value of one unit of the demand."""
-        if self.every:
-            return self.packing.cost(number)
-        return worth_of(self.packing.demands[number].amounts, self.prices)
+    def _unit_value(self, demand_index: int) -> float:
+        if self.thorough:
+            return self.problem.cost(demand_index)
+        return value_of(self.problem.demands[demand_index].amounts, self.unit_prices)
 
     def _tightest_cap(self) -> tuple[set[int], float]:
-        """Find the per-node pod limit, such as an anti-affinity, that forces the largest number of nodes.
+        """Find the cap on the pods per node that forces the most nodes. Return its demands, and that number of nodes.
 
-        Returns (demands under that limit, number of nodes). Without any such limit, the result is (empty set, 0).
+        For example, 10 replicas with anti-affinity to each other have a cap of 1, and force 10 nodes. Without any cap,
+        the result is (empty set, 0).
         """
-        capped: defaultdict[tuple[int, int], dict[int, int]] = defaultdict(dict)
-        for n in self.sharing:
-            host = self.packing.demands[n].host
-            for selector, cap in (*host.caps, *host.wishes):
-                if selector in host.matches and cap:
-                    capped[selector, cap][n] = self.left[n] * self.packing.demands[n].size
-        most = max(capped, key=lambda k: (sum(capped[k].values()) / k[1], k), default=None)
-        return (set(capped[most]), sum(capped[most].values()) / most[1]) if most is not None else (set(), 0.0)
+        # The unplaced pods of each demand, by (selector, maximum pods per node).
+        pods_by_cap: defaultdict[tuple[int, int], dict[int, int]] = defaultdict(dict)
+        for index in self.eligible_demands:
+            demand = self.problem.demands[index]
+            for selector, max_pods in (*demand.host.caps, *demand.host.wishes):
+                if selector in demand.host.matches and max_pods:
+                    pods_by_cap[selector, max_pods][index] = self.remaining_units[index] * demand.pods_per_unit
+        if not pods_by_cap:
+            return set(), 0.0
 
-    def _best_node(self, total: Vector, types: Sequence[_Type], firsts: Sequence[int]) -> OpenNode | None:
-        """Fill one trial node for each of a few instance types, and return the best value for money, or None.
+        def forced_nodes(cap: tuple[int, int]) -> float:
+            _, max_pods = cap
+            return sum(pods_by_cap[cap].values()) / max_pods
 
-        The types tried are those in ``self.types``, plus the cheapest of ``types`` that holds all remaining pods. Each
-        demand in ``firsts`` is tried as the first pod.
+        tightest = max(pods_by_cap, key=lambda cap: (forced_nodes(cap), cap))
+        return set(pods_by_cap[tightest]), forced_nodes(tightest)
 
-        If ``self.every`` is set, ``self.types`` is narrowed to the best few afterwards.
+    def _best_node(
+        self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demands: Sequence[int]
+    ) -> OpenNode | None:
+        """Fill a trial node for each of a few types and each first demand, and return the best value for money.
+
+        Returns None if no trial node took a pod.
         """
-        need = worth_of(total, self.prices)
-        chosen = [t for t in self.types if t.price <= need * SPARE or self.forced]
-        if not self.forced:
-            chosen = (chosen if self.every else chosen[:TRIED]) + [t for t in types if t.holds(total)][:1]
-        amounts = self.packing.demands[firsts[0]].amounts
-        fitting = [t for t in chosen if t.holds(amounts)] or [t for t in types if t.holds(amounts)][:1]
-        nodes = [node for t in fitting for n in firsts if (node := self._fill_node(t, n, total)).content]
-        nodes.sort(key=self._price_per_value)
-        if self.every and not self.forced:
-            best = {node.offering for node in nodes[:TRIED]}
-            self.types = [t for t in self.types if t.offering in best]
-        return nodes[0] if nodes else None
+        trial_nodes = []
+        for node_type in self._types_to_try(total_requests, all_types, first_demands[0]):
+            for first_demand in first_demands:
+                node = self._fill_node(node_type, first_demand, total_requests)
+                if node is not None:
+                    trial_nodes.append(node)
+        trial_nodes.sort(key=self._price_per_value)
+
+        # Trying all types for every node would be too slow, so the following nodes try only the winners.
+        if self.thorough and not self.caps_force_nodes:
+            best_bits = {node.offering_bit for node in trial_nodes[:_MAX_TRIAL_TYPES]}
+            self.trial_types = [node_type for node_type in self.trial_types if node_type.offering_bit in best_bits]
+        return trial_nodes[0] if trial_nodes else None
+
+    def _types_to_try(
+        self, total_requests: ResourceVector, all_types: Sequence[_NodeType], first_demand: int
+    ) -> list[_NodeType]:
+        """Return the types for the next node's trials. Each is large enough for one unit of ``first_demand``."""
+        if self.caps_force_nodes:
+            candidates = self.trial_types
+        else:
+            max_price = value_of(total_requests, self.unit_prices) * _MAX_OVERSIZE
+            candidates = [node_type for node_type in self.trial_types if node_type.price <= max_price]
+            if not self.thorough:
+                candidates = candidates[:_MAX_TRIAL_TYPES]
+            # One node for all remaining pods may be best, even if the LP does not favor its type.
+            candidates += _cheapest_holding(total_requests, all_types)
+
+        first_requests = self.problem.demands[first_demand].amounts
+        large_enough = [node_type for node_type in candidates if node_type.can_hold(first_requests)]
+        if large_enough:
+            return large_enough
+        return _cheapest_holding(first_requests, all_types)
 
     def _price_per_value(self, node: OpenNode) -> float:
-        """Return the node's price divided by the value of its pods; lower is better."""
-        price = self.packing.offerings.price(node.mask & self.packing.offerings.with_room_for(node.used))
-        if self.every:
-            return price / (sum(self.packing.cost(n) * units for n, units in node.content.items()) or 1.0)
-        return price / (worth_of(node.used, self.prices) or 1.0)
+        """Return the price of the cheapest offering for the node's pods, divided by their value. Lower is better."""
+        offerings = self.problem.offerings
+        price = offerings.price(node.allowed_mask & offerings.with_room_for(node.used))
+        if self.thorough:
+            value = sum(self.problem.cost(index) * units for index, units in node.units_by_demand.items())
+        else:
+            value = value_of(node.used, self.unit_prices)
+        return price / (value or 1.0)
 
-    def _fill_node(self, kind: _Type, first: int, total: Vector) -> OpenNode:
-        """Return a trial node of this type, filled with pods so that its resources are used evenly.
+    def _fill_node(self, node_type: _NodeType, first_demand: int, total_requests: ResourceVector) -> OpenNode | None:
+        """Return a trial node whose resources are used evenly, or None if it cannot take a unit of ``first_demand``."""
+        node = OpenNode(self.problem, node_type.offering_bit, node_type.capacity)
+        if not self._add_first_unit(node, first_demand, frozenset()):
+            return None
+        self._add_capped_gap_filler(node)
 
-        Filling starts with the demand ``first``. The node is empty if that demand cannot go on it.
-        """
-        node, demands = OpenNode(self.packing, kind.offering, kind.free), self.packing.demands
-        if not self._add_first_unit(node, first, frozenset()):
-            return OpenNode(self.packing, kind.offering, kind.free)
-        self._add_capped_guest(node)
-        # The amount of each resource that this node would use in the linear programme's solution.
-        aim = [a * s * room for a, s, room in zip(total, self.scale, kind.free, strict=True)]
-        part = [1.0 / a if a else 0.0 for a in aim]
-        at = [0] * len(self.queues)
-        waiting = [d for d, queue in enumerate(self.queues) if queue]
-        while waiting:
-            d = min(waiting, key=lambda d: node.used[d] * part[d])
-            at[d], number = self._next_fitting_demand(node, d, at[d])
-            if number < 0:
-                waiting.remove(d)
+        # The target is how much of each resource the node would use in the LP's solution. A resource's *progress* is
+        # `node.used * weights`, which runs from 0 to 1 as its use reaches the target.
+        targets = [
+            total * scale * capacity
+            for total, scale, capacity in zip(total_requests, self.scale, node_type.capacity, strict=True)
+        ]
+        weights = [1.0 / target if target else 0.0 for target in targets]
+
+        # This loop runs for every pod of every trial node, so it is not split into further calls.
+        demands = self.problem.demands
+        queue_positions = [0] * len(self.queues)
+        open_dimensions = [dimension for dimension, queue in enumerate(self.queues) if queue.demand_indexes]
+        while open_dimensions:
+            lagging = min(open_dimensions, key=lambda dimension: node.used[dimension] * weights[dimension])
+            position = self._next_fitting_position(node, lagging, queue_positions[lagging])
+            if position is None:
+                open_dimensions.remove(lagging)
                 continue
-            share = node.used[d] * part[d]
-            ahead = min([node.used[o] * part[o] for o in waiting if o != d], default=1.0)
-            lag = ahead - share + AHEAD * max(0.0, 1.0 - share)
-            units = 1 + max(0, int(lag / (demands[number].amounts[d] * part[d] or 1.0)))
-            if not node.add(number, min(units, self.left[number] - node.content.get(number, 0))):
-                at[d] += 1
+            index = self.queues[lagging].demand_indexes[position]
+
+            # Add enough units at once for this resource to catch up with the next one, and to get a little ahead.
+            progress = node.used[lagging] * weights[lagging]
+            other_progress = [node.used[other] * weights[other] for other in open_dimensions if other != lagging]
+            gap = min(other_progress, default=1.0) - progress + _MAX_LEAD * max(0.0, 1.0 - progress)
+            progress_per_unit = demands[index].amounts[lagging] * weights[lagging]
+            wanted_units = 1 + max(0, int(gap / (progress_per_unit or 1.0)))
+            available_units = self.remaining_units[index] - node.units_by_demand.get(index, 0)
+            added_units = node.add(index, min(wanted_units, available_units))
+
+            # A demand that was accepted is tried again. One that was rejected, as for its labels, is skipped.
+            queue_positions[lagging] = position if added_units else position + 1
         return node
 
-    def _add_capped_guest(self, node: OpenNode) -> None:
-        """Add one unit of ``capped_guests`` to the node before other pods fill it, if one fits.
+    def _add_capped_gap_filler(self, node: OpenNode) -> None:
+        """Add one unit of ``capped_gap_fillers`` to the node before other pods fill it, if one fits.
 
         Each such unit that this batch leaves behind needs a further node later.
         """
-        for number in self.capped_guests:
-            is_waiting = self.left[number] > node.content.get(number, 0)
-            if is_waiting and all(map(le, self.packing.demands[number].amounts, node.free)):
-                node.add(number, 1)
+        for index in self.capped_gap_fillers:
+            is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
+            if is_available and all(map(le, self.problem.demands[index].amounts, node.free)):
+                node.add(index, 1)
                 return
 
-    def _add_first_unit(self, node: OpenNode, first: int, above: frozenset[int]) -> bool:
-        """Add one unit of the demand ``first`` to the node, and return whether it fit.
+    def _add_first_unit(self, node: OpenNode, demand_index: int, in_progress: frozenset[int]) -> bool:
+        """Add one unit of the demand, after the pods that its affinity requires. Return whether that succeeded.
 
-        If the unit has affinity to other pods, those pods are added before it, recursively. ``above`` holds the demands
-        that outer calls are adding, which prevents cycles.
+        ``in_progress`` holds the demands that outer calls are adding. It prevents endless recursion on mutual affinity.
         """
-        demands = self.packing.demands
-        for selector in demands[first].host.needs:
-            if not node.host.counts.get(selector) and not any(
-                selector in demand.host.matches
-                and n != first
-                and n not in above
-                and self.left[n] > node.content.get(n, 0)
-                and self._add_first_unit(node, n, above | {first})
-                for n, demand in enumerate(demands)
-            ):
+        for selector in self.problem.demands[demand_index].host.needs:
+            if node.host_state.counts.get(selector):
+                continue
+            if not self._add_unit_matching(node, selector, in_progress | {demand_index}):
                 return False
-        return node.add(first, 1) > 0
+        return node.add(demand_index, 1) > 0
 
-    def _next_fitting_demand(self, node: OpenNode, dimension: int, at: int) -> tuple[int, int]:
-        """Find the next demand that fits on the node, in the queue of the resource with the index ``dimension``.
+    def _add_unit_matching(self, node: OpenNode, selector: int, in_progress: frozenset[int]) -> bool:
+        """Add one unit of any demand that matches the selector. Return whether that succeeded."""
+        for index, demand in enumerate(self.problem.demands):
+            if selector not in demand.host.matches or index in in_progress:
+                continue
+            is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
+            if is_available and self._add_first_unit(node, index, in_progress):
+                return True
+        return False
 
-        The search starts at position ``at``. Returns (position in the queue, index of the demand). The index is -1 if
-        nothing fits.
-        """
-        queue, demands, free = self.queues[dimension], self.packing.demands, node.free
-        at = bisect_left(self.negated[dimension], -free[dimension], at)
-        while at < len(queue):
-            end = (at // BLOCK + 1) * BLOCK
-            if all(map(le, self.block_least[dimension][at // BLOCK], free)):
-                for place, number in enumerate(queue[at:end], at):
-                    demand = demands[number]
-                    waits = self.left[number] > node.content.get(number, 0) and id(demand.host) not in node.closed
-                    if waits and all(map(le, demand.amounts, free)):
-                        return place, number
-            at = end
-        return len(queue), -1
+    def _next_fitting_position(self, node: OpenNode, dimension: int, start: int) -> int | None:
+        """Return the first position from ``start`` in the dimension's queue whose demand may fit the node, or None."""
+        queue = self.queues[dimension]
+        demands = self.problem.demands
+        free = node.free
+
+        # Skip the demands that are too large in this dimension, and then whole blocks that are too large in another.
+        start = bisect_left(queue.negated_requests, -free[dimension], start)
+        while start < len(queue.demand_indexes):
+            block = start // _BLOCK_SIZE
+            block_end = (block + 1) * _BLOCK_SIZE
+            if all(map(le, queue.block_minimums[block], free)):
+                for position, index in enumerate(queue.demand_indexes[start:block_end], start):
+                    demand = demands[index]
+                    is_available = self.remaining_units[index] > node.units_by_demand.get(index, 0)
+                    if not is_available or id(demand.host) in node.rejected_rule_ids:
+                        continue
+                    if all(map(le, demand.amounts, free)):
+                        return position
+            start = block_end
+        return None
+
+
+def _cheapest_holding(requests: ResourceVector, all_types: Sequence[_NodeType]) -> list[_NodeType]:
+    """Return a list of the cheapest type that is large enough for the requests, or an empty list."""
+    for node_type in all_types:
+        if node_type.can_hold(requests):
+            return [node_type]
+    return []
+
+
+def _types_around(requests: Sequence[float], all_types: list[_NodeType]) -> list[_NodeType]:
+    """Return the cheapest type that holds the requests, or else the most expensive one, and the next cheaper type."""
+    holding_positions = (position for position, node_type in enumerate(all_types) if node_type.can_hold(requests))
+    position = next(holding_positions, len(all_types) - 1)
+    return all_types[max(0, position - 1) : position + 1]
