@@ -1,1 +1,24 @@
-"""The data types that all layers share, as frozen msgspec Structs."""
+"""The data types that all layers of Joinery share, mostly as frozen msgspec Structs.
+
+Nothing here reads a clock, does I/O or logs. ``agent.wire``, ``agent.manifests`` and ``agent.aws`` build these values,
+``agent.core`` decides from them, and ``agent.daemon.act`` carries out the result.
+
+Start with ``plan``: a decision turns a ``Snapshot`` into a ``Plan``. The other modules hold their parts:
+
+* Inputs: ``kubernetes``, ``ec2``, ``volumes``, ``devices``, ``scheduling_constraints``, and one module for each
+  optional feature, such as ``baking`` or ``capacity_buffers``.
+* Outputs: ``actions`` and ``reasons``.
+* Keys of labels, annotations, taints and tags: ``names`` and ``labels``.
+* Units: ``resources``, ``quantity``, ``durations`` and ``times``. Prices are integers, in nano-dollars (10^-9 USD) per
+  hour, so that they add up exactly.
+* Text for users: ``user_messages`` and ``commands``.
+
+Before you change a Struct:
+
+* It may be stored in a snapshot file, an annotation or a ConfigMap, and be read by another release. A field's name is
+  its JSON key. To rename a field, keep the key with ``msgspec.field(name=...)``.
+* Add a new field at the end, with a default. Structs are often constructed with positional arguments, and one with
+  ``array_like=True`` is stored by position.
+* With ``omit_defaults=True``, default values are not stored, so changing a default changes what old data means.
+* With ``gc=False``, the garbage collector does not track the Struct, so it must not be part of a reference cycle.
+"""

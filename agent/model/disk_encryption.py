@@ -1,6 +1,7 @@
-"""Recognizes an instance that has ended because EC2 could not encrypt its disks, and says what to do.
+"""Recognizes an instance that was terminated because EC2 could not encrypt its disks, and says what to do.
 
-EC2 accepts such a launch, and terminates the instance a moment later:
+If EC2 may not use the KMS key, the launch still succeeds, and EC2 terminates the instance a moment later. The only sign
+is the instance's state reason:
 https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/troubleshooting-launch.html#troubleshooting-launch-internal
 """
 
@@ -14,5 +15,5 @@ REFUSED_KEY_ADVICE: Final = (
 
 
 def is_refused_key(state_reason: str) -> bool:
-    """Return whether the text has one of the codes with which EC2 ends an instance whose key it may not use."""
+    """Return whether an instance's state reason suggests that EC2 could not use the KMS key of its disks."""
     return "Client.InternalError" in state_reason or "KMS" in state_reason

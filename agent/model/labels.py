@@ -1,4 +1,8 @@
-"""The labels that Karpenter knows, in one list for the requirements of pools and pods and for the CRDs."""
+"""Karpenter's well-known node labels, and the values that they can have.
+
+The validation of NodePools, the generated CRDs and scheduling must agree on these labels, so they all use the lists
+here. ``agent.model.names`` has the keys that code refers to one by one.
+"""
 
 import re
 from collections.abc import Mapping
@@ -16,7 +20,7 @@ WELL_KNOWN: Final = (
     names.CAPACITY_TYPE,
     "node.kubernetes.io/windows-build",
 )
-"""Labels that the core knows (karpenter.sh/docs/concepts/scheduling)."""
+"""The well-known labels that do not depend on the cloud provider (karpenter.sh/docs/concepts/scheduling)."""
 
 AWS_LABELS: Final = tuple(
     f"karpenter.k8s.aws/{name}"
@@ -52,42 +56,44 @@ AWS_LABELS: Final = tuple(
         "placement-group-partition",
     )
 )
-"""The only labels of the domain karpenter.k8s.aws that a pool may name."""
+"""The only labels of the domain karpenter.k8s.aws that a NodePool may use."""
 
-_OF_INSTANCES: Final = ("instance-", "nitro-", "capacity-reservation-", "placement-group-")
+_INSTANCE_LABEL_PREFIXES: Final = ("instance-", "nitro-", "capacity-reservation-", "placement-group-")
+"""The prefixes of those ``AWS_LABELS`` that describe the instance, as opposed to its EC2NodeClass."""
 DECIDED: Final = frozenset(
     {
         *WELL_KNOWN,
         names.ZONE_ID,
-        *(key for key in AWS_LABELS if key.partition("/")[2].startswith(_OF_INSTANCES)),
+        *(key for key in AWS_LABELS if key.partition("/")[2].startswith(_INSTANCE_LABEL_PREFIXES)),
     }
 )
-"""Labels that the instance decides: a pod may ask for them although no pool mentions them."""
+"""The labels whose values follow from the launch. A pod may require them even if no NodePool mentions them."""
 
-_FLAG: Final = ("true", "false")
+_BOOLEAN_VALUES: Final = ("true", "false")
 VALUES: Final[Mapping[str, tuple[str, ...]]] = {
     names.ARCH: ("amd64", "arm64"),
     names.OS: ("linux", "windows"),
     names.CAPACITY_TYPE: ("on-demand", "spot", "reserved"),
     names.TENANCY: ("default", "dedicated"),
-    "karpenter.k8s.aws/nitro-sandbox": _FLAG,
+    "karpenter.k8s.aws/nitro-sandbox": _BOOLEAN_VALUES,
     "karpenter.k8s.aws/instance-hypervisor": ("nitro", "xen", ""),
-    "karpenter.k8s.aws/instance-capability-flex": _FLAG,
-    "karpenter.k8s.aws/instance-encryption-in-transit-supported": _FLAG,
+    "karpenter.k8s.aws/instance-capability-flex": _BOOLEAN_VALUES,
+    "karpenter.k8s.aws/instance-encryption-in-transit-supported": _BOOLEAN_VALUES,
     "karpenter.k8s.aws/capacity-reservation-type": ("default", "capacity-block"),
-    "karpenter.k8s.aws/capacity-reservation-interruptible": _FLAG,
+    "karpenter.k8s.aws/capacity-reservation-interruptible": _BOOLEAN_VALUES,
 }
-"""All possible values of the labels that have only a few."""
+"""All possible values of each label that has only a few."""
 
 INTEGERS: Final = frozenset(
     key
     for key in AWS_LABELS
     if key.endswith(("-cpu", "-memory", "-count", "-generation", "-bandwidth", "-local-nvme", "-mhz"))
 )
-"""Labels whose values are integers: memory in MiB, bandwidths in Mbit/s, local disks in GB."""
+"""The labels whose values are integers: memory in MiB, bandwidths in Mbit/s, and local disks in GB."""
 
 
 REGION_NAME: Final = re.compile("[a-z]{2}(-[a-z]+)+-[0-9]+")
+"""Matches the name of a region, such as us-east-1. With ``fullmatch``, a zone such as us-east-1a does not match."""
 
 
 def is_possible(key: str, value: str) -> bool:

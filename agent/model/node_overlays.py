@@ -1,4 +1,8 @@
-"""NodeOverlays: an operator's corrections to the prices and capacities that AWS reports."""
+"""NodeOverlays: the user's corrections to the prices and capacities that AWS reports.
+
+For example, an overlay can account for a discount, or declare an extended resource that a device plugin will add to
+nodes. Prices are in nano-dollars (10^-9 USD) per hour.
+"""
 
 import msgspec
 
@@ -15,33 +19,37 @@ class NodeOverlay(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     requirements: tuple[Requirement, ...] = ()
     """Selects the instance types and offerings that it applies to."""
     weight: int = 0
+    """Where several overlays apply, the one with the highest weight wins."""
     price_nano_usd: int | None = None
-    """US dollars per hour times 10^9, in place of the list price."""
+    """Replaces the list price."""
     price_change_nano_usd: int | None = None
-    """Added to the price; may be negative."""
+    """Added to the list price. It may be negative."""
     price_change_ppm: int | None = None
-    """Millionths of the price, added to it: -100,000 is ten percent less."""
+    """Added to the list price, in millionths of it: -100,000 is ten percent less."""
     capacity: Resources = ZERO
-    """Extended resources that nodes have, replacing the instance type's amounts."""
+    """The extended resources that nodes have. They replace the instance type's amounts."""
     faults: tuple[str, ...] = ()
+    """One message for each validation error."""
     conflicts: bool = False
-    """Whether the fault is a conflict with another overlay of the same weight."""
+    """Whether the error is a conflict with another overlay of the same weight."""
     conditions: tuple[Condition, ...] = ()
-    """As they were last written."""
+    """The status conditions as they were last written."""
     devices: tuple[Device, ...] = ()
-    """What a driver publishes for each physical device that ``capacity`` counts: one device, or its partitions."""
+    """What a DRA driver publishes for each physical device that ``capacity`` counts: one device, or its partitions."""
 
-    def price(self, listed: int) -> int:
-        """Apply this overlay to the list price ``listed`` and return the result, which is never negative.
+    def price(self, list_price: int) -> int:
+        """Apply this overlay to the list price and return the result, which is never negative.
 
         Prices are in nano-dollars per hour.
         """
         if self.price_nano_usd is not None:
             return self.price_nano_usd
-        changed = listed + (self.price_change_nano_usd or 0) + listed * (self.price_change_ppm or 0) // 1_000_000
-        return max(0, changed)
+        absolute_change = self.price_change_nano_usd or 0
+        relative_change = list_price * (self.price_change_ppm or 0) // 1_000_000
+        return max(0, list_price + absolute_change + relative_change)
 
     @property
     def has_price(self) -> bool:
         """Whether the overlay sets or adjusts the price."""
-        return any(p is not None for p in (self.price_nano_usd, self.price_change_nano_usd, self.price_change_ppm))
+        price_fields = (self.price_nano_usd, self.price_change_nano_usd, self.price_change_ppm)
+        return any(value is not None for value in price_fields)

@@ -1,4 +1,9 @@
-"""ProvisioningRequests, which ask for room for all pods of a job before the job starts."""
+"""ProvisioningRequests, by which a job queue such as Kueue asks for capacity for all pods of a job before they exist.
+
+The API is Cluster Autoscaler's. Joinery accepts a request, and schedules a *placeholder* pod, which exists only in the
+plan, for each requested pod. Once the capacity is there, it sets the condition Provisioned, and reserves (*books*) the
+capacity for the job's real pods. The request ends with the condition Failed or BookingExpired.
+"""
 
 from datetime import datetime, timedelta
 from typing import Final
@@ -9,18 +14,19 @@ from agent.model.kubernetes import Condition, Meta, Pod
 from agent.model.reasons import Reason
 
 ATOMIC: Final = "best-effort-atomic-scale-up.autoscaling.x-k8s.io"
-"""The class that buys the missing nodes, all of them or none."""
+"""The provisioning class that launches the missing nodes, either all of them or none."""
 CHECK_CAPACITY: Final = "check-capacity.autoscaling.x-k8s.io"
-"""The class that only looks for room on the nodes that exist."""
+"""The provisioning class that only checks for free capacity on the existing nodes."""
 ACCEPTED: Final = Condition("Accepted", "True", "AcceptedByJoinery", "Joinery answers this request")
-"""Joinery's Accepted condition. Its reason tells it from that of another autoscaler."""
+"""Joinery's Accepted condition. Its reason distinguishes it from that of another autoscaler."""
 BOOKING: Final = timedelta(minutes=10)
-"""How long the room of a provisioned request is kept for its pods, as in Cluster Autoscaler."""
-_PLACEHOLDER: Final = "provisioning-request:"
+"""How long the capacity of a provisioned request is reserved for its pods, as in Cluster Autoscaler."""
+_PLACEHOLDER_PREFIX: Final = "provisioning-request:"
+"""The prefix of a placeholder pod's name. No real pod's name can contain a colon."""
 
 
 class PodSet(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A number of equal pods."""
+    """A number of identical pods."""
 
     template: str
     """The name of their PodTemplate."""
@@ -34,15 +40,15 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
 
     meta: Meta
     provisioning_class: str = ATOMIC
-    """Empty if the request is left to others, because of its class or its parameter ``processorInstance``."""
+    """"" if the request is left to another autoscaler, because of its class or its parameter ``processorInstance``."""
     pod_sets: tuple[PodSet, ...] = ()
     valid_seconds: int | None = None
     """The parameter ``ValidUntilSeconds``: the request fails if it is not provisioned this long after its creation."""
     no_retry: bool = False
-    """The parameter ``noRetry``: a request of the class check-capacity fails if there is no room at once."""
+    """The parameter ``noRetry``: a check-capacity request fails at once if the capacity is not there."""
     conditions: tuple[Condition, ...] = ()
     fault: Reason | None = None
-    """Why its pods are unknown."""
+    """Why its pods could not be determined, or None if they could."""
 
     @property
     def key(self) -> str:
@@ -51,17 +57,18 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
 
     @property
     def count(self) -> int:
-        """The number of its pods."""
+        """The number of pods in all its pod sets."""
         return sum(pod_set.count for pod_set in self.pod_sets)
 
     @property
     def is_accepted(self) -> bool:
         """Whether Joinery has accepted it."""
-        return (accepted := self.condition("Accepted")) is not None and accepted.reason == ACCEPTED.reason
+        accepted = self.condition("Accepted")
+        return accepted is not None and accepted.reason == ACCEPTED.reason
 
     @property
     def is_foreign(self) -> bool:
-        """Whether another autoscaler has answered it."""
+        """Whether another autoscaler is handling it: it has conditions, but Joinery has not accepted it."""
         return bool(self.conditions) and not self.is_accepted
 
     @property
@@ -71,27 +78,37 @@ class ProvisioningRequest(msgspec.Struct, frozen=True, gc=False, omit_defaults=T
 
     @property
     def deadline(self) -> datetime | None:
-        """When its booking ends if it is provisioned, else when it fails. None: it waits without a limit."""
-        if (provisioned := self.condition("Provisioned")) is not None and provisioned.status == "True":
-            return provisioned.last_transition and provisioned.last_transition + BOOKING
+        """When its booking ends if it is provisioned, or else when it fails. None if there is no such time."""
+        provisioned = self.condition("Provisioned")
+        if provisioned is not None and provisioned.status == "True":
+            if provisioned.last_transition is None:
+                return None
+            return provisioned.last_transition + BOOKING
         if self.valid_seconds is None or self.meta.created_at is None:
             return None
         return self.meta.created_at + timedelta(seconds=self.valid_seconds)
 
-    def condition(self, kind: str) -> Condition | None:
+    def condition(self, condition_type: str) -> Condition | None:
         """Return the condition of this type, or None if it was never set."""
-        return next((c for c in self.conditions if c.type == kind), None)
+        return next((condition for condition in self.conditions if condition.type == condition_type), None)
 
-    def is_true(self, kind: str) -> bool:
+    def is_true(self, condition_type: str) -> bool:
         """Return whether the condition of this type is True."""
-        return (found := self.condition(kind)) is not None and found.status == "True"
+        condition = self.condition(condition_type)
+        return condition is not None and condition.status == "True"
 
     def placeholder_name(self, number: int) -> str:
-        """Return the name of the placeholder that stands for one of its pods in plans. No real pod has such a name."""
-        return f"{_PLACEHOLDER}{self.meta.name}:{number}"
+        """Return the name of the placeholder for the request's pod with this number. ``request_of`` is the inverse."""
+        return f"{_PLACEHOLDER_PREFIX}{self.meta.name}:{number}"
 
 
-def request_of(pod: str) -> str:
-    """Return ``namespace/name`` of the request that the placeholder with this key stands for; "" for any other pod."""
-    namespace, _, name = pod.partition(f"/{_PLACEHOLDER}")
-    return f"{namespace}/{name.rpartition(':')[0]}" if name else ""
+def request_of(pod_key: str) -> str:
+    """Return ``namespace/name`` of the request that a placeholder pod belongs to, or "" for any other pod.
+
+    For example, the pod key "ml/provisioning-request:train:3" gives "ml/train".
+    """
+    namespace, _, name_and_number = pod_key.partition(f"/{_PLACEHOLDER_PREFIX}")
+    if not name_and_number:
+        return ""
+    request_name, _, _ = name_and_number.rpartition(":")
+    return f"{namespace}/{request_name}"

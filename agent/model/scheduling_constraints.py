@@ -1,4 +1,8 @@
-"""Scheduling constraints of pods: label requirements, affinities, topology spread and host ports."""
+"""The scheduling constraints of pods: label requirements, affinities, topology spread and host ports.
+
+These are plain values that mirror the fields of a pod's spec. ``agent.wire`` decodes them, and
+``agent.core.scheduling`` evaluates them by kube-scheduler's rules.
+"""
 
 from collections.abc import Iterable
 from typing import Literal
@@ -9,12 +13,13 @@ Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Lt", "Gte", "
 
 
 class Requirement(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, cache_hash=True):
-    """One label requirement as written; ``agent.core.scheduling.requirements`` holds the algebra."""
+    """One requirement on a label, as in ``matchExpressions``. ``agent.core.scheduling.requirements`` combines them."""
 
     key: str
     operator: Operator
     values: tuple[str, ...] = ()
     min_values: int | None = None
+    """Karpenter's ``minValues``: how many different values a launch must leave open. None if there is no minimum."""
 
 
 def named_value(requirements: Iterable[Requirement], key: str) -> str | None:
@@ -22,8 +27,11 @@ def named_value(requirements: Iterable[Requirement], key: str) -> str | None:
 
     The label is fixed if it has exactly one ``In`` requirement, with exactly one value.
     """
-    found = [entry.values for entry in requirements if entry.key == key and entry.operator == "In"]
-    return found[0][0] if len(found) == 1 and len(found[0]) == 1 else None
+    value_lists = [entry.values for entry in requirements if entry.key == key and entry.operator == "In"]
+    if len(value_lists) != 1:
+        return None
+    values = value_lists[0]
+    return values[0] if len(values) == 1 else None
 
 
 Selector = tuple[Requirement, ...]
@@ -43,7 +51,7 @@ class PodAffinityTerm(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
     namespaces: tuple[str, ...] = ()
     """The namespaces of the selected pods. It is the pod's own namespace if the term specifies none."""
     namespace_selector: Selector | None = None
-    """Further namespaces, by their labels; None adds none."""
+    """Selects further namespaces by their labels. None adds none."""
     weight: int = 0
     """1 to 100 for a preferred term, 0 for a required one."""
 
@@ -56,26 +64,26 @@ class PreferredTerm(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class TopologySpread(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A topology spread constraint, ``matchLabelKeys`` merged into its selector.
+    """A topology spread constraint, with ``matchLabelKeys`` already merged into its selector.
 
-    Kubernetes: kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints.
+    See kubernetes.io/docs/concepts/scheduling-eviction/topology-spread-constraints.
     """
 
     topology_key: str
     max_skew: int
     selector: Selector | None = None
-    """Which pods of the own namespace count; None counts none."""
+    """Selects the pods to count, within the pod's own namespace. None selects no pod."""
     hard: bool = True
-    """False: ScheduleAnyway."""
+    """``whenUnsatisfiable``: True for DoNotSchedule, False for ScheduleAnyway."""
     min_domains: int | None = None
     honor_affinity: bool = True
-    """nodeAffinityPolicy: only nodes that the pod's node selector and required node affinity allow are domains."""
+    """``nodeAffinityPolicy: Honor``: count only the nodes that the pod's node selector and required affinity allow."""
     honor_taints: bool = False
-    """nodeTaintsPolicy: only nodes whose taints the pod tolerates are domains."""
+    """``nodeTaintsPolicy: Honor``: count only the nodes whose taints the pod tolerates."""
 
 
 class HostPort(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A port that a pod takes on its node; an empty address means every address."""
+    """A port that a pod occupies on its node. An empty address means every address."""
 
     port: int
     protocol: str = "TCP"

@@ -1,4 +1,9 @@
-"""Target groups of Elastic Load Balancing, which an EC2NodeClass names for its nodes."""
+"""The target groups of Elastic Load Balancing in which Joinery registers its nodes.
+
+An Auto Scaling group registers its instances in target groups by itself, but Joinery's nodes belong to no such group.
+So an EC2NodeClass lists the ARNs in the annotation ``joinery.sh/target-groups``, and Joinery registers and deregisters
+the nodes.
+"""
 
 import re
 from typing import Final
@@ -10,29 +15,30 @@ from agent.model.kubernetes import Meta
 from agent.model.names import InstanceId
 
 ARN: Final = re.compile(r"arn:[a-z-]+:elasticloadbalancing:[a-z0-9-]+:[0-9]{12}:targetgroup/([A-Za-z0-9-]+)/[0-9a-f]+")
+"""Matches the ARN of a target group, and captures the group's name."""
 
 
 class TargetGroup(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The instances in a target group."""
+    """The state of a target group, as Elastic Load Balancing last reported it."""
 
     registered: tuple[InstanceId, ...] = ()
-    """Whatever their health."""
+    """The registered instances, whatever their health."""
     draining: tuple[InstanceId, ...] = ()
-    """Deregistered, but their connections may still be open."""
+    """The instances that were deregistered, but may still have open connections."""
     fault: str = ""
-    """Why the group has been unreadable for some time. Its instances are not known then."""
+    """The error, if the group has been unreadable for some time. Its instances are then unknown. Otherwise ""."""
     healthy: tuple[InstanceId, ...] = ()
-    """The registered instances that get requests."""
+    """The registered instances that receive requests."""
     is_gone: bool = False
-    """Whether the fault is that the group does not exist."""
+    """Whether the error is that the group does not exist."""
     ports: tuple[int, ...] = ()
-    """The ports on which its instances get requests."""
+    """The ports on which its instances receive requests."""
     unhealthy: tuple[InstanceId, ...] = ()
-    """The instances that fail its health check. While none is healthy, they all get requests."""
+    """The instances that fail its health check. While no instance is healthy, these all receive requests."""
 
 
 def split_arns(text: str) -> tuple[str, ...]:
-    """Return the distinct words of a list that is separated by commas or white space."""
+    """Split a list at commas and white space, and drop duplicates. The entries are not validated."""
     return tuple(dict.fromkeys(text.replace(",", " ").split()))
 
 
@@ -43,6 +49,6 @@ def target_groups_in(meta: Meta) -> tuple[str, ...]:
 
 
 def group_name(arn: str) -> str:
-    """Return the name of a target group, given its ARN."""
-    found = ARN.fullmatch(arn)
-    return found[1] if found else arn
+    """Return the name of the target group with this ARN, or the text unchanged if it is not a valid ARN."""
+    match = ARN.fullmatch(arn)
+    return match[1] if match else arn

@@ -1,6 +1,7 @@
-"""Tells whether a class's userData names a path, without keeping the userData.
+"""Lets a decision check whether an EC2NodeClass's userData mentions a path, without having the userData.
 
-Snapshots are saved and attached to bug reports, and userData may contain secrets. So the model has only digests.
+Snapshots of the cluster are saved and attached to bug reports, and userData may contain secrets. So a snapshot has only
+the digests of the paths, in ``NodeClass.user_data_paths``. To check a path, look for its ``digest_of_path`` there.
 """
 
 import hashlib
@@ -12,10 +13,10 @@ _ABSOLUTE_PATH: Final = re.compile(r"(?<![\w./~-])(?:/[\w.@+-]+)+")
 
 
 def digests_of_paths_in(user_data: str) -> tuple[str, ...]:
-    """Return the digests of the absolute paths in the text, and of the directories that contain them."""
+    """Return the sorted digests of the absolute paths in the text, and of all their parent directories."""
     digests: set[str] = set()
     for match in _ABSOLUTE_PATH.findall(user_data):
-        # In a comment, a period may end the sentence.
+        # If the path is in a comment, a trailing period ends the sentence and is not part of it.
         path = match.rstrip(".")
         while path:
             digests.add(digest_of_path(path))
