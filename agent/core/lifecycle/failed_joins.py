@@ -1,8 +1,15 @@
-"""Remembers in which zone and on which instance type machines did not join, so that launches avoid them for a while.
+"""Makes a NodePool avoid, for a while, the zones and instance types in which its instances failed to join.
 
-One failure does not tell its cause. The zone is suspected first, unless another machine has joined there meanwhile.
-The type is suspected then, or once it has failed in two zones or three times. What is avoided is still used for pods
-that can run nowhere else. ``avoided`` and ``notices`` include what ``short_lived_capacity`` suspects.
+If one subnet has no route to the API server, or one instance type cannot boot the image, launching the same offering
+again would fail again. So each failure is stored as a back-off for its pool, zone and instance type. One failure does
+not show which of the two is at fault, so:
+
+* The zone is avoided, unless another node of the pool has become ready there meanwhile.
+* The instance type is avoided if the zone works, or once the type has failed in two zones or three times in one. It is
+  not avoided if another node of that type has become ready meanwhile.
+
+This is only a preference: pods that can run nowhere else still get the avoided capacity. ``avoided`` and ``notices``
+also cover the capacity that EC2 keeps reclaiming early, which ``short_lived_capacity`` tracks.
 """
 
 from collections import defaultdict
@@ -21,104 +28,146 @@ from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Backoff, Notice
 from agent.model.reasons import Reason
 
-SUSPECT_TRIES: Final = 3
-"""After this many failures in one zone, the instance type is avoided too."""
+_FAILURES_TO_AVOID_TYPE: Final = 3
+"""After this many failures in a row in one zone, the instance type is avoided too."""
 
 
-class _Place(NamedTuple):
-    """Where a machine was launched. Joined by slashes, it is the subject of a back-off."""
+class _LaunchTarget(NamedTuple):
+    """Where an instance was launched. A field is "" if it is not known."""
 
     pool: str
     zone: str
     instance_type: str
 
+    @property
+    def subject(self) -> str:
+        """The name under which the back-off is stored: ``pool/zone/type``."""
+        return "/".join(self)
+
 
 def with_failed_joins(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with those of failed joins brought up to date.
+    """Return a copy of ``current`` in which the back-offs for failed joins are up to date.
 
-    One starts or grows when a claim ends without a ready node. It ends when such a node becomes ready after all.
+    A back-off starts or grows when a NodeClaim ends without a ready node. It is removed when a node of the same pool,
+    zone and instance type becomes ready.
     """
+    kind = BackoffKind.FAILED_JOIN
     updated = dict(current)
     for failure in failed_launches(cluster):
         claim = failure.claim
-        failed_test = network_test.given_up_for(claim)
-        if not (failure.failed_to_start or failed_test) or not all(_place(claim)):
+        network_failure = network_test.given_up_for(claim)
+        if not failure.failed_to_start and not network_failure:
             continue
-        key = BackoffKind.FAILED_JOIN.key("/".join(_place(claim)))
-        before = updated.get(key)
-        if backoffs.is_new_failure(before, claim, failure.ended_at):
-            instance = (claim.provider_id or "").rpartition("/")[2]
-            what = "joined, but did not become ready" if claim.is_true("Registered") else "did not join"
-            reason = Reason(BackoffKind.FAILED_JOIN.code, f"instance {instance} {what}", quoted=failed_test)
-            pool = cluster.pool[claim.pool or names.PoolName("")]
-            updated[key] = backoffs.after_failure(
-                cluster, BackoffKind.FAILED_JOIN, before, reason, pool=pool, failed_at=failure.ended_at
-            )
-    for subject, backoff in backoffs.of_kind(updated, BackoffKind.FAILED_JOIN).items():
-        if any("/".join(place) == subject for place in _ready_places(cluster, backoff)):
-            del updated[BackoffKind.FAILED_JOIN.key(subject)]
+        launch_target = _launch_target(claim)
+        if "" in launch_target:
+            continue
+        key = kind.key(launch_target.subject)
+        previous = updated.get(key)
+        if not backoffs.is_new_failure(previous, claim, failure.ended_at):
+            continue
+
+        instance_id = (claim.provider_id or "").rpartition("/")[2]
+        outcome = "joined, but did not become ready" if claim.is_true("Registered") else "did not join"
+        reason = Reason(kind.code, f"instance {instance_id} {outcome}", quoted=network_failure)
+        pool = cluster.pool[claim.pool or names.PoolName("")]
+        updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
+
+    for subject, backoff in backoffs.of_kind(updated, kind).items():
+        if any(working.subject == subject for working in _working_targets(cluster, backoff)):
+            del updated[kind.key(subject)]
     return updated
 
 
 def avoided(cluster: ClusterState) -> tuple[CapacityError, ...]:
-    """Return the zones, instance types and capacity that each pool avoids now, in the form of capacity errors."""
-    return tuple(error for error, _ in (*_suspects(cluster), *short_lived_capacity.suspects(cluster)))
+    """Return the zones, instance types and capacity types that each pool avoids now.
+
+    They are expressed as capacity errors, which is the form in which offerings are filtered elsewhere.
+    """
+    return tuple(error for error, _ in _all_avoided_capacity(cluster))
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
-    """Yield a notice for each pool that avoids something, which says what, until when and why."""
-    clauses = defaultdict[str, list[str]](list)
-    for error, reason in (*_suspects(cluster), *short_lived_capacity.suspects(cluster)):
-        what = " in ".join(filter(None, (error.instance_type, error.zone))) or error.capacity_type
-        clauses[error.pool].append(f"{what} until {error.until:%H:%M} UTC ({reason})")
-    for pool in (pool for pool in cluster.snapshot.pools if pool.name in clauses):
-        sentence = f"where its pods allow it, NodePool {pool.name} avoids {', '.join(clauses[pool.name])}"
-        yield Notice(
-            "NodePool", pool.name, Reason(BackoffKind.FAILED_JOIN.code, sentence), uid=pool.meta.uid, warning=False
-        )
+    """Yield an informational notice for each pool that avoids something. It says what, until when and why."""
+    descriptions_by_pool: dict[str, list[str]] = defaultdict(list)
+    for error, reason in _all_avoided_capacity(cluster):
+        type_and_zone = [part for part in (error.instance_type, error.zone) if part]
+        capacity = " in ".join(type_and_zone) if type_and_zone else error.capacity_type
+        descriptions_by_pool[error.pool].append(f"{capacity} until {error.until:%H:%M} UTC ({reason})")
+
+    for pool in cluster.snapshot.pools:
+        if pool.name in descriptions_by_pool:
+            descriptions = ", ".join(descriptions_by_pool[pool.name])
+            message = f"where its pods allow it, NodePool {pool.name} avoids {descriptions}"
+            reason = Reason(BackoffKind.FAILED_JOIN.code, message)
+            yield Notice("NodePool", pool.name, reason, uid=pool.meta.uid, warning=False)
 
 
-def _suspects(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
-    """Return what is avoided now, each with the failure for which it is avoided longest."""
-    failures = dict[_Place, Backoff]()
-    for subject, backoff in backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.FAILED_JOIN).items():
-        parts = subject.split("/")
-        if len(parts) == len(_Place._fields):
-            failures[_Place(*parts)] = backoff
-    found = dict[tuple[str, str, str], Backoff]()  # by pool, instance type and zone; "" stands for all
-    for place in sorted(failures, key=lambda place: (failures[place].until, place)):
-        backoff = failures[place]
+def _all_avoided_capacity(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
+    return [*_avoided_after_failed_joins(cluster), *short_lived_capacity.suspects(cluster)]
+
+
+def _avoided_after_failed_joins(cluster: ClusterState) -> list[tuple[CapacityError, Reason]]:
+    """Return the zones and instance types to avoid now, each with the reason of the back-off that ends last."""
+    failures = _stored_failures(cluster)
+
+    # The keys are (pool, instance type, zone), where "" stands for all. Back-offs that end later overwrite the others.
+    backoff_by_scope: dict[tuple[str, str, str], Backoff] = {}
+    for failed in sorted(failures, key=lambda failed: (failures[failed].until, failed)):
+        backoff = failures[failed]
         if backoff.until <= cluster.snapshot.now:
             continue
-        ready = [other for other in _ready_places(cluster, backoff) if other.pool == place.pool]
-        zone_works = any(other.zone == place.zone for other in ready)
-        type_works = any(other.instance_type == place.instance_type for other in ready)
-        failed_zones = sum(
-            other.pool == place.pool and other.instance_type == place.instance_type for other in failures
+        working = [other for other in _working_targets(cluster, backoff) if other.pool == failed.pool]
+        zone_works = any(other.zone == failed.zone for other in working)
+        type_works = any(other.instance_type == failed.instance_type for other in working)
+        failed_zone_count = sum(
+            other.pool == failed.pool and other.instance_type == failed.instance_type for other in failures
         )
+        is_type_suspected = zone_works or failed_zone_count > 1 or backoff.tries >= _FAILURES_TO_AVOID_TYPE
         if not zone_works:
-            found[place.pool, "", place.zone] = backoff
-        if not type_works and (zone_works or failed_zones > 1 or backoff.tries >= SUSPECT_TRIES):
-            found[place.pool, place.instance_type, ""] = backoff
-    return [
-        (CapacityError("", backoff.until, kind, zone, code=backoff.reason.code, pool=pool), backoff.reason)
-        for (pool, kind, zone), backoff in sorted(found.items())
-    ]
+            backoff_by_scope[failed.pool, "", failed.zone] = backoff
+        if is_type_suspected and not type_works:
+            backoff_by_scope[failed.pool, failed.instance_type, ""] = backoff
+
+    errors_and_reasons = []
+    for (pool, instance_type, zone), backoff in sorted(backoff_by_scope.items()):
+        error = CapacityError(
+            capacity_type="",
+            until=backoff.until,
+            instance_type=instance_type,
+            zone=zone,
+            code=backoff.reason.code,
+            pool=pool,
+        )
+        errors_and_reasons.append((error, backoff.reason))
+    return errors_and_reasons
 
 
-def _ready_places(cluster: ClusterState, backoff: Backoff) -> Iterator[_Place]:
-    """Yield pool, zone and type of each node that became ready while the failed machine tried to, or later."""
-    since = backoff.ended_at - _timeout(cluster)
+def _stored_failures(cluster: ClusterState) -> dict[_LaunchTarget, Backoff]:
+    """Return the stored back-offs for failed joins, including expired ones. Malformed subjects are skipped."""
+    failures = {}
+    for subject, backoff in backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.FAILED_JOIN).items():
+        parts = subject.split("/")
+        if len(parts) == len(_LaunchTarget._fields):
+            failures[_LaunchTarget(*parts)] = backoff
+    return failures
+
+
+def _working_targets(cluster: ClusterState, backoff: Backoff) -> Iterator[_LaunchTarget]:
+    """Yield the target of each node that became ready while the back-off's instance was trying to join, or later."""
+    registration_timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
+    attempt_began_at = backoff.ended_at - registration_timeout
     for claim in cluster.snapshot.claims:
-        if claim.is_true("Initialized") and (claim.changed_at("Initialized") or since) > since:
-            yield _place(claim)
+        if not claim.is_true("Initialized"):
+            continue
+        initialized_at = claim.changed_at("Initialized")
+        if initialized_at is not None and initialized_at > attempt_began_at:
+            yield _launch_target(claim)
 
 
-def _place(claim: NodeClaim) -> _Place:
-    """Return the claim's pool, zone and instance type; each is empty if it is not known."""
+def _launch_target(claim: NodeClaim) -> _LaunchTarget:
     labels = claim.meta.labels
-    return _Place(labels.get(names.NODEPOOL, ""), labels.get(names.ZONE, ""), labels.get(names.INSTANCE_TYPE, ""))
-
-
-def _timeout(cluster: ClusterState) -> timedelta:
-    return timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
+    return _LaunchTarget(
+        pool=labels.get(names.NODEPOOL, ""),
+        zone=labels.get(names.ZONE, ""),
+        instance_type=labels.get(names.INSTANCE_TYPE, ""),
+    )

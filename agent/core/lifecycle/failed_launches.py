@@ -1,13 +1,17 @@
-"""Says whether a NodeClaim's launch has failed, and how. Every lesson that is drawn from a launch starts here.
+"""Decides whether a NodeClaim's launch has failed, and how.
 
-A launch has failed if it gave an instance, and that ended before its node had been ready for ``STEADY``. The lessons
-differ only in which failures they count:
+Several rules react to failed launches, and they must agree on what a failure is. A launch has failed if it produced an
+instance, and that instance ended before its node had been ready for ``STEADY``. A request that EC2 rejected is not a
+failed launch in this sense: it is remembered as a capacity error instead.
 
-* ``launch_backoff`` delays the next purchase after any of them.
-* ``failed_joins`` avoids a zone or type, and ``image_tests`` an image, after a machine has failed to start.
-* ``failing_pools`` reports a pool whose nodes fail to start, until one works.
-* ``short_lived_capacity`` avoids capacity that EC2 takes away.
-* ``state_between_cycles`` counts the machines that never joined, for a pool's protected mode.
+The rules differ only in which failures they count:
+
+* ``launch_backoff`` delays the next launch after any failure.
+* ``failed_joins`` avoids a zone or an instance type, and ``image_tests`` an image, after an instance failed to start.
+* ``failing_pools`` reports a NodePool whose nodes fail to start, until one works.
+* ``short_lived_capacity`` avoids capacity that EC2 reclaims early.
+* ``core/in_process_state.py`` counts the instances that never joined. Too many in a row put the NodePool into
+  protected mode, in which it launches only an occasional trial node.
 """
 
 from datetime import datetime, timedelta
@@ -20,77 +24,97 @@ from agent.model.kubernetes import NodeClaim
 
 STEADY: Final = timedelta(minutes=5)
 """A node that was ready for this long counts as a successful launch, whatever happens to it later."""
-NOT_WANTED: Final = frozenset(code for code, policy in REASONS.items() if policy.urgency < Urgency.REPAIR)
-"""Reasons for which a node goes because Joinery decided so."""
+_VOLUNTARY_REASON_CODES: Final = frozenset(code for code, policy in REASONS.items() if policy.urgency < Urgency.REPAIR)
+"""The reasons for which Joinery chooses to remove a healthy node, such as emptiness or drift."""
 
 
 class FailedLaunch(NamedTuple):
-    """A claim whose instance ended too early."""
+    """A NodeClaim whose instance ended too early."""
 
     claim: NodeClaim
     ended_at: datetime
-    """When EC2 gave notice or the claim was deleted, whichever came first. The replacement is launched from then on."""
+    """The earlier of EC2's interruption notice and the NodeClaim's deletion. A replacement is launched from then on."""
     failed_to_start: bool
-    """Whether the machine had its chance to become a ready node: it ran out of time, or gave up and powered off."""
+    """Whether the node was never initialized, because it ran out of time or its boot script powered it off."""
     is_ended_by_ec2: bool
-    """Whether EC2 took the instance back, ended it for a fault of its own, or found it dead."""
+    """Whether EC2 reclaimed the instance, ended it for a problem of its own, or reported a failed status check."""
 
 
 def failed_launches(cluster: ClusterState) -> list[FailedLaunch]:
-    """Return the failed launches of the existing pools. Those of `joinery try` are left out, and teach nothing."""
-    claims = (claim for claim in cluster.snapshot.claims if claim.pool in cluster.pool and not claim.is_trial)
-    failures = (failed_launch(cluster, claim) for claim in claims)
-    return [failure for failure in failures if failure is not None]
+    """Return the failed launches of all existing NodePools.
+
+    Test nodes, such as those of `joinery try`, are left out: they must not delay or steer real launches.
+    """
+    failures = []
+    for claim in cluster.snapshot.claims:
+        if claim.pool not in cluster.pool or claim.is_trial:
+            continue
+        failure = failed_launch(cluster, claim)
+        if failure is not None:
+            failures.append(failure)
+    return failures
 
 
 def failed_launch(cluster: ClusterState, claim: NodeClaim, *, is_given_up: bool = False) -> FailedLaunch | None:
-    """Return how the claim's launch has failed, or None if it has not. ``is_given_up``: this plan deletes the claim."""
-    ends = (claim.interruption, claim.meta.deleted_at, cluster.snapshot.now if is_given_up else None)
-    ended_at = min(filter(None, ends), default=None)
-    if ended_at is None or _was_steady(cluster, claim, ended_at):
+    """Return how the NodeClaim's launch has failed, or None if it has not.
+
+    Pass ``is_given_up=True`` if the current plan deletes the NodeClaim. It then counts as having ended now.
+    """
+    planned_deletion_at = cluster.snapshot.now if is_given_up else None
+    ended_at = min(filter(None, (claim.interruption, claim.meta.deleted_at, planned_deletion_at)), default=None)
+    if ended_at is None or _was_ready_long_enough(cluster, claim, ended_at):
         return None
-    machine = cluster.machine_of(claim)
-    if claim.provider_id is None and machine is None:
-        return None  # nothing was bought; EC2's refusals are remembered as capacity errors
+    instance = cluster.machine_of(claim)
+    if claim.provider_id is None and instance is None:
+        return None  # no instance was launched
     if is_outdated_at_start(claim):
         return None
 
-    cause = machine.state_reason if machine is not None else ""
-    timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
-    had_its_chance = "InstanceInitiatedShutdown" in cause or ended_at - (claim.meta.created_at or ended_at) >= timeout
-    # EC2's causes begin with "Client." if the account's owner or the machine acted, and else with "Server.".
+    # EC2's state reasons begin with "Client." if a user or the instance itself acted, and otherwise with "Server.".
+    state_reason = instance.state_reason if instance is not None else ""
     is_spot = claim.meta.labels.get(names.CAPACITY_TYPE) == "spot"
-    is_reclaimed = is_spot and claim.interruption is not None and not cause.startswith("Client.")
-    marked = marked_reason(claim)
-    # EC2 often recommends replacing a spot node just before it takes it, which is no less a failure.
-    if marked is not None and marked.code in NOT_WANTED and not is_reclaimed:
-        return None  # Joinery gave it back, for example because it was empty
+    is_reclaimed = is_spot and claim.interruption is not None and not state_reason.startswith("Client.")
+
+    disruption_reason = marked_reason(claim)
+    is_removed_voluntarily = disruption_reason is not None and disruption_reason.code in _VOLUNTARY_REASON_CODES
+    # A rebalance recommendation often starts a voluntary replacement just before EC2 reclaims the instance. That
+    # reclaim still counts as a failure.
+    if is_removed_voluntarily and not is_reclaimed:
+        return None
+
+    registration_timeout = timedelta(seconds=cluster.snapshot.settings.registration_timeout_seconds)
+    has_timed_out = ended_at - (claim.meta.created_at or ended_at) >= registration_timeout
+    has_powered_off = "InstanceInitiatedShutdown" in state_reason
+    has_failed_status_check = names.FAILED_CHECK in claim.meta.annotations
     return FailedLaunch(
         claim,
         ended_at,
-        failed_to_start=had_its_chance and not claim.is_true("Initialized"),
-        is_ended_by_ec2=is_reclaimed or cause.startswith("Server.") or names.FAILED_CHECK in claim.meta.annotations,
+        failed_to_start=(has_powered_off or has_timed_out) and not claim.is_true("Initialized"),
+        is_ended_by_ec2=is_reclaimed or state_reason.startswith("Server.") or has_failed_status_check,
     )
 
 
 def is_outdated_at_start(claim: NodeClaim) -> bool:
-    """Return whether the claim's node has joined, and drifted before it was initialized.
+    """Return whether the NodeClaim's node has joined, and drifted before it was initialized.
 
-    If it fails, that says nothing about the next node, which is launched with the edited pool or class.
+    If such a node fails, that says nothing about the next one, which gets the edited NodePool or EC2NodeClass.
     """
     return claim.is_true("Drifted") and claim.is_true("Registered") and not claim.is_true("Initialized")
 
 
-def _was_steady(cluster: ClusterState, claim: NodeClaim, ended_at: datetime) -> bool:
-    """Return whether the claim's node had been ready for ``STEADY`` when it ended."""
-    ready = ready_since(claim)
-    if ready is not None:
-        return ended_at - ready >= STEADY
-    # A rebuilt claim can end before it records that its node has long been ready, or the Node was lost too.
+def _was_ready_long_enough(cluster: ClusterState, claim: NodeClaim, ended_at: datetime) -> bool:
+    """Return whether the NodeClaim's node had been ready for ``STEADY`` when it ended."""
+    initialized_at = ready_since(claim)
+    if initialized_at is not None:
+        return ended_at - initialized_at >= STEADY
+
+    # A NodeClaim that was rebuilt for an old instance (adopted) can end before it gets its Initialized condition. The
+    # Node's label then shows that it was ready. If the Node was lost too, assume that it was.
     node = cluster.node_of(claim)
-    return names.ADOPT in claim.meta.annotations and (node is None or names.INITIALIZED in node.meta.labels)
+    is_adopted = names.ADOPT in claim.meta.annotations
+    return is_adopted and (node is None or names.INITIALIZED in node.meta.labels)
 
 
 def ready_since(claim: NodeClaim) -> datetime | None:
-    """Return when the claim's node was initialized, or None if it has not been."""
+    """Return when the NodeClaim's node was initialized, or None if it has not been."""
     return claim.changed_at("Initialized") if claim.is_true("Initialized") else None

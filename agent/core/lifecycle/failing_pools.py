@@ -1,15 +1,18 @@
 """Records the NodePools whose new nodes fail to join, so that users hear of it before a pod needs such a node.
 
 After a typo in userData, the old nodes keep working, and only the occasional replacement fails. Hours can pass between
-two attempts, and there may be no further one. So the failure is stored in the cluster, as a back-off that delays
-nothing. The record ends when a node of the pool joins, or when an edit changes what the pool launches.
+two attempts, and there may be no further one. So the failure is stored in the cluster until a node of the pool joins,
+or until an edit changes what the pool launches. This *record* is a ``Backoff`` only because back-offs are stored across
+restarts; it delays nothing. Its ``joined`` is True if the failed node joined but never became ready, and its
+``revision`` identifies what the pool launched at the time.
 
 A failure is not recorded if it says nothing about the next node:
 
 * Another node of the pool has joined since the failed one was launched.
-* EC2 took the instance back, or a user terminated it.
+* EC2 reclaimed the instance, or a user terminated it.
 * It was launched before the last edit.
-* It was the test node of a baked image, which is then not used, or of `joinery try`, whose user sees the result.
+* It was the test node of a baked image (an AMI that Joinery built), which is then simply not used.
+* It was the test node of `joinery try`, whose user sees the result.
 """
 
 import hashlib
@@ -34,7 +37,7 @@ _KIND = BackoffKind.FAILING_POOL
 
 
 def with_failing_pools(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with an up-to-date record for each pool whose new nodes fail."""
+    """Return a copy of ``current`` with an up-to-date record for each pool whose new nodes fail."""
     records = backoffs.of_kind(current, _KIND)
     updated = {key: backoff for key, backoff in current.items() if backoffs.kind_of(key, backoff) is not _KIND}
     failures_by_pool = _failures_by_pool(cluster)
@@ -49,10 +52,10 @@ def with_failing_pools(cluster: ClusterState, current: Backoffs) -> Backoffs:
 
 
 def describe(pool_name: str, record: Backoff) -> str:
-    """Return the message for a record, as `joinery status` and `joinery check` print it. The last clause is the fix."""
-    attempt = "launch" if record.joined else "join"
+    """Return the message for a record, as `joinery status` and `joinery check` print it. It ends with the fix."""
+    singular = "launch" if record.joined else "join"
     plural = "launches" if record.joined else "joins"
-    last_attempts = attempt if record.tries == 1 else f"{record.tries} {plural}"
+    last_attempts = singular if record.tries == 1 else f"{record.tries} {plural}"
     return (
         f"the last {last_attempts} of NodePool {pool_name} failed: {record.reason.message}; "
         f"to test a new node, which ends this problem if it works: `joinery try {shell(pool_name)}`"
@@ -60,7 +63,7 @@ def describe(pool_name: str, record: Backoff) -> str:
 
 
 def _failures_by_pool(cluster: ClusterState) -> dict[str, list[FailedLaunch]]:
-    """Return the launches that gave no ready node and that may have failed because of the pool or its class."""
+    """Return the launches that produced no ready node, and for which the pool or its class may be to blame."""
     failures_by_pool: dict[str, list[FailedLaunch]] = {}
     for claim in cluster.snapshot.claims:
         if claim.pool is None or claim.is_true("Initialized"):
@@ -68,9 +71,10 @@ def _failures_by_pool(cluster: ClusterState) -> dict[str, list[FailedLaunch]]:
         failure = failed_launch(cluster, claim)
         if failure is None or failure.is_ended_by_ec2:
             continue
-        machine = cluster.machine_of(claim)
-        state_reason = machine.state_reason if machine is not None else ""
-        # For example, EC2 terminates an instance at once if it cannot use the KMS key of a disk.
+        instance = cluster.machine_of(claim)
+        state_reason = instance.state_reason if instance is not None else ""
+        # "Client." means that the cause lies in the account. For example, EC2 terminates an instance at once if it
+        # cannot use the KMS key of a disk.
         is_misconfigured = state_reason.startswith("Client.") and "UserInitiated" not in state_reason
         if failure.failed_to_start or is_misconfigured or network_test.given_up_for(claim):
             failures_by_pool.setdefault(claim.pool, []).append(failure)
@@ -87,22 +91,25 @@ def _next_record(
         return record
     revision = _revision(pool, node_class)
     if record is not None:
-        is_over = record.revision != revision or _has_worked_since(cluster, pool, record.ended_at, record.joined)
-        if is_over:
+        is_edited = record.revision != revision
+        if is_edited or _has_worked_since(cluster, pool, record.ended_at, must_be_ready=record.joined):
             record = None
 
     for failure in sorted(failures, key=lambda failure: (failure.ended_at, failure.claim.name)):
         claim = failure.claim
         has_joined = claim.is_true("Registered")
+        # Of all test nodes, only one from the class's own image shows what real nodes would do.
         is_test_of_base_image = claim.tested_image in {image.id for image in node_class.images}
         if claim.is_trial and not is_test_of_base_image:
             continue
         if _is_outdated(cluster, pool, claim):
             continue
-        if _has_worked_since(cluster, pool, claim.meta.created_at or failure.ended_at, has_joined):
+        launched_at = claim.meta.created_at or failure.ended_at
+        if _has_worked_since(cluster, pool, launched_at, must_be_ready=has_joined):
             continue
         if backoffs.is_new_failure(record, claim, failure.ended_at):
-            record = backoffs.after_failure(cluster, _KIND, record, _reason(failure), failed_at=failure.ended_at)
+            reason = _failure_reason(failure)
+            record = backoffs.after_failure(cluster, _KIND, record, reason, failed_at=failure.ended_at)
             record = replace(record, joined=has_joined, revision=revision)
     return record
 
@@ -117,16 +124,17 @@ def _revision(pool: NodePool, node_class: NodeClass) -> str:
 def _is_outdated(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> bool:
     """Return whether the pool's template or its class has been edited since the NodeClaim was created."""
     current_hashes = hashes(pool, cluster.node_class.get(pool.node_class))
-    return any(claim.meta.annotations.get(key, value) != value for key, value in current_hashes.items())
+    # A hash that the NodeClaim lacks counts as unchanged.
+    return any(claim.meta.annotations.get(key, current) != current for key, current in current_hashes.items())
 
 
-def _has_worked_since(cluster: ClusterState, pool: NodePool, since: datetime, must_be_ready: bool) -> bool:
+def _has_worked_since(cluster: ClusterState, pool: NodePool, since: datetime, *, must_be_ready: bool) -> bool:
     """Return whether a node of the pool has joined after ``since`` or, with ``must_be_ready``, has become ready."""
     condition = "Initialized" if must_be_ready else "Registered"
     for claim in cluster.snapshot.claims:
         if claim.pool != pool.name or not claim.is_true(condition):
             continue
-        # The conditions of an adopted NodeClaim are new, although its node may be old.
+        # An adopted NodeClaim was rebuilt for a running instance, so its conditions are new but its node may be old.
         is_adopted = names.ADOPT in claim.meta.annotations
         is_recent = (claim.changed_at(condition) or since) > since
         if is_recent and not is_adopted and not _is_outdated(cluster, pool, claim):
@@ -134,7 +142,7 @@ def _has_worked_since(cluster: ClusterState, pool: NodePool, since: datetime, mu
     return False
 
 
-def _reason(failure: FailedLaunch) -> Reason:
+def _failure_reason(failure: FailedLaunch) -> Reason:
     instance_id = (failure.claim.provider_id or "").rpartition("/")[2] or failure.claim.name
     outcome = "joined, but did not become ready" if failure.claim.is_true("Registered") else "did not join"
     message = (

@@ -1,9 +1,13 @@
-"""Names the instances that Joinery launched for an earlier cluster of this name, as before a `kubeadm reset`.
+"""Warns about instances that Joinery launched for another cluster with the same name.
 
-They are never terminated, because a cluster that is alive may have the same name.
+After `kubeadm reset` and `kubeadm init`, the cluster has its old name but a new UID. The old cluster's instances keep
+running and costing money, and nothing manages them.
+
+Joinery never terminates them, because they could also belong to a live cluster that happens to have the same name.
+The user either terminates them, or adds that cluster's UID to the setting otherClusters, which ends the warning.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from agent.model import names
 from agent.model.commands import terminate_instances
@@ -11,56 +15,65 @@ from agent.model.ec2 import Machine
 from agent.model.plan import Notice, Snapshot
 from agent.model.reasons import Reason, count
 
+_NANO_USD_PER_USD: Final = 1e9
+
 
 class Leftovers(NamedTuple):
-    """What a person is told about the instances of one other cluster."""
+    """The message about the instances of one other cluster."""
 
     problem: str
+    """How many instances there are, and what they cost."""
     remedy: str
+    """What the user can do, including the command that terminates them."""
 
 
 def foreign_machines(snapshot: Snapshot) -> dict[str, list[Machine]]:
-    """Return, by their cluster's UID, Joinery's live instances that have this cluster's name and another UID."""
-    known_uids = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}
-    by_cluster = dict[str, list[Machine]]()
-    for machine in snapshot.machines or ():
-        uid = machine.tags.get(names.TAG_CLUSTER_UID, "")
-        if uid not in known_uids and machine.alive and machine.is_ours(snapshot.cluster.name, uid):
-            by_cluster.setdefault(uid, []).append(machine)
-    return by_cluster
+    """Return Joinery's live instances that are tagged with this cluster's name but another UID, by that UID."""
+    ignored_uids = {"", snapshot.cluster.uid, *snapshot.settings.other_clusters}
+    instances_by_uid: dict[str, list[Machine]] = {}
+    for instance in snapshot.machines or ():
+        uid = instance.tags.get(names.TAG_CLUSTER_UID, "")
+        if uid not in ignored_uids and instance.alive and instance.is_ours(snapshot.cluster.name, uid):
+            instances_by_uid.setdefault(uid, []).append(instance)
+    return instances_by_uid
 
 
 def leftovers(snapshot: Snapshot) -> list[Leftovers]:
-    """Describe the instances of each other cluster of this name, with their price and the command that ends them."""
-    descriptions = list[Leftovers]()
-    for uid, machines in sorted(foreign_machines(snapshot).items()):
+    """Return one message for each other cluster of this name that still has instances."""
+    messages = []
+    for uid, instances in sorted(foreign_machines(snapshot).items()):
         problem = (
-            f"EC2 has {count(len(machines), 'instance')} that Joinery launched for an earlier or another cluster named "
-            f"{snapshot.cluster.name}, {_cost(snapshot, machines)}"
+            f"EC2 has {count(len(instances), 'instance')} that Joinery launched for an earlier or another cluster "
+            f"named {snapshot.cluster.name}, {_describe_cost(snapshot, instances)}"
         )
-        ids = sorted(machine.id for machine in machines)
-        remedy = (
+        instance_ids = sorted(instance.id for instance in instances)
+        advice = (
             f"if that cluster still exists, add {uid} to the setting otherClusters; if it is gone: "
-            f"{terminate_instances(snapshot.cluster.region, *ids)}"
+            f"{terminate_instances(snapshot.cluster.region, *instance_ids)}"
         )
-        descriptions.append(Leftovers(problem, remedy))
-    return descriptions
+        messages.append(Leftovers(problem, advice))
+    return messages
 
 
 def notices(snapshot: Snapshot) -> tuple[Notice, ...]:
-    """Return a warning for each of the ``leftovers``."""
-    reasons = (Reason("EarlierCluster", f"{problem}; {remedy}") for problem, remedy in leftovers(snapshot))
-    return tuple(Notice("Namespace", names.NAMESPACE, reason, namespace=names.NAMESPACE) for reason in reasons)
+    """Return the messages of ``leftovers`` as warnings on Joinery's namespace, since the instances have no object."""
+    warnings = []
+    for problem, advice in leftovers(snapshot):
+        reason = Reason("EarlierCluster", f"{problem}; {advice}")
+        warnings.append(Notice("Namespace", names.NAMESPACE, reason, namespace=names.NAMESPACE))
+    return tuple(warnings)
 
 
-def _cost(snapshot: Snapshot, machines: list[Machine]) -> str:
-    """Return a phrase with the hourly price of the machines."""
-    running = [machine for machine in machines if machine.state != "stopped"]
+def _describe_cost(snapshot: Snapshot, instances: list[Machine]) -> str:
+    """Return a phrase with the instances' total hourly price, such as "for $0.0832/h"."""
+    running = [instance for instance in instances if instance.state != "stopped"]
     if not running:
         return "stopped, so that only the disks cost money"
-    offerings = (f"{machine.instance_type}/{machine.zone}/{machine.capacity_type}" for machine in running)
-    prices = [snapshot.running_prices.get(offering, 0) for offering in offerings]
-    if not all(prices):
+
+    offerings = (f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}" for instance in running)
+    prices_nano_usd = [snapshot.running_prices.get(offering, 0) for offering in offerings]
+    if not all(prices_nano_usd):
         return "at a price that is not known"
-    estimate = f" by the prices of {snapshot.prices_of}" if snapshot.prices_of else ""
-    return f"for ${sum(prices) / 1e9:.4f}/h{estimate}"
+    # `prices_of` names another region if this region's prices are not known.
+    caveat = f" by the prices of {snapshot.prices_of}" if snapshot.prices_of else ""
+    return f"for ${sum(prices_nano_usd) / _NANO_USD_PER_USD:.4f}/h{caveat}"

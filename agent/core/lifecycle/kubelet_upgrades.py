@@ -1,4 +1,13 @@
-"""Decides which nodes `joinery upgrade-nodes` replaces: old ones, as long as new ones would be newer."""
+"""Decides below which kubelet version `joinery upgrade-nodes` replaces a NodePool's nodes.
+
+That command stores the requested version in an annotation of the NodePool, and nodes with an older kubelet then drift.
+But new nodes may not get that version, for example if the package repository lacks the patch release. They would then
+be replaced too, without end. So each NodeClaim records the version that it was launched for. If its node turns out
+older, only nodes that are older still are replaced, and the user gets a warning.
+
+For example, 1.36.3 is requested, but a new node joins with 1.36.2. Nodes with 1.36.1 are replaced; those with 1.36.2
+are not.
+"""
 
 import re
 from collections.abc import Iterator
@@ -16,84 +25,95 @@ from agent.model.user_messages import shell
 _VERSION: Final = re.compile(r"v?(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?")
 
 
-def version_numbers(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     """Return the numbers of a Kubernetes version, such as (1, 36, 3) or (1, 36); empty if it cannot be parsed."""
-    parts = _VERSION.match(version)
-    if parts is None:
+    match = _VERSION.match(version)
+    if match is None:
         return ()
-    return tuple(int(number) for number in parts.groups() if number is not None)
+    return tuple(int(number) for number in match.groups() if number is not None)
 
 
 def release_of(version: str) -> str:
     """Return a version without prefix and suffix, such as 1.36.3 for v1.36.3+vendor; "" if it cannot be parsed."""
-    return ".".join(str(number) for number in version_numbers(version))
+    return ".".join(str(number) for number in _parse_version(version))
 
 
 def minor(version: str) -> tuple[int, int] | None:
     """Return the major and minor number of a Kubernetes version, or None if it cannot be parsed."""
-    numbers = version_numbers(version)
+    numbers = _parse_version(version)
     return (numbers[0], numbers[1]) if numbers else None
 
 
 def wanted_version(pool: NodePool, join_version: str) -> str:
-    """Return the version to which the pool's nodes are upgraded; "" if none is set or new nodes would be older."""
-    wanted = pool.meta.annotations.get(names.KUBERNETES_VERSION, "")
-    return wanted if version_numbers(wanted) and not is_older(join_version, wanted) else ""
+    """Return the version that `joinery upgrade-nodes` has requested for the pool, or "" if no upgrade applies.
+
+    ``join_version`` is the version that new nodes are told to install. If it is older than the requested one,
+    replacing nodes cannot reach the goal, so the result is "" too.
+    """
+    requested = pool.meta.annotations.get(names.KUBERNETES_VERSION, "")
+    if not _parse_version(requested) or is_older(join_version, requested):
+        return ""
+    return requested
 
 
-def is_older(version: str, wanted: str) -> bool:
-    """Return whether both versions can be read, and the first is older. No 1.36.x is older than 1.36."""
-    numbers = version_numbers(version)
-    return bool(numbers) and numbers < version_numbers(wanted)
+def is_older(version: str, other_version: str) -> bool:
+    """Return whether ``version`` is the older one. False if either cannot be parsed. No 1.36.x is older than 1.36."""
+    numbers = _parse_version(version)
+    return bool(numbers) and numbers < _parse_version(other_version)
 
 
 def available_version(cluster: ClusterState, pool: NodePool) -> str:
-    """Return the version below which the pool's nodes are replaced, or "" if none is.
+    """Return the kubelet version below which the pool's nodes are replaced, or "" if no upgrade applies.
 
-    That is the wanted version, unless new nodes have turned out to get an older one, for example because the package
-    source lacks a patch release. Replacing a node that is as new as those would gain nothing, and would never end.
+    That is the requested version, or the version that new nodes really get if that has turned out to be older.
     """
-    wanted = wanted_version(pool, cluster.snapshot.join_version)
-    if not wanted:
+    requested = wanted_version(pool, cluster.snapshot.join_version)
+    if not requested:
         return ""
-    outdated_node = cluster.once(failed_upgrades).get(pool.name)
-    return wanted if outdated_node is None else outdated_node.kubelet_version
+    outdated_node = cluster.once(_outdated_new_nodes).get(pool.name)
+    return requested if outdated_node is None else outdated_node.kubelet_version
 
 
-def failed_upgrades(cluster: ClusterState) -> dict[PoolName, Node]:
-    """Return, by pool, the node with the oldest kubelet among those that were launched for a newer version."""
+def _outdated_new_nodes(cluster: ClusterState) -> dict[PoolName, Node]:
+    """Return, by pool, a node that was launched for the requested version but has an older kubelet.
+
+    Of several such nodes, the one with the oldest kubelet is chosen. Pools without such a node have no entry.
+    """
     oldest_nodes: dict[PoolName, Node] = {}
     for claim in cluster.snapshot.claims:
-        wanted = claim.meta.annotations.get(names.KUBERNETES_VERSION)
+        launched_for = claim.meta.annotations.get(names.KUBERNETES_VERSION)
         node = cluster.node_of(claim)
         pool = cluster.pool_of(claim)
-        if not wanted or node is None or pool is None:
+        if not launched_for or node is None or pool is None:
             continue
-        if wanted != pool.meta.annotations.get(names.KUBERNETES_VERSION):
-            continue
-        oldest_version = oldest_nodes[pool.name].kubelet_version if pool.name in oldest_nodes else wanted
+        if launched_for != pool.meta.annotations.get(names.KUBERNETES_VERSION):
+            continue  # the node belongs to an earlier upgrade
+        oldest_version = oldest_nodes[pool.name].kubelet_version if pool.name in oldest_nodes else launched_for
         if is_older(node.kubelet_version, oldest_version):
             oldest_nodes[pool.name] = node
     return oldest_nodes
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
-    """Yield a warning for each pool whose new nodes have an older kubelet than they should."""
-    for name, node in cluster.once(failed_upgrades).items():
-        pool = cluster.pool[name]
-        rebake = ""
+    """Yield a warning for each pool whose new nodes have an older kubelet than was requested."""
+    for pool_name, node in cluster.once(_outdated_new_nodes).items():
+        pool = cluster.pool[pool_name]
+        # A baked image is an AMI that Joinery has built with the kubelet installed, so it has to be rebuilt too.
+        bake_advice = ""
         if _is_from_baked_image(cluster, node):
-            rebake = f"then bake a new image, and wait until it is in use: `joinery bake {shell(pool.node_class)}`; "
+            bake_advice = (
+                f"then bake a new image, and wait until it is in use: `joinery bake {shell(pool.node_class)}`; "
+            )
         message = (
             f"node {node.name} was launched for Kubernetes {pool.meta.annotations[names.KUBERNETES_VERSION]}, but has "
             f"kubelet {node.kubelet_version}, so only nodes with an even older kubelet are replaced; the package "
             f"source lacks that release, or the image or the userData of EC2NodeClass {pool.node_class} brings another "
-            f"one, so fix that; {rebake}to try again: `joinery upgrade-nodes {shell(name)}`"
+            f"one, so fix that; {bake_advice}to try again: `joinery upgrade-nodes {shell(pool_name)}`"
         )
-        yield Notice("NodePool", name, Reason("UpgradeFailed", message), uid=pool.meta.uid)
+        yield Notice("NodePool", pool_name, Reason("UpgradeFailed", message), uid=pool.meta.uid)
 
 
 def _is_from_baked_image(cluster: ClusterState, node: Node) -> bool:
     claim = cluster.claim_of(node.name)
-    machine = cluster.machine_of(claim) if claim is not None else None
-    return machine is not None and plain_image_of(machine.image_id, machine.tags) != machine.image_id
+    instance = cluster.machine_of(claim) if claim is not None else None
+    return instance is not None and plain_image_of(instance.image_id, instance.tags) != instance.image_id

@@ -1,71 +1,108 @@
-"""Tracks when a pod last arrived on a node or left it, which is where consolidateAfter starts.
+"""Maintains each NodeClaim's lastPodEventTime: when a pod last arrived on its node or left it.
 
-The time is stored on the claim, so that a new leader does not start counting anew. Changes are detected against what
-this process saw last, so seeing a node for the first time is no event. In Karpenter, a restart is one for every node.
+consolidateAfter counts from that time. It is stored on the NodeClaim, so that a new leader does not start counting
+again.
+
+To detect an event, each cycle computes a digest of the node's pods and compares it with the one that this process saw
+last. So a node that is seen for the first time has no event. In Karpenter, a restart counts as an event on every node.
+
+Between cycles, one string is remembered for each NodeClaim: ``"DIGEST"``, or ``"DIGEST TIME"`` while the NodeClaim does
+not show the event at TIME yet. That way, a write that failed is retried with the original time.
 """
 
 import hashlib
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
+from typing import Final
 
 from agent.core.scheduling.pod_classification import is_expendable
 from agent.core.state.cluster import ClusterState, target
 from agent.model.actions import RecordPodEvent
-from agent.model.kubernetes import Pod
+from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimUid
 from agent.model.reasons import Reason
 
-NOT_OFTENER_THAN = timedelta(seconds=10)
+_MIN_TIME_BETWEEN_EVENTS: Final = timedelta(seconds=10)
+"""Limits the writes to the NodeClaim of a node whose pods change all the time."""
 
 
 def pods_that_count(pods: Collection[Pod]) -> list[Pod]:
     """Return those of a node's pods whose start or end restarts consolidateAfter.
 
-    Pods of Jobs count only on a node without other pods, because a frequent CronJob would restart it for ever.
-    Jobs that run for long keep their node by other rules.
+    Pods of Jobs count only if the node has no other pods, because a frequent CronJob would restart the timer forever.
+    Other rules protect the nodes of long-running Jobs.
     """
-    return [pod for pod in pods if pod.owner_kind != "Job"] or list(pods)
+    non_job_pods = [pod for pod in pods if pod.owner_kind != "Job"]
+    return non_job_pods or list(pods)
 
 
 def pod_events(
     cluster: ClusterState, shrink_at: Mapping[ClaimUid, datetime]
 ) -> tuple[tuple[RecordPodEvent, ...], dict[ClaimUid, str]]:
-    """Detect nodes that have gained or lost pods, and return actions that update their lastPodEventTime.
+    """Detect the nodes that have gained or lost pods.
 
-    Also returns a digest of each claim's pods, to be compared in the next cycle. The digest carries the event's time
-    until the claim shows it, so that a failed write is retried. ``shrink_at`` is as in ``InProcessState``.
+    Args:
+        cluster: The cluster's state.
+        shrink_at: For each node that is far too large for its recent Jobs, the time from which further Jobs no longer
+            restart consolidateAfter.
+
+    Returns:
+        The actions that update lastPodEventTime, and the string to remember for each NodeClaim until the next cycle.
     """
     now = cluster.snapshot.now
-    known = cluster.snapshot.memory.pods
+    previous_states = cluster.snapshot.memory.pods
     actions = []
-    digests = {}
+    next_states = {}
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is None or not claim.uid or claim.meta.deleted_at is not None:
             continue
-        counted = [p for p in cluster.pods_on.get(node.name, ()) if not (p.goes_with_node or p.is_finished)]
-        counted = pods_that_count([p for p in counted if not is_expendable(cluster.snapshot, p)])
-        if claim.uid in shrink_at and shrink_at[claim.uid] <= now:
-            counted = [p for p in counted if p.restart_policy == "Always"]
-        # It is one event when a pod starts terminating, and another when it is gone.
-        states = sorted(f"{p.meta.uid} {'ends' if p.meta.deleted_at else ''}" for p in counted)
-        digest = hashlib.sha256(" ".join(states).encode()).hexdigest()[:16]
-        last = claim.last_pod_event_at
-        (seen, _, owed) = known.get(claim.uid, digest).partition(" ")
-        at = datetime.fromisoformat(owed) if owed else None
+        is_due_to_shrink = claim.uid in shrink_at and shrink_at[claim.uid] <= now
+        pods = _relevant_pods(cluster, node, only_long_running=is_due_to_shrink)
+        current_digest = _digest(pods)
+
+        previous_state = previous_states.get(claim.uid, current_digest)
+        seen_digest, _, unwritten_time = previous_state.partition(" ")
+        event_at = datetime.fromisoformat(unwritten_time) if unwritten_time else None
         if claim.name in cluster.snapshot.busy:
-            digests[claim.uid] = known.get(claim.uid, digest)
+            # Another action on this NodeClaim is in progress. Keep the old digest, so that a change is detected later.
+            next_states[claim.uid] = previous_state
             continue
-        # A busy node would be written all the time. The last pod's leaving is always recorded at once.
-        is_throttled = bool(counted) and last is not None and now - last < NOT_OFTENER_THAN
-        if seen != digest and not is_throttled:
-            # The API server keeps whole seconds, and drops the rest.
-            seen = digest
-            at = now.replace(microsecond=0) + timedelta(seconds=now.microsecond > 0)
-        if at is None or (last is not None and last >= at):
-            digests[claim.uid] = seen
-            continue
-        digests[claim.uid] = f"{seen} {at.isoformat()}"
-        reason = Reason("StatusChanged", f"{len(counted)} pods are counting on node {node.name}")
-        actions.append(RecordPodEvent(reason=reason, claim=target(claim.meta), at=at))
-    return tuple(actions), digests
+
+        # When the node becomes empty, that is always recorded at once.
+        recorded_at = claim.last_pod_event_at
+        is_throttled = bool(pods) and recorded_at is not None and now - recorded_at < _MIN_TIME_BETWEEN_EVENTS
+        if seen_digest != current_digest and not is_throttled:
+            seen_digest = current_digest
+            event_at = _round_up_to_second(now)
+
+        if event_at is None or (recorded_at is not None and recorded_at >= event_at):
+            next_states[claim.uid] = seen_digest
+        else:
+            next_states[claim.uid] = f"{seen_digest} {event_at.isoformat()}"
+            reason = Reason("StatusChanged", f"{len(pods)} pods are counting on node {node.name}")
+            actions.append(RecordPodEvent(reason=reason, claim=target(claim.meta), at=event_at))
+    return tuple(actions), next_states
+
+
+def _relevant_pods(cluster: ClusterState, node: Node, *, only_long_running: bool) -> list[Pod]:
+    """Return the node's pods whose changes are events.
+
+    DaemonSet and mirror pods never are, nor are finished pods, or expendable ones (for which no node is retained).
+    """
+    pods = [pod for pod in cluster.pods_on.get(node.name, ()) if not (pod.goes_with_node or pod.is_finished)]
+    pods = pods_that_count([pod for pod in pods if not is_expendable(cluster.snapshot, pod)])
+    if only_long_running:
+        return [pod for pod in pods if pod.restart_policy == "Always"]
+    return pods
+
+
+def _digest(pods: list[Pod]) -> str:
+    """Return a digest that changes when a pod arrives, when it starts terminating, and again when it is gone."""
+    pod_states = sorted(f"{pod.meta.uid} {'ends' if pod.meta.deleted_at else ''}" for pod in pods)
+    return hashlib.sha256(" ".join(pod_states).encode()).hexdigest()[:16]
+
+
+def _round_up_to_second(time: datetime) -> datetime:
+    """Round up, because the API server drops fractions of a second, and consolidateAfter must run in full."""
+    return time.replace(microsecond=0) + timedelta(seconds=1 if time.microsecond else 0)

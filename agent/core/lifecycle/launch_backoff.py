@@ -1,9 +1,17 @@
-"""Backs off launches for pods whose new nodes keep ending early, or cannot take them.
+"""Delays launches for pods whose new nodes keep ending early, or turn out unable to run them.
 
-Any NodeClaim that ends counts, whatever the cause: EC2's answer, a message in the queue, a node that did not join, or
-somebody's command. So does a node that has joined, if the pod for which it was bought needs yet another. Failures are
-counted by "need", usually the pods' owner, because a pod that is lost with its node comes back under another name. The
-API server's clock decides whether a claim is newer than the last failure.
+Without a delay, one broken workload or NodePool could launch instances in an endless loop. Two things count as a
+failure, and each failure in a row doubles the delay (the *back-off*):
+
+* A new node ends early, whatever the cause: it did not join, EC2 reclaimed it, or a user deleted it
+  (``updated_backoffs``).
+* A new node has joined, but the pod that it was launched for still needs another one (``after_useless_nodes``).
+
+Failures are counted per workload, that is, by the UID of the pods' owner, because a pod that is lost with its node
+comes back under another name. A static NodePool (one with ``replicas``) launches without pods, so it has a back-off of
+its own. ``held_back`` tells provisioning which pods have to wait.
+
+Whether a NodeClaim is newer than the last failure is decided by the API server's timestamps, not by the daemon's clock.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -35,288 +43,340 @@ from agent.model.plan import Backoff, Placement, StoredState
 from agent.model.reasons import Reason, duration
 from agent.model.times import earliest_after
 
-NOT_SERVED: Final = "NotServed"
-"""The code of the failure that a new node cannot take its pod."""
+_NOT_SERVED: Final = "NotServed"
+"""The reason code for a new node that cannot run the pod that it was launched for."""
 
-_Need = tuple[BackoffKind, str]
-"""The kind and the subject of a back-off: a workload, or a static pool."""
+_BackoffId = tuple[BackoffKind, str]
+"""The kind and the subject of a back-off: ``(LAUNCH, need_of(pod))`` or ``(STATIC_POOL, pool name)``."""
 
 
 def updated_backoffs(cluster: ClusterState) -> Backoffs:
-    """Return all back-offs that are still remembered, with those of launches brought up to date.
+    """Return the stored back-offs of all kinds that are still remembered, with those for launches brought up to date.
 
-    Such a back-off starts or grows when a new node fails or disappears early. It ends when a later node starts
-    successfully.
+    A launch back-off starts or grows when a new node ends early. It is removed when a later node starts successfully.
     """
     current = remembered(cluster, stored(cluster.snapshot))
-    ended = [failure.claim for failure in failed_launches(cluster)]
-    if not (current or ended):
+    failed_claims = [failure.claim for failure in failed_launches(cluster)]
+    if not current and not failed_claims:
         return current
-    pods = {pod.key: pod for pod in cluster.snapshot.pods}
-    others = dict(current)
-    failed = dict[_Need, Backoff]()
+
+    other_backoffs = dict(current)
+    launch_backoffs: dict[_BackoffId, Backoff] = {}
     for kind in (BackoffKind.LAUNCH, BackoffKind.STATIC_POOL):
         for subject in of_kind(current, kind):
-            failed[kind, subject] = others.pop(kind.key(subject))
+            launch_backoffs[kind, subject] = other_backoffs.pop(kind.key(subject))
 
-    failed = _unserved(cluster, failed, pods)
-    for claim in sorted(ended, key=lambda claim: (_end_time(claim), claim.name)):
-        for need, pod in _needs(cluster, claim, pods).items():
-            before = failed.get(need)
-            if before is not None and before.claim == claim.name:
-                failed[need] = _with_latest_cause(cluster, claim, before)
-            elif is_new_failure(before, claim, _end_time(claim)):
-                backoff = _next_backoff(cluster, need[0], claim, before, pod)
-                failed[need] = replace(backoff, revision=_revision(pods.get(pod)))
-    if ended:
-        # A failed claim may outlast the node that made up for it, as when its drain hangs. It must not count again.
-        failed = _unserved(cluster, failed, pods)
-    return trimmed(others | {kind.key(subject): backoff for (kind, subject), backoff in failed.items()})
+    pods_by_key = {pod.key: pod for pod in cluster.snapshot.pods}
+    launch_backoffs = _without_recovered(cluster, launch_backoffs, pods_by_key)
+    for claim in sorted(failed_claims, key=lambda claim: (_end_time(claim), claim.name)):
+        _count_failure(cluster, claim, launch_backoffs, pods_by_key)
+    if failed_claims:
+        # A failed NodeClaim may still exist after its replacement has started, for example if its drain hangs. It must
+        # not bring back the back-off that was removed above.
+        launch_backoffs = _without_recovered(cluster, launch_backoffs, pods_by_key)
+
+    by_stored_key = {kind.key(subject): backoff for (kind, subject), backoff in launch_backoffs.items()}
+    return trimmed(other_backoffs | by_stored_key)
 
 
-def _unserved(
-    cluster: ClusterState, failed: Mapping[_Need, Backoff], pods: Mapping[PodKey, Pod]
-) -> dict[_Need, Backoff]:
-    """Return the back-offs of the needs for which no node has started successfully since their last failure."""
-    if not failed:
+def _count_failure(
+    cluster: ClusterState,
+    claim: NodeClaim,
+    launch_backoffs: dict[_BackoffId, Backoff],
+    pods_by_key: Mapping[PodKey, Pod],
+) -> None:
+    """Update ``launch_backoffs`` in place, so that every back-off that this failed NodeClaim affects counts it once."""
+    for backoff_id, pod_key in _affected_backoffs(cluster, claim, pods_by_key).items():
+        kind, _ = backoff_id
+        previous = launch_backoffs.get(backoff_id)
+        if previous is not None and previous.claim == claim.name:
+            launch_backoffs[backoff_id] = _with_latest_cause(cluster, claim, previous)
+        elif is_new_failure(previous, claim, _end_time(claim)):
+            backoff = _next_backoff(cluster, kind, claim, previous, pod_key)
+            launch_backoffs[backoff_id] = replace(backoff, revision=_revision(pods_by_key.get(pod_key)))
+
+
+def _without_recovered(
+    cluster: ClusterState, launch_backoffs: Mapping[_BackoffId, Backoff], pods_by_key: Mapping[PodKey, Pod]
+) -> dict[_BackoffId, Backoff]:
+    """Return the back-offs for which no node has started successfully since their last failure."""
+    if not launch_backoffs:
         return {}
-    served = set[_Need]()
+    recovered: set[_BackoffId] = set()
     for claim in cluster.snapshot.claims:
-        served.update(_served_needs(cluster, claim, failed, pods))
-    return {need: backoff for need, backoff in failed.items() if need not in served}
+        recovered.update(_backoffs_ended_by(cluster, claim, launch_backoffs, pods_by_key))
+    return {backoff_id: backoff for backoff_id, backoff in launch_backoffs.items() if backoff_id not in recovered}
 
 
 def after_useless_nodes(cluster: ClusterState, pods: Iterable[Pod], placements: Iterable[Placement]) -> Backoffs:
-    """Return the back-offs that start or grow because ``pods`` cannot use the nodes that were bought for them.
+    """Return the back-offs that start or grow because ``pods`` cannot use the nodes that were launched for them.
 
-    That shows when another node is about to be bought for such a pod, or when its node goes and it has no other place.
+    That shows when the plan's ``placements`` would launch yet another node for such a pod, or when the pod's node is
+    being deleted and the pod has no placement at all.
     """
-    places = {placement.pod: placement for placement in placements}
-    waiting = dict[PodKey, Pod]()
+    placement_by_pod = {placement.pod: placement for placement in placements}
+    pods_without_node: dict[PodKey, Pod] = {}
     for pod in pods:
-        has_existing_node = pod.key in places and places[pod.key].launch is None
-        if pod.node_name is None and not has_existing_node and not pod.gang:  # gangs have their own back-off
-            waiting[pod.key] = pod
-    if not waiting:
+        fits_existing_node = pod.key in placement_by_pod and placement_by_pod[pod.key].launch is None
+        # Gangs (pods that are scheduled all or nothing) have their own kind of back-off.
+        if pod.node_name is None and not fits_existing_node and not pod.gang:
+            pods_without_node[pod.key] = pod
+    if not pods_without_node:
         return {}
 
-    started = dict[str, Backoff]()
+    backoff_by_workload: dict[str, Backoff] = {}
     for claim in cluster.snapshot.claims:
-        for key in promised_pods(claim):
-            if key not in waiting or need_of(waiting[key]) in started:
+        for pod_key in promised_pods(claim):  # the pods that the NodeClaim was launched for
+            if pod_key not in pods_without_node:
                 continue
-            pod = waiting[key]
-            if key not in places and claim.meta.deleted_at is None:
-                continue  # nothing more is bought for the pod, and its node may still take it
-            backoff = _after_useless_node(cluster, claim, pod)
+            pod = pods_without_node[pod_key]
+            if need_of(pod) in backoff_by_workload:
+                continue
+            if pod_key not in placement_by_pod and claim.meta.deleted_at is None:
+                continue  # no further node is launched for the pod, and this one may still take it
+            backoff = _backoff_after_useless_node(cluster, claim, pod)
             if backoff is not None:
-                started[need_of(pod)] = replace(backoff, revision=_revision(pod))
-    return keyed(BackoffKind.LAUNCH, started)
+                backoff_by_workload[need_of(pod)] = replace(backoff, revision=_revision(pod))
+    return keyed(BackoffKind.LAUNCH, backoff_by_workload)
 
 
-def _after_useless_node(cluster: ClusterState, claim: NodeClaim, pod: Pod) -> Backoff | None:
-    """Return the pod's next back-off if the claim's node was bought for it in vain and is not counted yet, or None."""
+def _backoff_after_useless_node(cluster: ClusterState, claim: NodeClaim, pod: Pod) -> Backoff | None:
+    """Return the pod's next back-off, or None if the NodeClaim's node was not useless or is counted already."""
     node = cluster.node_of(claim)
     pool = cluster.pool_of(claim)
     if node is None or pool is None or claim.is_trial or not _is_useless(cluster, claim, node, pod):
         return None
-    before = last(cluster.snapshot, BackoffKind.LAUNCH, need_of(pod))
-    if before is not None:
+    previous = last(cluster.snapshot, BackoffKind.LAUNCH, need_of(pod))
+    if previous is not None:
         assert claim.meta.created_at is not None, "an object of the API server"
-        # Nodes that were bought together count as one failure.
-        if before.claim == claim.name or claim.meta.created_at < before.ended_at:
+        # Nodes that were launched together count as one failure.
+        if previous.claim == claim.name or claim.meta.created_at < previous.ended_at:
             return None
-    why = _why_useless(cluster, node)
-    joined = node.meta.created_at
+
     backoff = after_failure(
-        cluster, BackoffKind.LAUNCH, before, why, pool=pool, pod=pod.key, claim=claim.name, failed_at=joined
+        cluster,
+        BackoffKind.LAUNCH,
+        previous,
+        _useless_node_reason(cluster, node),
+        pool=pool,
+        pod=pod.key,
+        claim=claim.name,
+        failed_at=node.meta.created_at,
     )
-    if before is None:
-        # The first failure delays nothing, because Joinery may have learnt from that node, such as its real size.
+    if previous is None:
+        # The first failure delays nothing, because Joinery may have learned from that node, such as its real size.
         return replace(backoff, until=cluster.snapshot.now)
     return backoff
 
 
 def _is_useless(cluster: ClusterState, claim: NodeClaim, node: Node, pod: Pod) -> bool:
-    """Return whether the node, which was bought for the still pending pod, was bought in vain.
+    """Return whether launching the node for the pod, which is still pending, achieved nothing.
 
-    It was if it runs no pod of the same owner, and none that was already pending when it joined.
+    That is so if the node runs no pod of the same workload, and no pod that was already pending when it joined.
     """
-    there = _pods_of(cluster, claim)
+    pods_on_node = _workload_pods(cluster, claim)
     if pod.placeholder_for is not None:
-        # Headroom that a real pod has taken has served its purpose.
-        return not there and not claim.is_leaving
-    joined = node.meta.created_at or cluster.snapshot.now
-    if (pod.meta.created_at or joined) > joined:
-        return False  # the node was bought for an earlier pod of this name, as StatefulSets have them
+        # The pod is not real: it stands for headroom (spare capacity), which has served its purpose if any pod uses it.
+        return not pods_on_node and not claim.is_leaving
+
+    joined_at = node.meta.created_at or cluster.snapshot.now
+    if (pod.meta.created_at or joined_at) > joined_at:
+        return False  # the node was launched for an earlier pod with the same name, as in a StatefulSet
     if last(cluster.snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key) is not None:
-        return False  # the pod has a back-off of its own
-    for other in there:
-        was_pending = (other.meta.created_at or joined) < joined
-        if was_pending or need_of(other) == need_of(pod):
+        return False  # ``scheduler_disagreements`` already has a back-off for this pod
+    for other_pod in pods_on_node:
+        was_pending_at_join = (other_pod.meta.created_at or joined_at) < joined_at
+        if was_pending_at_join or need_of(other_pod) == need_of(pod):
             return False
     return True
 
 
-def _why_useless(cluster: ClusterState, node: Node) -> Reason:
-    """Return the reason for a node that cannot take its pod. It names the largest pod there, as the likely cause."""
+def _useless_node_reason(cluster: ClusterState, node: Node) -> Reason:
+    """Return the reason for a node that cannot run its pod. It names the node's largest pod as the likely cause."""
     pods = (pod for pod in cluster.pods_on.get(node.name, ()) if not pod.is_finished)
     largest = max(pods, key=lambda pod: (pod.requests.cpu_milli, pod.requests.memory_bytes), default=None)
-    beside = f", where the largest other pod is {largest.key}" if largest is not None else ""
-    return Reason(NOT_SERVED, f"the pod cannot run on node {node.name}{beside}")
+    hint = f", where the largest other pod is {largest.key}" if largest is not None else ""
+    return Reason(_NOT_SERVED, f"the pod cannot run on node {node.name}{hint}")
 
 
 def held_back(cluster: ClusterState, pods: Iterable[Pod], retried: Collection[PodKey] = ()) -> dict[PodKey, Reason]:
-    """Return the pods for which no node may be launched now because of a back-off, each with the reason.
+    """Return the pods for which a back-off forbids launching a node now, each with the reason.
 
-    The ``retried`` pods get a node although the scheduler has refused them.
+    This includes pods that kube-scheduler keeps rejecting (see ``scheduler_disagreements``), except for those in
+    ``retried``, which are allowed one new node.
     """
     snapshot = cluster.snapshot
     if not stored(snapshot):
         return {}
-    held = dict[PodKey, Reason]()
+    reasons: dict[PodKey, Reason] = {}
     for pod in pods:
-        refused = active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key)
-        # If the pod was gone when its node failed, its owner was unknown, and the back-off is stored under its key.
-        failed = active(snapshot, BackoffKind.LAUNCH, need_of(pod)) or active(snapshot, BackoffKind.LAUNCH, pod.key)
-        if refused is not None and pod.key not in retried:
-            held[pod.key] = refused.reason
-        elif failed is not None and failed.revision in {"", _revision(pod)}:
-            held[pod.key] = _pod_reason(failed)
-    return held
+        scheduler_backoff = active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key)
+        backoff = active(snapshot, BackoffKind.LAUNCH, need_of(pod))
+        if backoff is None:
+            # If the pod was gone when its node failed, its owner was unknown, so the back-off is stored under its key.
+            backoff = active(snapshot, BackoffKind.LAUNCH, pod.key)
+
+        if scheduler_backoff is not None and pod.key not in retried:
+            reasons[pod.key] = scheduler_backoff.reason
+        elif backoff is not None and backoff.revision in {"", _revision(pod)}:
+            reasons[pod.key] = _reason_for_delayed_pod(backoff)
+    return reasons
 
 
-def next_at(cluster: ClusterState, stored: StoredState) -> datetime | None:
-    """Return when the next back-off ends that delays an unbound pod or a static pool, or None."""
-    if not stored.backoffs:
+def next_at(cluster: ClusterState, state: StoredState) -> datetime | None:
+    """Return the next time at which a back-off of an unbound pod or a static pool ends, or None if there is none."""
+    if not state.backoffs:
         return None
-    pods = set[str]()
+    pod_subjects: set[str] = set()
     for pod in cluster.unbound:
-        pods |= {pod.meta.uid, need_of(pod), pod.key}
-    pools = {str(pool.name) for pool in cluster.snapshot.pools if pool.replicas is not None}
-    waiting = {BackoffKind.LAUNCH: pods, BackoffKind.SCHEDULER_REFUSES: pods, BackoffKind.STATIC_POOL: pools}
-    ends = list[datetime]()
-    for kind, subjects in waiting.items():
-        ends += [backoff.until for subject, backoff in of_kind(stored.backoffs, kind).items() if subject in subjects]
-    return earliest_after(cluster.snapshot.now, *ends)
+        pod_subjects |= {pod.meta.uid, need_of(pod), pod.key}
+    static_pools = {str(pool.name) for pool in cluster.snapshot.pools if pool.replicas is not None}
+    subjects_by_kind = {
+        BackoffKind.LAUNCH: pod_subjects,
+        BackoffKind.SCHEDULER_REFUSES: pod_subjects,
+        BackoffKind.STATIC_POOL: static_pools,
+    }
+
+    end_times = []
+    for kind, subjects in subjects_by_kind.items():
+        for subject, backoff in of_kind(state.backoffs, kind).items():
+            if subject in subjects:
+                end_times.append(backoff.until)
+    return earliest_after(cluster.snapshot.now, *end_times)
 
 
 def need_of(pod: Pod) -> str:
-    """Return the subject of a back-off of launches for the pod: its owner's UID, else its own UID or key."""
+    """Return the ID of the pod's workload, under which failures are counted: its owner's UID, else its UID or key."""
     return pod.owner_uid or pod.meta.uid or pod.key
 
 
 def _revision(pod: Pod | None) -> str:
-    """Return the revision of a StatefulSet's pod, else "". A Deployment's next revision has another owner anyway."""
+    """Return the revision of a StatefulSet's pod, or "" for other pods.
+
+    A back-off applies only to the revision that failed. A Deployment needs none: each revision has its own ReplicaSet.
+    """
     return pod.meta.labels.get(names.CONTROLLER_REVISION_HASH, "") if pod is not None else ""
 
 
 def _end_time(claim: NodeClaim) -> datetime | None:
-    """Return when the claim was deleted, or else when it was interrupted. Return None if neither has happened.
+    """Return when the NodeClaim was deleted, or else when it was interrupted; None if neither has happened.
 
     An interruption counts as the end because the replacement is launched at that moment.
     """
     return claim.meta.deleted_at or claim.interruption
 
 
-def _served_needs(
-    cluster: ClusterState, claim: NodeClaim, current: Mapping[_Need, Backoff], pods: Mapping[PodKey, Pod]
-) -> Iterator[_Need]:
-    """Yield the needs whose back-offs can end, because this claim's node has got past their last failure."""
-    ready = ready_since(claim)
-    if ready is None or _end_time(claim) is not None:
+def _backoffs_ended_by(
+    cluster: ClusterState,
+    claim: NodeClaim,
+    launch_backoffs: Mapping[_BackoffId, Backoff],
+    pods_by_key: Mapping[PodKey, Pod],
+) -> Iterator[_BackoffId]:
+    """Yield the back-offs that can be removed because this NodeClaim's node got further than their last failed one."""
+    initialized_at = ready_since(claim)
+    if initialized_at is None or _end_time(claim) is not None:
         return
     if names.ADOPT in claim.meta.annotations:
-        return  # a rebuilt claim looks new, but its node may be an old one
-    if all(ready <= backoff.ended_at for backoff in current.values()):
+        return  # a NodeClaim that was rebuilt for a running instance looks new, but its node may be old
+    if all(initialized_at <= backoff.ended_at for backoff in launch_backoffs.values()):
         return  # a shortcut for the many nodes that are older than every failure
-    for need in _needs(cluster, claim, pods):
-        backoff = current.get(need)
-        if backoff is None or ready <= backoff.ended_at:
+
+    for backoff_id in _affected_backoffs(cluster, claim, pods_by_key):
+        _, subject = backoff_id
+        backoff = launch_backoffs.get(backoff_id)
+        if backoff is None or initialized_at <= backoff.ended_at:
             continue
-        if backoff.joined and cluster.snapshot.now - ready < STEADY:
-            continue  # the failed node became ready too, so this one has to last
-        _, subject = need
-        if backoff.reason.code == NOT_SERVED and subject not in map(need_of, _pods_of(cluster, claim)):
-            continue  # the failed node could not take such pods, so this one has to run one
-        yield need
+        if backoff.joined and cluster.snapshot.now - initialized_at < STEADY:
+            continue  # the failed node became ready too, so this one must also survive for a while
+        if backoff.reason.code == _NOT_SERVED and not _runs_workload(cluster, claim, subject):
+            continue  # the failed node could not run the workload, so this one must show that it can
+        yield backoff_id
 
 
-def _pods_of(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
-    """Return the pods on the claim's node that would need another node without it."""
+def _runs_workload(cluster: ClusterState, claim: NodeClaim, workload_id: str) -> bool:
+    return any(need_of(pod) == workload_id for pod in _workload_pods(cluster, claim))
+
+
+def _workload_pods(cluster: ClusterState, claim: NodeClaim) -> list[Pod]:
+    """Return the pods on the NodeClaim's node that would need another node without it."""
     node = cluster.node_of(claim)
-    return [pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)] if node is not None else []
+    if node is None:
+        return []
+    return [pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)]
 
 
-def _needs(cluster: ClusterState, claim: NodeClaim, pods: Mapping[PodKey, Pod]) -> dict[_Need, PodKey]:
-    """Return the back-offs that grow if this claim's launch fails, each with one of its pods to name in messages.
+def _affected_backoffs(
+    cluster: ClusterState, claim: NodeClaim, pods_by_key: Mapping[PodKey, Pod]
+) -> dict[_BackoffId, PodKey]:
+    """Return the back-offs that this NodeClaim's success or failure affects, each with a pod to name in messages.
 
-    Each workload has one if the claim was bought for it or runs its pods. So has the claim's pool, if it is static.
+    There is one for each workload that the NodeClaim was launched for or runs, and one for its pool if that is static.
     """
     if claim.is_trial:
         return {}
-    running = [pod.key for pod in _pods_of(cluster, claim)]
-    needs = dict[_Need, PodKey]()
-    for key in (*promised_pods(claim), *running):
-        # A pod that was lost with the node is gone, but its successor has the same owner.
-        pod = pods.get(key) or cluster.once(_unbound_by_stem).get(name_stem(key))
-        subject = need_of(pod) if pod is not None else str(key)
-        needs.setdefault((BackoffKind.LAUNCH, subject), key)
+    running_pod_keys = [pod.key for pod in _workload_pods(cluster, claim)]
+    example_pods: dict[_BackoffId, PodKey] = {}
+    for pod_key in (*promised_pods(claim), *running_pod_keys):
+        # A pod that was lost with the node no longer exists, but its replacement has the same owner and name prefix.
+        pod = pods_by_key.get(pod_key) or cluster.once(_unbound_pods_by_name_stem).get(name_stem(pod_key))
+        subject = need_of(pod) if pod is not None else str(pod_key)
+        example_pods.setdefault((BackoffKind.LAUNCH, subject), pod_key)
     if claim.pool is not None and cluster.pool[claim.pool].replicas is not None:
-        needs[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")
-    return needs
+        example_pods[BackoffKind.STATIC_POOL, claim.pool] = PodKey("")
+    return example_pods
 
 
-def _unbound_by_stem(cluster: ClusterState) -> dict[str, Pod]:
-    """Return an unbound pod of each controller, by the part of the key that the controller's pods share."""
+def _unbound_pods_by_name_stem(cluster: ClusterState) -> dict[str, Pod]:
+    """Return one unbound pod of each controller, by the prefix of the key that the controller's pods share."""
     return {name_stem(pod.key): pod for pod in cluster.unbound if pod.owner_uid}
 
 
 def _next_backoff(
-    cluster: ClusterState, kind: BackoffKind, claim: NodeClaim, before: Backoff | None, pod: PodKey
+    cluster: ClusterState, kind: BackoffKind, claim: NodeClaim, previous: Backoff | None, pod_key: PodKey
 ) -> Backoff:
-    """Return the back-off after this claim's launch has failed. ``before`` is the last one, if any."""
-    why = _why_ended(cluster, claim)
+    """Return the back-off that follows ``previous`` (None for a first failure) now that this NodeClaim has failed."""
+    reason = _early_end_reason(cluster, claim)
     pool = cluster.pool[claim.pool or PoolName("")]
     backoff = after_failure(
-        cluster, kind, before, why, pool=pool, pod=pod, claim=claim.name, failed_at=_end_time(claim)
+        cluster, kind, previous, reason, pool=pool, pod=pod_key, claim=claim.name, failed_at=_end_time(claim)
     )
     return replace(backoff, joined=claim.is_true("Initialized"))
 
 
 def _with_latest_cause(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> Backoff:
-    """Return the back-off that already counts this claim, with the time and cause of its end as they are known now."""
-    machine = cluster.machine_of(claim)
-    # EC2 may name the cause late. "UserInitiated" is mostly Joinery's own termination of the failed instance.
-    if machine is not None and not machine.alive and "UserInitiated" not in machine.state_reason:
-        backoff = replace(backoff, reason=_why_ended(cluster, claim))
+    """Return the back-off that already counts this NodeClaim, with the time and cause of its end as now known."""
+    instance = cluster.machine_of(claim)
+    # EC2 may report the cause late. "UserInitiated" is usually Joinery's own termination of the failed instance.
+    if instance is not None and not instance.alive and "UserInitiated" not in instance.state_reason:
+        backoff = replace(backoff, reason=_early_end_reason(cluster, claim))
     return replace(backoff, ended_at=_end_time(claim))
 
 
-def _why_ended(cluster: ClusterState, claim: NodeClaim) -> Reason:
-    """Return why the claim's node ended early, quoting EC2 where possible."""
-    machine = cluster.machine_of(claim)
-    instance = machine.id if machine is not None else (claim.provider_id or "").rpartition("/")[2]
-    if machine is not None and machine.state not in {"pending", "running"}:
-        what = "has stopped" if machine.alive else "was terminated"
-        return Reason("InstanceGone", f"instance {instance} {what}{machine.cause}")
+def _early_end_reason(cluster: ClusterState, claim: NodeClaim) -> Reason:
+    """Return why the NodeClaim's node ended early, quoting EC2 where possible."""
+    instance = cluster.machine_of(claim)
+    instance_id = instance.id if instance is not None else (claim.provider_id or "").rpartition("/")[2]
+    if instance is not None and instance.state not in {"pending", "running"}:
+        outcome = "has stopped" if instance.alive else "was terminated"
+        return Reason("InstanceGone", f"instance {instance_id} {outcome}{instance.cause}")
     if claim.interruption is not None:
-        return Reason("Interrupted", f"EC2 gave notice that it takes instance {instance} back")
+        return Reason("Interrupted", f"EC2 gave notice that it takes instance {instance_id} back")
     if not claim.is_true("Registered"):
-        return Reason("RegistrationTimeout", f"instance {instance} did not join")
-    ready = ready_since(claim)
-    ended = _end_time(claim)
-    if ready is None or ended is None:
-        return Reason("Unhealthy", f"node {claim.node_name or instance} joined, but did not become ready for pods")
-    lasted = duration((ended - ready).total_seconds())
-    return Reason("NodeDeleted", f"node {claim.node_name or instance} was gone {lasted} after it was ready")
+        return Reason("RegistrationTimeout", f"instance {instance_id} did not join")
+
+    node_name = claim.node_name or instance_id
+    initialized_at = ready_since(claim)
+    ended_at = _end_time(claim)
+    if initialized_at is None or ended_at is None:
+        return Reason("Unhealthy", f"node {node_name} joined, but did not become ready for pods")
+    lifetime = duration((ended_at - initialized_at).total_seconds())
+    return Reason("NodeDeleted", f"node {node_name} was gone {lifetime} after it was ready")
 
 
-def _pod_reason(backoff: Backoff) -> Reason:
-    """Return the reason that is reported for a pod whose launches are backing off."""
+def _reason_for_delayed_pod(backoff: Backoff) -> Reason:
     nodes = "the last node" if backoff.tries == 1 else f"each of the last {backoff.tries} nodes"
     brief = f"{nodes} for such pods ended early or could not take them, most recently because {backoff.reason}"
     retry = f"the next is bought at {backoff.until:%H:%M:%S} UTC"
-    if backoff.tries > 1:  # the first wait is over before anybody could type a command
+    if backoff.tries > 1:  # the first delay is over before a user could type the command
         retry += ", or at once after `joinery resume`"
     return Reason("BackOff", f"{brief}; {retry}", brief=brief)

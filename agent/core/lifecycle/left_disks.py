@@ -1,4 +1,9 @@
-"""Names the disks that have outlived their instances. Joinery never deletes them, because they may hold data."""
+"""Warns about EBS volumes that have outlived their instances.
+
+A volume remains if its EC2NodeClass sets ``deleteOnTermination: false``, or if Joinery retained it because the node had
+data. It keeps costing money, but Joinery never deletes it, because it may hold the only copy of that data. The warning
+gives the price, and the commands to read the volume or to delete it.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -12,44 +17,54 @@ from agent.model.times import HOURS_PER_MONTH
 from agent.model.user_messages import shell
 
 MOST_NOTICES: Final = 10
-"""A class with ``deleteOnTermination: false`` leaves a disk for each of its nodes."""
+"""How many volumes get a warning of their own. With ``deleteOnTermination: false``, every node leaves one behind."""
+_NANO_USD_PER_USD: Final = 1e9
 
 
 def own(disks: Iterable[LeftDisk], other_clusters: Sequence[str]) -> list[LeftDisk]:
-    """Return the disks of this cluster and of earlier ones of its name, without those of the setting otherClusters."""
+    """Return the volumes of this cluster and of earlier clusters with its name.
+
+    ``other_clusters`` is the setting otherClusters: the UIDs of live clusters with the same name, which are left out.
+    """
     return [disk for disk in disks if disk.cluster_uid not in other_clusters]
 
 
 def describe(disk: LeftDisk, region: str) -> tuple[str, str]:
-    """Return a clause that names the disk with its price, and the advice on how to read or delete it."""
-    of = f" of NodeClaim {disk.claim}" * bool(disk.claim)
+    """Return two messages: one that names the volume and its price, and one on how to read or delete it."""
+    origin = f" of NodeClaim {disk.claim}" if disk.claim else ""
     problem = (
-        f"disk {disk.id}{of} has outlived its instance and may hold data; its {disk.size_gib} GiB cost {_price([disk])}"
+        f"disk {disk.id}{origin} has outlived its instance and may hold data; "
+        f"its {disk.size_gib} GiB cost {_describe_monthly_price([disk])}"
     )
-    delete = aws("ec2", "delete-volume", region, "--volume-id", disk.id, destroys="its data")
-    remedy = (
+    delete_command = aws("ec2", "delete-volume", region, "--volume-id", disk.id, destroys="its data")
+    advice = (
         f"to read it, attach it to an instance in {disk.zone} (docs/operate/disks.md): "
         f"`aws ec2 attach-volume --region {shell(region)} --volume-id {shell(disk.id)} "
         "--device /dev/sdf --instance-id INSTANCE`; "
-        f"to delete it: {delete}"
+        f"to delete it: {delete_command}"
     )
-    return problem, remedy
+    return problem, advice
 
 
 def notices(snapshot: Snapshot) -> list[Notice]:
-    """Return a warning for each of the first disks that are left, and one for all others together."""
+    """Return a warning for each of the first ``MOST_NOTICES`` volumes, and one summary of all the others."""
     disks = own(snapshot.left_disks, snapshot.settings.other_clusters)
-    found = [
-        Notice("Volume", disk.id, Reason("DiskLeft", "; ".join(describe(disk, snapshot.cluster.region))))
-        for disk in disks[:MOST_NOTICES]
-    ]
-    if others := disks[MOST_NOTICES:]:
-        sentence = (
-            f"EC2 has {count(len(others), 'more disk')} like these, for {_price(others)}; to list all: `joinery check`"
+    warnings = []
+    for disk in disks[:MOST_NOTICES]:
+        problem, advice = describe(disk, snapshot.cluster.region)
+        warnings.append(Notice("Volume", disk.id, Reason("DiskLeft", f"{problem}; {advice}")))
+
+    other_disks = disks[MOST_NOTICES:]
+    if other_disks:
+        message = (
+            f"EC2 has {count(len(other_disks), 'more disk')} like these, "
+            f"for {_describe_monthly_price(other_disks)}; to list all: `joinery check`"
         )
-        found.append(Notice("Namespace", names.NAMESPACE, Reason("MoreDisksLeft", sentence), namespace=names.NAMESPACE))
-    return found
+        reason = Reason("MoreDisksLeft", message)
+        warnings.append(Notice("Namespace", names.NAMESPACE, reason, namespace=names.NAMESPACE))
+    return warnings
 
 
-def _price(disks: Iterable[LeftDisk]) -> str:
-    return f"about ${sum(disk.price_nano_usd for disk in disks) * HOURS_PER_MONTH / 1e9:,.2f} a month"
+def _describe_monthly_price(disks: Iterable[LeftDisk]) -> str:
+    hourly_nano_usd = sum(disk.price_nano_usd for disk in disks)
+    return f"about ${hourly_nano_usd * HOURS_PER_MONTH / _NANO_USD_PER_USD:,.2f} a month"

@@ -1,40 +1,49 @@
-"""The condition Ready of a NodeClaim, which `kubectl wait` and Argo CD read.
+"""Derives a NodeClaim's Ready condition, which `kubectl wait` and Argo CD read, from its other conditions.
 
-As in Karpenter, a claim is Ready once it is Launched, Registered and Initialized, and Unknown until then.
+As in Karpenter, Ready is True once Launched, Registered and Initialized are all True. Until then it is Unknown, and its
+reason names the first step that is missing.
 """
 
 from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from agent.model.kubernetes import Condition
 
 INFORMING: Final = frozenset({"Ready", "Drifted", "Consolidatable"})
-"""Conditions that are derived for people and their tools. The others record the steps of a claim."""
-_STEPS: Final = {
+"""The condition types that are derived for users and their tools. The others record the NodeClaim's progress."""
+_READY_WHILE_MISSING: Final = {
     "Launched": Condition("Ready", "Unknown", "NotLaunched", "no instance is launched yet"),
     "Registered": Condition("Ready", "Unknown", "NodeNotFound", "its node has not joined yet"),
     "Initialized": Condition("Ready", "Unknown", "NodeNotReady", "its node is not ready for pods yet"),
 }
-"""The steps of a claim in their order, each with what Ready says while it is missing."""
+"""The conditions that Ready depends on, in lifecycle order, each with the value of Ready while it is not True."""
 
 
 def ready(conditions: Iterable[Condition]) -> Condition:
-    """Return the condition Ready that follows from the other conditions of a claim."""
-    done = {c.type for c in conditions if c.status == "True"}
-    return next((waiting for step, waiting in _STEPS.items() if step not in done), Condition("Ready", "True", "Ready"))
+    """Return the Ready condition that follows from a NodeClaim's other conditions. It has no transition time yet."""
+    true_types = {condition.type for condition in conditions if condition.status == "True"}
+    for required_type, unknown_condition in _READY_WHILE_MISSING.items():
+        if required_type not in true_types:
+            return unknown_condition
+    return Condition("Ready", "True", "Ready")
 
 
 def with_ready(conditions: tuple[Condition, ...], generation: int, now: datetime) -> tuple[Condition, ...]:
-    """Return a claim's conditions with the Ready condition recomputed.
+    """Return a NodeClaim's conditions with Ready recomputed, and placed last.
 
-    Every condition gets ``generation`` as its observedGeneration. That is correct because a claim's spec never changes;
-    only deletion raises the generation.
+    Every condition gets ``generation`` as its observedGeneration. That is correct even for old conditions, because a
+    NodeClaim's spec never changes; only its deletion raises the generation.
     """
-    wanted = ready(conditions)
-    held = next((c for c in conditions if c.type == "Ready"), None)
-    since = held.last_transition if held is not None and held.status == wanted.status else now
-    listed = (*(c for c in conditions if c.type != "Ready"), msgspec.structs.replace(wanted, last_transition=since))
-    return tuple(msgspec.structs.replace(c, observed_generation=generation) for c in listed)
+    new_ready = ready(conditions)
+    old_ready = next((condition for condition in conditions if condition.type == "Ready"), None)
+    if old_ready is not None and old_ready.status == new_ready.status:
+        last_transition = old_ready.last_transition
+    else:
+        last_transition = now
+
+    updated = [condition for condition in conditions if condition.type != "Ready"]
+    updated.append(replace(new_ready, last_transition=last_transition))
+    return tuple(replace(condition, observed_generation=generation) for condition in updated)

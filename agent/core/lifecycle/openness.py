@@ -1,7 +1,14 @@
-"""Decides every cordon. Rules only say what they want of a node, and the difference is written under one mark.
+"""Decides whether each node is cordoned, and builds the one write that makes it so.
 
-So no rule needs a way back: a node that none wants closed opens. A rule that has not run in this cycle has said
-nothing, and the nodes that it has closed stay as they are. Somebody else's cordon is never lifted.
+Several rules cordon nodes: a drain, a database switchover, `joinery replace` and others (see ``Purpose``). If each one
+wrote to the Node itself, it could lift another rule's cordon, or forget to lift its own. So in each cycle, a rule only
+makes a *request* (a ``Wish``) for the nodes that it cares about. This module picks the request that wins, and writes
+the difference. The *cordon annotation* (``names.CLOSED_FOR``) records for which purpose the node is cordoned, and
+whether the cordon is Joinery's. It follows that:
+
+* No rule needs code to undo its cordon: a node that no rule wants cordoned is uncordoned.
+* If a rule did not run in this cycle, the nodes that it has cordoned are left as they are.
+* A cordon that someone else has set, such as a user or kured, is never lifted.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,70 +33,93 @@ from agent.model.reasons import Reason
 
 
 class Openness(IntEnum):
-    """What a rule can want of a node. The higher one wins."""
+    """The state that a rule can request for a node. If one rule makes several requests, the highest value wins."""
 
     OPEN = 0
+    """The rule does not need the node cordoned."""
     UNCHANGED = 1
+    """The rule cannot tell in this cycle, so nothing is written."""
     CLOSED = 2
+    """Closed to new pods, by a cordon, a taint or both."""
     EXCLUDED = 3
-    """Closed, and out of its load balancers."""
+    """Closed to new pods, and also excluded from load balancers."""
 
 
 class Wish(NamedTuple):
-    """What one rule wants of one node, and why."""
+    """One rule's request for one node."""
 
     openness: Openness
     reason: Reason = Reason("Opened", "")
+    """Reported with the write."""
     by_cordon: bool = True
+    """Whether a closed node gets ``spec.unschedulable``."""
     by_taint: bool = False
-    """Whether the taint of a drain closes it. Only a node whose NodeClaim is deleted gets or loses that here."""
+    """Whether a closed node gets the disruption taint. This has an effect only once its NodeClaim is being deleted."""
     evictions: tuple[Target, ...] = ()
-    """Pods whose eviction is asked for once when the node is closed. Their budgets are expected to refuse."""
+    """Pods whose eviction is requested once after the write. Their PodDisruptionBudgets are expected to reject it."""
 
 
 UNCHANGED: Final = Wish(Openness.UNCHANGED)
-_DATED: Final = frozenset({Purpose.DRAIN, Purpose.SWITCHOVER, Purpose.RETURN})
+_PURPOSES_WITH_TIMESTAMP: Final = frozenset({Purpose.DRAIN, Purpose.SWITCHOVER, Purpose.RETURN})
+"""The purposes for which the time of the cordon is stored in the annotation ``names.CORDONED_AT``."""
 
 type Wishes = Mapping[Purpose, Mapping[str, Wish]]
-"""The wishes of each rule that has run, by the name of the node."""
+"""The requests of each rule, by node name. A rule that did not run in this cycle has no entry at all."""
+
+type _Patch = dict[str, str | None]
+"""Changes to labels or annotations. A value of None removes the key."""
 
 
 def open_because(reason: Reason) -> Wish:
-    """Return the wish of a rule that no longer wants the node closed."""
+    """Return the request of a rule that no longer needs the node cordoned."""
     return Wish(Openness.OPEN, reason)
 
 
-def changes(cluster: ClusterState, wishes: Wishes) -> Iterator[CordonNode]:
-    """Yield an action for each node that is not as the rules want it."""
-    wished = {name for of_rule in wishes.values() for name in of_rule}
-    busy = set(cluster.snapshot.busy)
+def changes(cluster: ClusterState, requests: Wishes) -> Iterator[CordonNode]:
+    """Yield an action for each node that is not in the state that the rules request."""
+    requested_nodes: set[str] = set()
+    for requests_by_node in requests.values():
+        requested_nodes.update(requests_by_node)
+    busy_names = set(cluster.snapshot.busy)
+
     for node in cluster.snapshot.nodes:
         claim = cluster.claim_of(node.name)
-        if node.name not in wished and mark_of(node, claim) is None:
-            continue
-        if (claim or node).meta.name in busy:
-            continue
-        if (action := difference(node, claim, *_strongest(node, claim, wishes), cluster.snapshot.now)) is not None:
+        if node.name not in requested_nodes and mark_of(node, claim) is None:
+            continue  # no rule wants it cordoned, and Joinery has not cordoned it
+        if (claim or node).meta.name in busy_names:
+            continue  # another action on it is still in progress
+        purpose, request = _winning_request(node, claim, requests)
+        action = difference(node, claim, purpose, request, cluster.snapshot.now)
+        if action is not None:
             yield action
 
 
-def _strongest(node: Node, claim: NodeClaim | None, wishes: Wishes) -> tuple[Purpose, Wish]:
-    """Return the wish that counts for the node, with its purpose."""
-    current = closed_for(node, claim)
-    opening = open_because(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
-    for purpose in Purpose:
-        if purpose is current and purpose not in wishes and not _is_over(node, claim, purpose):
-            return purpose, UNCHANGED
-        if (wish := wishes.get(purpose, {}).get(node.name)) is None:
+def _winning_request(node: Node, claim: NodeClaim | None, requests: Wishes) -> tuple[Purpose, Wish]:
+    """Return the first request for the node that does not uncordon it, with its purpose; or else one that does."""
+    current_purpose = closed_for(node, claim)
+    uncordon_request = open_because(Reason("Opened", f"nothing keeps node {node.name} closed any longer"))
+    for purpose in Purpose:  # in order of precedence
+        if purpose is current_purpose and purpose not in requests and not _has_ended(node, claim, purpose):
+            return purpose, UNCHANGED  # the rule that cordoned the node did not run
+        request = requests.get(purpose, {}).get(node.name)
+        if request is None:
             continue
-        if wish.openness is not Openness.OPEN:
-            return purpose, wish
-        opening = wish
-    return current or Purpose.DRAIN, UNCHANGED if _is_undecided(node, claim) else opening
+        if request.openness is not Openness.OPEN:
+            return purpose, request
+        uncordon_request = request  # its reason is more specific
+
+    # The purpose of a request that closes nothing is never written, so any will do.
+    purpose = current_purpose or Purpose.DRAIN
+    if _is_too_early_to_uncordon(node, claim):
+        return purpose, UNCHANGED
+    return purpose, uncordon_request
 
 
-def _is_over(node: Node, claim: NodeClaim | None, purpose: Purpose) -> bool:
-    """Return whether a closure has outlived its purpose, for those that are ended by an action and not by a wish."""
+def _has_ended(node: Node, claim: NodeClaim | None, purpose: Purpose) -> bool:
+    """Return whether the Node or its NodeClaim shows that the cordon's purpose is over.
+
+    This is for the purposes that are ended by an action and not by a request. For the others it is always False.
+    """
     match purpose:
         case Purpose.START:
             return names.STARTING not in node.meta.annotations
@@ -101,69 +131,109 @@ def _is_over(node: Node, claim: NodeClaim | None, purpose: Purpose) -> bool:
             return False
 
 
-def _is_undecided(node: Node, claim: NodeClaim | None) -> bool:
-    """Return whether it is too early to open the node: it has yet to start, waits to be drained, or lacks its claim.
-
-    A claim that is lost is rebuilt, and one that the watch has not reported yet is about to come.
-    """
+def _is_too_early_to_uncordon(node: Node, claim: NodeClaim | None) -> bool:
+    """Return whether the node is still starting, is waiting for its drain to begin, or lacks its NodeClaim."""
     if claim is None:
+        # The finalizer shows that it should have one. A lost NodeClaim is rebuilt, and the watch may just be late.
         return names.TERMINATION_FINALIZER in node.meta.finalizers
-    return names.STARTING in node.meta.annotations or (claim.is_leaving and claim.meta.deleted_at is None)
+    is_awaiting_drain = claim.is_leaving and claim.meta.deleted_at is None
+    return names.STARTING in node.meta.annotations or is_awaiting_drain
 
 
-def is_met(cluster: ClusterState, node: Node, wish: Wish) -> bool:
-    """Return whether the node is as its drain wants it."""
-    return difference(node, cluster.claim_of(node.name), Purpose.DRAIN, wish, cluster.snapshot.now) is None
+def is_met(cluster: ClusterState, node: Node, request: Wish) -> bool:
+    """Return whether the node is already in the state that its drain requests."""
+    return difference(node, cluster.claim_of(node.name), Purpose.DRAIN, request, cluster.snapshot.now) is None
 
 
-def difference(node: Node, claim: NodeClaim | None, purpose: Purpose, wish: Wish, now: datetime) -> CordonNode | None:
-    """Return the one write that makes the node as wished, or None if it is so already."""
-    if wish.openness is Openness.UNCHANGED:
+def difference(
+    node: Node, claim: NodeClaim | None, purpose: Purpose, request: Wish, now: datetime
+) -> CordonNode | None:
+    """Return the one write that puts the node into the requested state, or None if nothing has to change."""
+    if request.openness is Openness.UNCHANGED:
         return None
-    is_closed = wish.openness is not Openness.OPEN
-    is_foreign = is_cordoned_by_other(node, claim)
-    has_cordon = is_closed and wish.by_cordon and not is_foreign
-    mark = Mark(purpose, has_cordon) if is_closed else None
-    if mark is None and names.REPLACE in node.meta.labels:
-        mark = Mark(Purpose.REPLACE, has_cordon=False)  # beside that label alone, a cordon counts as the command's
-    time = now.isoformat(timespec="seconds")
+    should_close = request.openness is not Openness.OPEN
+    has_foreign_cordon = is_cordoned_by_other(node, claim)
+    should_own_cordon = should_close and request.by_cordon and not has_foreign_cordon
+    should_be_cordoned = should_own_cordon or has_foreign_cordon
 
-    notes: dict[str, str | None] = {names.CLOSED_FOR_RETURN: None}
-    if not is_closed or purpose not in _DATED or wish.by_taint:  # a NodeClaim's conditions date its drain
-        notes[names.CORDONED_AT] = None
-    elif closed_at(node, claim, purpose) is None or not node.unschedulable:
-        notes[names.CORDONED_AT] = time
+    if should_close:
+        cordon_annotation: Mark | None = Mark(purpose, should_own_cordon)
+    elif names.REPLACE in node.meta.labels:
+        # Without an annotation, a user's later cordon on a node with this label would count as that of
+        # `joinery replace`, and would be lifted.
+        cordon_annotation = Mark(Purpose.REPLACE, has_cordon=False)
+    else:
+        cordon_annotation = None
+    if cordon_annotation is None:
+        is_annotation_current = names.CLOSED_FOR not in node.meta.annotations
+    else:
+        is_annotation_current = mark_of(node, claim) == cordon_annotation
 
-    labels = dict[str, str | None]()
-    label = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS)
-    if wish.openness is Openness.EXCLUDED and label in {None, names.IDLE}:
-        labels[names.EXCLUDE_FROM_LOAD_BALANCERS] = "karpenter"
-        if label is None:
-            notes[names.EXCLUDED_AT] = time
-    elif wish.openness is not Openness.EXCLUDED and is_excluded_by_drain(node):
-        labels[names.EXCLUDE_FROM_LOAD_BALANCERS] = notes[names.EXCLUDED_AT] = None
+    timestamp = now.isoformat(timespec="seconds")
+    labels, exclusion_annotations = _load_balancer_patches(node, request, timestamp)
+    desired_annotations = {
+        names.CLOSED_FOR_RETURN: None,  # only release 0.12 wrote it
+        **_cordon_time_patch(node, claim, purpose, request, timestamp),
+        **exclusion_annotations,
+    }
+    annotations = {key: value for key, value in desired_annotations.items() if node.meta.annotations.get(key) != value}
+    taints = _new_taints(node, claim, request)
 
-    notes = {key: text for key, text in notes.items() if node.meta.annotations.get(key) != text}
-    taints = _changed_taints(node, claim, wish)
-    is_cordoned = has_cordon or is_foreign
-    is_marked = mark_of(node, claim) == mark if mark else names.CLOSED_FOR not in node.meta.annotations
-    if is_marked and is_cordoned == node.unschedulable and not (notes or labels) and taints is None:
+    has_other_changes = bool(annotations or labels) or taints is not None
+    if is_annotation_current and should_be_cordoned == node.unschedulable and not has_other_changes:
         return None
-    notes[names.CLOSED_FOR] = mark and mark.text
-    owner = target(claim.meta) if claim is not None else None
-    return CordonNode(wish.reason, owner, target(node.meta), is_cordoned, labels, notes, taints, wish.evictions)
+    annotations[names.CLOSED_FOR] = cordon_annotation.text if cordon_annotation is not None else None
+    return CordonNode(
+        reason=request.reason,
+        claim=target(claim.meta) if claim is not None else None,
+        node=target(node.meta),
+        is_cordoned=should_be_cordoned,
+        labels=labels,
+        annotations=annotations,
+        taints=taints,
+        pods=request.evictions,
+    )
 
 
-def _changed_taints(node: Node, claim: NodeClaim | None, wish: Wish) -> tuple[Taint, ...] | None:
-    """Return all taints that the node is to have, or None if they stay.
+def _cordon_time_patch(node: Node, claim: NodeClaim | None, purpose: Purpose, request: Wish, timestamp: str) -> _Patch:
+    """Return the change to the annotation that says since when the node has been cordoned."""
+    # A drain that uses the taint needs none, because the NodeClaim's conditions say when it began.
+    needs_timestamp = (
+        request.openness is not Openness.OPEN and purpose in _PURPOSES_WITH_TIMESTAMP and not request.by_taint
+    )
+    if not needs_timestamp:
+        return {names.CORDONED_AT: None}
+    if closed_at(node, claim, purpose) is None or not node.unschedulable:
+        return {names.CORDONED_AT: timestamp}
+    return {}
 
-    Before a claim is deleted, its taint is part of a disruption that may be cancelled. Karpenter's taint makes
-    controllers of load balancers drop the node, so a node that stays in them gets the other one.
+
+def _load_balancer_patches(node: Node, request: Wish, timestamp: str) -> tuple[_Patch, _Patch]:
+    """Return the changes to labels and annotations that exclude the node from load balancers, or include it again."""
+    if request.openness is not Openness.EXCLUDED:
+        if is_excluded_by_drain(node):
+            return {names.EXCLUDE_FROM_LOAD_BALANCERS: None}, {names.EXCLUDED_AT: None}
+        return {}, {}
+
+    label_value = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS)
+    if label_value is None:
+        return {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}, {names.EXCLUDED_AT: timestamp}
+    if label_value == names.IDLE:
+        # Joinery has already excluded the node for being idle, so the time of the exclusion does not change.
+        return {names.EXCLUDE_FROM_LOAD_BALANCERS: "karpenter"}, {}
+    return {}, {}
+
+
+def _new_taints(node: Node, claim: NodeClaim | None, request: Wish) -> tuple[Taint, ...] | None:
+    """Return the node's complete new list of taints, or None if its taints do not change.
+
+    There are two disruption taints. Karpenter's, ``DISRUPTED``, makes load balancer controllers drop the node. So a
+    node that has to stay in its load balancers gets ``DISRUPTING`` instead. ``node.is_disrupted`` covers both.
     """
     if claim is None or claim.meta.deleted_at is None:
-        return None
-    if wish.openness is Openness.OPEN or not wish.by_taint:
+        return None  # until the NodeClaim is deleted, the taint belongs to a disruption that may still be canceled
+    if request.openness is Openness.OPEN or not request.by_taint:
         return node.undisrupted_taints if node.is_disrupted else None
-    if wish.openness is Openness.EXCLUDED:
+    if request.openness is Openness.EXCLUDED:
         return None if node.has_taint(DISRUPTED.key) else (*node.undisrupted_taints, DISRUPTED)
     return None if node.is_disrupted else (*node.taints, DISRUPTING)

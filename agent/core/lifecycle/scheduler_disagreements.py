@@ -1,9 +1,16 @@
-"""Handles pods that kube-scheduler does not bind although Joinery sees room for them.
+"""Handles pods that kube-scheduler does not bind, although Joinery sees free capacity for them.
 
-The scheduler then knows something that Joinery does not, so the refused nodes no longer count as room for the pod. A
-new node may help, for example if the old nodes have no disk left for a volume. So one pod of each owner gets a new
-node. If the scheduler refuses that node too, no node is kept or bought for these pods. They are retried at long
-intervals, because the cause may go away.
+kube-scheduler then knows something that Joinery does not, such as that the nodes have no disk space left for a volume.
+If Joinery kept counting on those nodes, the pod would stay Pending forever. So it escalates in steps:
+
+1. ``track_unbound_pods`` gives kube-scheduler time to bind the pod. If kube-scheduler tries again and still fails, the
+   pod counts as *rejected* and gets a back-off. The existing nodes then no longer count as capacity for it.
+2. A new node may help, so ``pods_to_retry`` lets one rejected pod of each workload have one.
+3. If kube-scheduler rejects that node too, no node is launched or retained for those pods. They are tried again when
+   the back-off ends, after an hour or more, because the cause may have disappeared.
+
+Whether kube-scheduler has tried again shows only in the message of the pod's PodScheduled condition, so that message is
+remembered and compared.
 """
 
 import re
@@ -26,206 +33,250 @@ from agent.model.plan import Backoff, Placed, Placement
 from agent.model.reasons import Reason
 from agent.model.scheduling_constraints import Requirement
 
-PATIENCE: Final = timedelta(minutes=1)
-"""How long the scheduler may take to bind a pod once there is room."""
-RETRIES_WITHIN: Final = timedelta(minutes=6)
-"""kube-scheduler looks at a pending pod again within this time, even if nothing has changed."""
-_ABOUT_NODES: Final = re.compile(r"0/[0-9]+ nodes |no nodes available")
-LONGEST_WORDS: Final = 600
-"""How many characters of the scheduler's message are kept; it lists a reason for every kind of node."""
+_BIND_TIMEOUT: Final = timedelta(minutes=1)
+"""How long kube-scheduler may take to bind a pod once there is capacity for it."""
+_SCHEDULER_RETRY_INTERVAL: Final = timedelta(minutes=6)
+"""kube-scheduler tries a pending pod again within this time, even if nothing has changed."""
+_MESSAGE_WITH_NODE_COUNT: Final = re.compile(r"0/[0-9]+ nodes |no nodes available")
+_MAX_MESSAGE_LENGTH: Final = 600
+"""How many characters of kube-scheduler's message are quoted. It lists a reason for every kind of node."""
 
 
 class Unbound(msgspec.Struct, frozen=True):
-    """The pods that have a placement but are not bound yet."""
+    """The pods that the plan places on a node or NodeClaim, but that are not bound yet."""
 
     waiting: dict[PodKey, Placed] = {}
+    """The pods that kube-scheduler may still bind. The daemon remembers this for the next cycle."""
     refused: Backoffs = {}
-    """New back-offs for the pods that have waited too long."""
+    """New back-offs for the pods that now count as rejected."""
     next_at: datetime | None = None
-    """The next time at which a waiting pod may count as refused."""
+    """The next time at which a waiting pod may count as rejected."""
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """Permission to launch one new node for a pod that kube-scheduler refused to bind to the existing nodes."""
+    """Permission to launch one new node for a pod that kube-scheduler has rejected on the existing nodes."""
 
     elsewhere: Requirement
-    """A requirement that excludes the nodes on which kube-scheduler has refused the pod."""
+    """A requirement that excludes the nodes on which kube-scheduler has rejected the pod."""
 
 
 def track_unbound_pods(cluster: ClusterState, placements: Iterable[Placement]) -> Unbound:
-    """Track the pods for which the plan finds room, but which kube-scheduler has not bound yet.
+    """Sort the unbound pods that have a placement into those that are still waiting and those that are rejected.
 
-    Returns the pods that are still waiting, and a backoff for each pod that the scheduler refuses. A pod counts as
-    refused if the scheduler still rejects it after there has been room for ``PATIENCE``, and the DaemonSets of a new
-    node have started.
+    A pod counts as rejected if its node has been schedulable for ``_BIND_TIMEOUT``, kube-scheduler has tried again
+    since, and, on a new node, the DaemonSets have started.
     """
     now = cluster.snapshot.now
-    known = cluster.snapshot.memory.placed
-    sent = {p.pod: p.node or p.claim or "" for p in placements if p.launch is None}
-    if not sent:
+    # The name of a node, or of a NodeClaim whose node has not joined yet.
+    target_by_pod = {
+        placement.pod: placement.node or placement.claim or "" for placement in placements if placement.launch is None
+    }
+    if not target_by_pod:
         return Unbound()
-    claims = _claims_by_node(cluster)
-    takes_pods = _taking_pods_since(cluster)
-    # No pod of a gang is bound before all of them have a node.
-    incomplete = {
+    claims_by_node = _claims_by_node(cluster)
+    schedulable_since_by_node = _schedulable_nodes(cluster)
+    # No pod of a gang (an all-or-nothing group) is bound before all of its pods have a schedulable node.
+    incomplete_gangs = {
         (pod.meta.namespace, pod.gang)
         for pod in cluster.unbound
-        if pod.gang and is_active(pod) and sent.get(pod.key) not in takes_pods
+        if pod.gang and is_active(pod) and target_by_pod.get(pod.key) not in schedulable_since_by_node
     }
-    waiting = dict[PodKey, Placed]()
-    refused = dict[str, Backoff]()
-    times = list[datetime]()
+
+    waiting: dict[PodKey, Placed] = {}
+    rejected: dict[str, Backoff] = {}
+    check_times = []
     for pod in cluster.unbound:
-        where = sent.get(pod.key)
-        if where is None or not pod.unschedulable_message or not is_pending(pod):
+        node_name = target_by_pod.get(pod.key)
+        if node_name is None or not pod.unschedulable_message or not is_pending(pod):
             continue
-        takes = takes_pods.get(where)
-        before = known.get(pod.key)
-        if takes is None or (pod.meta.namespace, pod.gang) in incomplete:
+        schedulable_since = schedulable_since_by_node.get(node_name)
+        # `since` is when the pod's wait began, and `said` is kube-scheduler's message from before that.
+        previous = cluster.snapshot.memory.placed.get(pod.key)
+
+        if schedulable_since is None or (pod.meta.namespace, pod.gang) in incomplete_gangs:
+            # The pod cannot be bound yet, so its wait has not begun.
             waiting[pod.key] = Placed(said=pod.unschedulable_message)
-        elif before is None or before.since is None:
-            # The wait begins. An unchanged message is no refusal, unless the scheduler wrote it knowing this node.
-            said = before.said if before is not None else pod.unschedulable_message
-            late = pod.meta.created_at is not None and pod.meta.created_at > takes
-            seen = late or (before is None and _has_seen_all_nodes(cluster, pod, takes))
-            waiting[pod.key] = Placed(now, "" if seen else said)
-            times.append(now + PATIENCE)
-        elif now - before.since < PATIENCE:
-            waiting[pod.key] = before
-            times.append(before.since + PATIENCE)
-        elif pod.unschedulable_message == before.said and not _silence_is_refusal(pod, now - before.since):
-            waiting[pod.key] = before
-        elif _has_starting_daemons(cluster, where):
-            waiting[pod.key] = before
-            times.append(now + PATIENCE)
+        elif previous is None or previous.since is None:
+            waiting[pod.key] = Placed(since=now, said=_outdated_message(cluster, pod, previous, schedulable_since))
+            check_times.append(now + _BIND_TIMEOUT)
+        elif now - previous.since < _BIND_TIMEOUT:
+            waiting[pod.key] = previous
+            check_times.append(previous.since + _BIND_TIMEOUT)
+        elif pod.unschedulable_message == previous.said and not _must_have_retried(pod, now - previous.since):
+            # There is no sign that kube-scheduler has tried again.
+            waiting[pod.key] = previous
+        elif _has_starting_daemonsets(cluster, node_name):
+            waiting[pod.key] = previous
+            check_times.append(now + _BIND_TIMEOUT)
         else:
-            refused[_subject(pod)] = _refusal_backoff(cluster, pod, where, claims.get(where))
-    refused = _with_bought_nodes(refused, claims) if refused else {}
-    return Unbound(waiting, backoffs.keyed(BackoffKind.SCHEDULER_REFUSES, refused), min(times, default=None))
+            rejected[_backoff_subject(pod)] = _rejection_backoff(cluster, pod, node_name, claims_by_node.get(node_name))
+
+    if rejected:
+        rejected = _with_launched_claims(rejected, claims_by_node)
+    return Unbound(
+        waiting=waiting,
+        refused=backoffs.keyed(BackoffKind.SCHEDULER_REFUSES, rejected),
+        next_at=min(check_times, default=None),
+    )
+
+
+def _outdated_message(cluster: ClusterState, pod: Pod, previous: Placed | None, schedulable_since: datetime) -> str:
+    """Return the message that kube-scheduler wrote before the pod's node was schedulable, and so does not reject it.
+
+    Returns "" if kube-scheduler already knew the node when it wrote the pod's current message.
+    """
+    if pod.meta.created_at is not None and pod.meta.created_at > schedulable_since:
+        return ""
+    if previous is not None:
+        return previous.said
+    # After a restart there is no earlier message to compare with. So go by the number of nodes in the current one.
+    has_had_time_to_retry = cluster.snapshot.now - schedulable_since >= _SCHEDULER_RETRY_INTERVAL
+    counts_all_nodes = pod.unschedulable_message.startswith(f"0/{len(cluster.snapshot.nodes)} nodes ")
+    return "" if has_had_time_to_retry and counts_all_nodes else pod.unschedulable_message
+
+
+def _must_have_retried(pod: Pod, waited: timedelta) -> bool:
+    """Return whether kube-scheduler must have tried the pod again, although its message has not changed."""
+    # A new node would have changed a message that counts nodes ("0/3 nodes ..."), so kube-scheduler is probably down.
+    return waited >= _SCHEDULER_RETRY_INTERVAL and not _MESSAGE_WITH_NODE_COUNT.match(pod.unschedulable_message)
 
 
 def pods_to_retry(cluster: ClusterState) -> dict[PodKey, Retry]:
-    """Choose pods that kube-scheduler refuses on the existing nodes, and that should be tried on one new node.
+    """Choose the rejected pods for which one new node may be launched.
 
-    At most one pod is chosen per workload, and none if such a try has already failed. Pods of a gang are never chosen,
-    because one node is not enough to start a gang.
+    At most one pod is chosen per workload, and none if a new node has already failed to help that workload. Pods of a
+    gang are never chosen, because one node is not enough to start a gang.
     """
     now = cluster.snapshot.now
-    known = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.SCHEDULER_REFUSES)
-    if not known:
+    backoff_by_subject = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.SCHEDULER_REFUSES)
+    if not backoff_by_subject:
         return {}
-    refused = [(pod, known[_subject(pod)]) for pod in cluster.unbound if _subject(pod) in known]
-    settled = {need_of(pod) for pod, backoff in refused if backoff.claim}
-    takes_pods = _taking_pods_since(cluster)
-    retried = dict[PodKey, Retry]()
-    hosts = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in cluster.snapshot.nodes}
-    # The oldest refusal first, so that a pod which is refused later does not get a second node for the same owner.
-    for pod, backoff in sorted(refused, key=lambda entry: (entry[1].ended_at, entry[0].key)):
-        if need_of(pod) not in settled and not pod.gang and is_pending(pod) and backoff.until > now:
-            settled.add(need_of(pod))
-            tried = sorted(hosts[name] for name, since in takes_pods.items() if since <= backoff.ended_at)
-            retried[pod.key] = Retry(Requirement(names.HOSTNAME, "NotIn", tuple(tried)))
-    return retried
+    rejected_pods = [pod for pod in cluster.unbound if _backoff_subject(pod) in backoff_by_subject]
+
+    def backoff_of(pod: Pod) -> Backoff:
+        return backoff_by_subject[_backoff_subject(pod)]
+
+    # A back-off names a NodeClaim once a node has been launched for its pod in vain.
+    retried_workloads = {need_of(pod) for pod in rejected_pods if backoff_of(pod).claim}
+    schedulable_since_by_node = _schedulable_nodes(cluster)
+    hostnames = {str(node.name): node.meta.labels.get(names.HOSTNAME, node.name) for node in cluster.snapshot.nodes}
+
+    retries: dict[PodKey, Retry] = {}
+    # The oldest rejection comes first, so that a pod that is rejected later gets no second node for the same workload.
+    for pod in sorted(rejected_pods, key=lambda pod: (backoff_of(pod).ended_at, pod.key)):
+        backoff = backoff_of(pod)
+        if need_of(pod) in retried_workloads or pod.gang or not is_pending(pod) or backoff.until <= now:
+            continue
+        retried_workloads.add(need_of(pod))
+        rejected_at = backoff.ended_at
+        tried_hosts = sorted(
+            hostnames[name] for name, since in schedulable_since_by_node.items() if since <= rejected_at
+        )
+        retries[pod.key] = Retry(Requirement(names.HOSTNAME, "NotIn", tuple(tried_hosts)))
+    return retries
 
 
 def scheduler_objections(cluster: ClusterState, placements: Iterable[Placement]) -> dict[PodKey, str]:
-    """Return kube-scheduler's last message for each pod that stays unbound although the plan finds room for it.
+    """Return kube-scheduler's last message for each pod that is still unbound although the plan places it on a node.
 
-    A pod is included only if the node with that room has been ready for at least ``PATIENCE``.
+    A pod is included only if that node has been schedulable for at least ``_BIND_TIMEOUT``.
     """
-    sent = {placement.pod: placement.node for placement in placements if placement.node is not None}
-    since = _taking_pods_since(cluster) if sent else {}
-    settled = {node for node, time in since.items() if cluster.snapshot.now - time >= PATIENCE}
+    node_by_pod = {placement.pod: placement.node for placement in placements if placement.node is not None}
+    schedulable_since_by_node = _schedulable_nodes(cluster) if node_by_pod else {}
+    now = cluster.snapshot.now
+    settled_nodes = {name for name, since in schedulable_since_by_node.items() if now - since >= _BIND_TIMEOUT}
     return {
-        pod.key: _last_message(pod)
+        pod.key: _shortened_message(pod)
         for pod in cluster.unbound
-        if pod.unschedulable_message and sent.get(pod.key) in settled
+        if pod.unschedulable_message and node_by_pod.get(pod.key) in settled_nodes
     }
 
 
-def _last_message(pod: Pod) -> str:
-    return pod.unschedulable_message[:LONGEST_WORDS].rstrip(". ")
+def _shortened_message(pod: Pod) -> str:
+    return pod.unschedulable_message[:_MAX_MESSAGE_LENGTH].rstrip(". ")
 
 
-def _subject(pod: Pod) -> str:
+def _backoff_subject(pod: Pod) -> str:
+    """Return the name under which the pod's back-off is stored."""
     return pod.meta.uid or pod.key
 
 
 def _claims_by_node(cluster: ClusterState) -> dict[str, NodeClaim]:
-    return {node.name: claim for claim in cluster.snapshot.claims if (node := cluster.node_of(claim)) is not None}
+    claims: dict[str, NodeClaim] = {}
+    for claim in cluster.snapshot.claims:
+        node = cluster.node_of(claim)
+        if node is not None:
+            claims[node.name] = claim
+    return claims
 
 
-def _taking_pods_since(cluster: ClusterState) -> dict[str, datetime]:
-    """Return the nodes to which the scheduler can bind pods, and since when it can."""
-    claims = _claims_by_node(cluster)
-    now = cluster.snapshot.now
-    since = ((node.name, _takes_pods_since(node, claims.get(node.name), now)) for node in cluster.snapshot.nodes)
-    return {name: time for name, time in since if time is not None}
+def _schedulable_nodes(cluster: ClusterState) -> dict[str, datetime]:
+    """Return the names of the nodes to which kube-scheduler can bind pods, each with the time since which it can."""
+    claims_by_node = _claims_by_node(cluster)
+    since_by_node: dict[str, datetime] = {}
+    for node in cluster.snapshot.nodes:
+        since = _schedulable_since(node, claims_by_node.get(node.name), cluster.snapshot.now)
+        if since is not None:
+            since_by_node[node.name] = since
+    return since_by_node
 
 
-def _takes_pods_since(node: Node, claim: NodeClaim | None, now: datetime) -> datetime | None:
-    """Return since when the scheduler can bind pods to the node, or None if it cannot."""
-    if node.ready != "True" or awaits_agent(node, now) or (claim is not None and not claim.is_true("Initialized")):
+def _schedulable_since(node: Node, claim: NodeClaim | None, now: datetime) -> datetime | None:
+    """Return since when kube-scheduler can bind pods to the node, or None if it cannot."""
+    if node.ready != "True" or awaits_agent(node, now):  # an agent has yet to remove its startup taint
         return None
-    if claim is not None and names.BOOKED_FOR in claim.meta.annotations:
-        return None
-    times = (node.meta.created_at, node.ready_since, claim.changed_at("Initialized") if claim is not None else None)
+    initialized_at = None
+    if claim is not None:
+        # A node that is booked for a ProvisioningRequest stays cordoned until the request's pods arrive.
+        if not claim.is_true("Initialized") or names.BOOKED_FOR in claim.meta.annotations:
+            return None
+        initialized_at = claim.changed_at("Initialized")
+    times = (node.meta.created_at, node.ready_since, initialized_at)
     return max((time for time in times if time is not None), default=None)
 
 
-def _has_starting_daemons(cluster: ClusterState, name: str) -> bool:
-    """Return whether the node is new, and a DaemonSet's pod there has not been ready for ``PATIENCE``.
+def _has_starting_daemonsets(cluster: ClusterState, node_name: str) -> bool:
+    """Return whether the node is new, and a DaemonSet's pod there has not been ready for ``_BIND_TIMEOUT`` yet.
 
-    It may still bring what the scheduler misses, as a CSI driver brings the label that its volumes require.
+    That pod may still provide what kube-scheduler misses, as a CSI driver adds the label that its volumes require.
     """
     now = cluster.snapshot.now
-    daemons = (pod for pod in cluster.pods_on.get(NodeName(name), ()) if pod.is_daemon and is_active(pod))
-    if all(pod.ready and (pod.ready_since is None or now - pod.ready_since >= PATIENCE) for pod in daemons):
+    daemon_pods = (pod for pod in cluster.pods_on.get(NodeName(node_name), ()) if pod.is_daemon and is_active(pod))
+    if all(pod.ready and (pod.ready_since is None or now - pod.ready_since >= _BIND_TIMEOUT) for pod in daemon_pods):
         return False
-    return any(node.name == name and is_new(node, now) for node in cluster.snapshot.nodes)
+    return any(node.name == node_name and is_new(node, now) for node in cluster.snapshot.nodes)
 
 
-def _silence_is_refusal(pod: Pod, waited: timedelta) -> bool:
-    """Return whether the pod counts as refused although kube-scheduler's message about it has not changed.
-
-    That is so after ``RETRIES_WITHIN``, by when the scheduler must have tried again. The exception is a message that
-    counts nodes ("0/3 nodes ..."). A new node would have changed that message, so the scheduler is probably down.
-    """
-    return waited >= RETRIES_WITHIN and not _ABOUT_NODES.match(pod.unschedulable_message)
-
-
-def _has_seen_all_nodes(cluster: ClusterState, pod: Pod, takes_pods_since: datetime) -> bool:
-    """Return whether kube-scheduler's message about the pod already takes all current nodes into account.
-
-    This is judged by the number of nodes in the message. After a restart, Joinery has no earlier message to compare.
-    """
-    is_due = cluster.snapshot.now - takes_pods_since >= RETRIES_WITHIN
-    return is_due and pod.unschedulable_message.startswith(f"0/{len(cluster.snapshot.nodes)} nodes ")
+def _with_launched_claims(
+    rejected: Mapping[str, Backoff], claims_by_node: Mapping[str, NodeClaim]
+) -> dict[str, Backoff]:
+    """Return the back-offs with ``claim`` set where a node was launched for the pod, and so did not help."""
+    claim_name_by_pod = {}
+    for claim in claims_by_node.values():
+        # A node that is being removed was launched for an earlier pod with the same name.
+        if claim.is_true("Initialized") and not claim.is_leaving:
+            for pod_key in promised_pods(claim):
+                claim_name_by_pod[pod_key] = claim.name
+    return {
+        subject: msgspec.structs.replace(backoff, claim=claim_name_by_pod.get(backoff.pod, backoff.claim))
+        for subject, backoff in rejected.items()
+    }
 
 
-def _with_bought_nodes(refused: Mapping[str, Backoff], claims: Mapping[str, NodeClaim]) -> dict[str, Backoff]:
-    """Return copies of the ``refused`` backoffs with ``claim`` filled in, where a node was launched for the pod.
-
-    Such a backoff shows that a new node did not help. A node that leaves was launched for an earlier pod of that name.
-    """
-    ready = (claim for claim in claims.values() if claim.is_true("Initialized") and not claim.is_leaving)
-    bought = {key: claim.name for claim in ready for key in promised_pods(claim)}
-    return {key: msgspec.structs.replace(b, claim=bought.get(b.pod, b.claim)) for key, b in refused.items()}
-
-
-def _refusal_backoff(cluster: ClusterState, pod: Pod, where: str, claim: NodeClaim | None) -> Backoff:
-    """Return a new or longer backoff for a pod that the scheduler refuses, although the node ``where`` has room."""
+def _rejection_backoff(cluster: ClusterState, pod: Pod, node_name: str, claim: NodeClaim | None) -> Backoff:
+    """Return a new or longer back-off for a pod that kube-scheduler does not bind. ``claim`` is the node's, if any."""
     kind = BackoffKind.SCHEDULER_REFUSES
-    before = backoffs.last(cluster.snapshot, kind, _subject(pod))
-    until = backoffs.next_end(cluster.snapshot.now, kind, before)
+    previous = backoffs.last(cluster.snapshot, kind, _backoff_subject(pod))
+    until = backoffs.next_end(cluster.snapshot.now, kind, previous)
     pool = cluster.pool_of(claim) if claim is not None else None
     no_node = "No node" if pod.gang else "Apart from one new node on which such pods are tried, no node"
-    sentence = (
-        f"there is room for it on node {where}, but {pod.scheduler_name or 'kube-scheduler'} does not bind it: "
-        f"{_last_message(pod)}. {no_node} is kept or bought for it "
+    message = (
+        f"there is room for it on node {node_name}, but {pod.scheduler_name or 'kube-scheduler'} does not bind it: "
+        f"{_shortened_message(pod)}. {no_node} is kept or bought for it "
         f"before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
     )
-    tried = before.claim if before is not None else ""
+    # Carrying the NodeClaim over remembers that a new node has been tried, so that no other one is launched.
+    tried_claim = previous.claim if previous is not None else ""
     return backoffs.after_failure(
-        cluster, kind, before, Reason(kind.code, sentence), pool=pool, pod=pod.key, claim=tried
+        cluster, kind, previous, Reason(kind.code, message), pool=pool, pod=pod.key, claim=tried_claim
     )

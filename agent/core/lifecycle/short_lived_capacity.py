@@ -1,7 +1,12 @@
-"""Remembers which capacity EC2 takes away soon after its launch, so that a pool buys something else for a while.
+"""Makes a NodePool avoid, for a while, capacity that EC2 keeps ending soon after its launch.
 
-For spot, all of a pool's spot capacity is suspected, because EC2 has already chosen among its types and zones.
-Otherwise it is one type in one zone. What is avoided is still used for pods that can run nowhere else.
+Without this, a pod could move from one short-lived node to the next and never run for long. Each early end is stored
+as a back-off, and after ``_EARLY_ENDS_TO_AVOID`` in a row the pool prefers other capacity:
+
+* For spot, it avoids all spot capacity, because EC2 has already chosen the best of the pool's types and zones.
+* Otherwise it avoids that instance type in that zone.
+
+This is only a preference: pods that can run nowhere else still get the avoided capacity.
 """
 
 from collections.abc import Iterator
@@ -17,62 +22,75 @@ from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 
-SUSPECT_TRIES: Final = 2
-"""After this many early ends in a row, the capacity is avoided. Nodes that were bought together count once."""
-_OFFERING: Final = (names.NODEPOOL, names.CAPACITY_TYPE, names.INSTANCE_TYPE, names.ZONE)
+_EARLY_ENDS_TO_AVOID: Final = 2
+"""After this many early ends in a row, the capacity is avoided. Nodes that were launched together count once."""
+_SUBJECT_LABELS: Final = (names.NODEPOOL, names.CAPACITY_TYPE, names.INSTANCE_TYPE, names.ZONE)
+"""The labels whose values, joined by slashes, form the subject (the name) of a back-off."""
 
 
 def with_early_ends(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with those of early ends brought up to date.
+    """Return a copy of ``current`` in which the back-offs for early ends are up to date.
 
-    One starts or grows when EC2 ends a node early. It ends when an equal node of about the same age, or a younger one,
-    has lasted.
+    A back-off starts or grows when EC2 ends a node early. It is removed when a node on the same capacity, of about the
+    same age or younger, has survived for ``STEADY``.
     """
-    updated = _without_disproved(cluster, current)
+    kind = BackoffKind.EARLY_END
+    updated = _without_recovered_capacity(cluster, current)
     for failure in failed_launches(cluster):
         claim = failure.claim
         if not failure.is_ended_by_ec2 or names.CAPACITY_TYPE not in claim.meta.labels:
             continue
-        key = BackoffKind.EARLY_END.key(_subject(claim))
-        before = updated.get(key)
-        if backoffs.is_new_failure(before, claim, failure.ended_at):
-            instance = (claim.provider_id or "").rpartition("/")[2]
-            reason = Reason(BackoffKind.EARLY_END.code, f"EC2 keeps ending new instances, last {instance}")
-            pool = cluster.pool[claim.pool or names.PoolName("")]
-            updated[key] = backoffs.after_failure(
-                cluster, BackoffKind.EARLY_END, before, reason, pool=pool, failed_at=failure.ended_at
-            )
-    return _without_disproved(cluster, updated)
+        key = kind.key(_backoff_subject(claim))
+        previous = updated.get(key)
+        if not backoffs.is_new_failure(previous, claim, failure.ended_at):
+            continue
+
+        instance_id = (claim.provider_id or "").rpartition("/")[2]
+        reason = Reason(kind.code, f"EC2 keeps ending new instances, last {instance_id}")
+        pool = cluster.pool[claim.pool or names.PoolName("")]
+        updated[key] = backoffs.after_failure(cluster, kind, previous, reason, pool=pool, failed_at=failure.ended_at)
+    # A failed NodeClaim that still exists may just have brought back a back-off that was removed above.
+    return _without_recovered_capacity(cluster, updated)
 
 
-def _without_disproved(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs without those of early ends whose capacity has since given a node that lasts."""
-    kept = dict(current)
+def _without_recovered_capacity(cluster: ClusterState, current: Backoffs) -> Backoffs:
+    """Return a copy of ``current`` without the back-offs for capacity on which a node has since survived."""
+    remaining = dict(current)
     for subject, backoff in backoffs.of_kind(current, BackoffKind.EARLY_END).items():
-        lasting = (claim for claim in cluster.snapshot.claims if _has_lasted(cluster, claim, backoff))
-        if subject in map(_subject, lasting):
-            del kept[BackoffKind.EARLY_END.key(subject)]
-    return kept
+        survivors = (claim for claim in cluster.snapshot.claims if _has_survived(cluster, claim, backoff))
+        if any(_backoff_subject(claim) == subject for claim in survivors):
+            del remaining[BackoffKind.EARLY_END.key(subject)]
+    return remaining
 
 
 def suspects(cluster: ClusterState) -> Iterator[tuple[CapacityError, Reason]]:
-    """Yield what is avoided now, in the form of a capacity error, and why."""
-    for subject, backoff in sorted(backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.EARLY_END).items()):
+    """Yield the capacity to avoid now, each with the reason.
+
+    It is expressed as a capacity error, which is the form in which offerings are filtered elsewhere.
+    """
+    early_ends = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.EARLY_END)
+    for subject, backoff in sorted(early_ends.items()):
         parts = subject.split("/")
-        if len(parts) == len(_OFFERING) and backoff.tries >= SUSPECT_TRIES and backoff.until > cluster.snapshot.now:
-            pool, capacity_type, kind, zone = parts
-            error = CapacityError(capacity_type, backoff.until, kind, zone, code=backoff.reason.code, pool=pool)
-            yield error, backoff.reason
+        if len(parts) != len(_SUBJECT_LABELS):
+            continue
+        if backoff.tries >= _EARLY_ENDS_TO_AVOID and backoff.until > cluster.snapshot.now:
+            pool, capacity_type, instance_type, zone = parts
+            code = backoff.reason.code
+            yield CapacityError(capacity_type, backoff.until, instance_type, zone, code=code, pool=pool), backoff.reason
 
 
-def _has_lasted(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
-    """Return whether the claim's node became ready around the time of the last failure or later, and has stayed."""
-    ready = ready_since(claim)
-    if ready is None or claim.interruption is not None or claim.meta.deleted_at is not None:
+def _has_survived(cluster: ClusterState, claim: NodeClaim, backoff: Backoff) -> bool:
+    """Return whether the node became ready around the back-off's last failure or later, and has run for ``STEADY``."""
+    initialized_at = ready_since(claim)
+    if initialized_at is None or claim.interruption is not None or claim.meta.deleted_at is not None:
         return False
-    return ready > backoff.ended_at - STEADY and cluster.snapshot.now - ready >= STEADY
+    is_recent_enough = initialized_at > backoff.ended_at - STEADY
+    return is_recent_enough and cluster.snapshot.now - initialized_at >= STEADY
 
 
-def _subject(claim: NodeClaim) -> str:
-    pool, capacity_type, kind, zone = (claim.meta.labels.get(key, "") for key in _OFFERING)
-    return f"{pool}/spot//" if capacity_type == "spot" else f"{pool}/{capacity_type}/{kind}/{zone}"
+def _backoff_subject(claim: NodeClaim) -> str:
+    """Return ``pool/capacity type/instance type/zone``. For spot, the last two are empty, which matches any."""
+    pool, capacity_type, instance_type, zone = (claim.meta.labels.get(key, "") for key in _SUBJECT_LABELS)
+    if capacity_type == "spot":
+        return f"{pool}/spot//"
+    return f"{pool}/{capacity_type}/{instance_type}/{zone}"

@@ -1,10 +1,16 @@
-"""Learns which DaemonSets run on a pool's nodes although the pool's labels do not say so.
+"""Learns which DaemonSets run on a NodePool's nodes although the pool's labels do not predict it.
 
-A join script or feature discovery may give nodes a label that a DaemonSet selects. Once such a DaemonSet has taken room
-that was planned for pods, it is counted on all nodes of the pool, except on types whose nodes are seen without it.
+Joinery reserves capacity on a new node for the DaemonSets that select the node's planned labels. But userData or Node
+Feature Discovery may add a label later, which brings another DaemonSet. If that takes capacity that was planned for
+pods, they do not fit, and the next node would be too small again.
+
+So once such a DaemonSet has overfilled a new node, it is recorded, and from then on it is counted on all new nodes of
+that pool, except for instance types whose nodes are known not to get it. The record is a ``Backoff`` only because
+back-offs are stored across restarts; it delays nothing.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,120 +23,150 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import DaemonSet, Node, NodeClaim, Pod
 from agent.model.labels import DECIDED
-from agent.model.plan import Notice
+from agent.model.plan import Backoff, Notice
 from agent.model.reasons import Reason
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
+_KIND: Final = BackoffKind.UNFORESEEN_DAEMONSET
+
 
 def with_unforeseen_daemonsets(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with a record of each DaemonSet that has overfilled a new node. It delays nothing."""
+    """Return a copy of ``current`` with a record for each pool and DaemonSet that has overfilled a new node."""
     updated = dict(current)
-    kind = BackoffKind.UNFORESEEN_DAEMONSET
-    selective = [daemonset for daemonset in cluster.snapshot.daemonsets if _may_be_unforeseen(daemonset.template)]
-    if not selective:
+    candidates = [daemonset for daemonset in cluster.snapshot.daemonsets if _may_be_unexpected(daemonset.template)]
+    if not candidates:
         return updated
+
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         pool = cluster.pool_of(claim)
         if node is None or pool is None or not claim.is_true("Registered") or not is_new(node, cluster.snapshot.now):
             continue
-        for daemonset in _overfilling(cluster, claim, node, selective):
-            subject = f"{pool.name}/{daemonset.meta.namespace}/{daemonset.meta.name}"
-            if kind.key(subject) not in updated:
-                reason = _reason(daemonset, claim, node)
-                updated[kind.key(subject)] = backoffs.after_failure(cluster, kind, None, reason, pool=pool)
+        for daemonset in _overfilling_daemonsets(cluster, claim, node, candidates):
+            key = _KIND.key(_record_subject(pool.name, daemonset))
+            if key not in updated:
+                reason = _overfill_reason(daemonset, claim, node)
+                updated[key] = backoffs.after_failure(cluster, _KIND, None, reason, pool=pool)
     return updated
 
 
 def expected_daemonsets(cluster: ClusterState) -> tuple[DaemonSet, ...]:
-    """Return the cluster's DaemonSets. Those that were not foreseen also select the pools on whose nodes they run."""
-    records = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.UNFORESEEN_DAEMONSET)
+    """Return the cluster's DaemonSets for planning. A recorded one is changed to select its recorded pools too."""
+    records = _stored_records(cluster)
     if not records:
         return cluster.snapshot.daemonsets
-    expected = []
+    daemonsets = []
     for daemonset in cluster.snapshot.daemonsets:
-        name = f"{daemonset.meta.namespace}/{daemonset.meta.name}"
-        pools = sorted(record.pool for subject, record in records.items() if subject == f"{record.pool}/{name}")
-        expected.append(_also_on(cluster, daemonset, pools) if pools else daemonset)
-    return tuple(expected)
+        pools = sorted(
+            record.pool for subject, record in records.items() if subject == _record_subject(record.pool, daemonset)
+        )
+        daemonsets.append(_with_pools_selected(cluster, daemonset, pools) if pools else daemonset)
+    return tuple(daemonsets)
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
-    """Yield a notice for each DaemonSet that a pool has learnt to count, while it exists."""
-    records = backoffs.of_kind(backoffs.stored(cluster.snapshot), BackoffKind.UNFORESEEN_DAEMONSET)
-    for subject, record in sorted(records.items()):
+    """Yield an informational notice for each record whose pool and DaemonSet still exist."""
+    for subject, record in sorted(_stored_records(cluster).items()):
         pool = cluster.pool.get(record.pool)
-        existing = (
-            f"{record.pool}/{daemonset.meta.namespace}/{daemonset.meta.name}"
-            for daemonset in cluster.snapshot.daemonsets
-        )
-        if pool is not None and subject in existing:
+        if pool is None:
+            continue
+        if any(_record_subject(record.pool, daemonset) == subject for daemonset in cluster.snapshot.daemonsets):
             yield Notice("NodePool", pool.name, record.reason, uid=pool.meta.uid, warning=False)
 
 
-def _may_be_unforeseen(pod: Pod) -> bool:
-    """Return whether the pod of a DaemonSet selects a label that Joinery does not know of each node beforehand.
-
-    One that asks for a device is left out. It cannot run on every type, so counting it everywhere would stop purchases.
-    """
-    keys = {key for wanted in alternatives(pod) for key, _ in wanted}
-    return not keys <= DECIDED and not pod.requests.extended
+def _stored_records(cluster: ClusterState) -> dict[str, Backoff]:
+    """Return the records by their ``_record_subject``."""
+    return backoffs.of_kind(backoffs.stored(cluster.snapshot), _KIND)
 
 
-def _overfilling(cluster: ClusterState, claim: NodeClaim, node: Node, among: list[DaemonSet]) -> list[DaemonSet]:
-    """Return the DaemonSets on the node that its claim did not count, if the planned pods do not fit beside them."""
-    requests = {pod.owner_uid: pod.requests for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
-    there = (daemonset for daemonset in among if daemonset.meta.uid in requests)
-    unforeseen = [daemonset for daemonset in there if not _selects(daemonset.template, _planned_labels(claim))]
-    needed = claim.requests + Resources.total(requests[daemonset.meta.uid] for daemonset in unforeseen)
-    room = node.allocatable
-    fits = needed.cpu_milli <= room.cpu_milli and needed.memory_bytes <= room.memory_bytes and needed.pods <= room.pods
-    return [] if fits else unforeseen
+def _record_subject(pool_name: str, daemonset: DaemonSet) -> str:
+    return f"{pool_name}/{daemonset.meta.namespace}/{daemonset.meta.name}"
+
+
+def _may_be_unexpected(template: Pod) -> bool:
+    """Return whether a DaemonSet's pod selects nodes by a label that Joinery does not know before the launch."""
+    selects_only_known_labels = _selected_label_keys(template) <= DECIDED
+    # A pod that requests a device cannot run on every instance type, so counting it everywhere would stop all launches.
+    return not selects_only_known_labels and not template.requests.extended
+
+
+def _selected_label_keys(template: Pod) -> set[str]:
+    """Return the keys of all labels that the pod's node selector and required node affinity mention."""
+    keys: set[str] = set()
+    for requirements in alternatives(template):
+        keys.update(key for key, _ in requirements)
+    return keys
+
+
+def _overfilling_daemonsets(
+    cluster: ClusterState, claim: NodeClaim, node: Node, candidates: list[DaemonSet]
+) -> list[DaemonSet]:
+    """Return the candidates that unexpectedly run on the node, or none if the planned pods still fit beside them."""
+    requests_by_owner = {pod.owner_uid: pod.requests for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
+    unexpected = []
+    for daemonset in candidates:
+        is_on_node = daemonset.meta.uid in requests_by_owner
+        if is_on_node and not _selects(daemonset.template, _planned_labels(claim)):
+            unexpected.append(daemonset)
+
+    needed = claim.requests + Resources.total(requests_by_owner[daemonset.meta.uid] for daemonset in unexpected)
+    allocatable = node.allocatable
+    everything_fits = (
+        needed.cpu_milli <= allocatable.cpu_milli
+        and needed.memory_bytes <= allocatable.memory_bytes
+        and needed.pods <= allocatable.pods
+    )
+    return [] if everything_fits else unexpected
 
 
 def _planned_labels(claim: NodeClaim) -> dict[str, str]:
+    """Return the labels that Joinery knew the NodeClaim's node would have."""
     return claim.meta.labels | {names.REGISTERED: "true", names.INITIALIZED: "true"}
 
 
-def _selects(pod: Pod, labels: dict[str, str]) -> bool:
-    described = Requirements.from_labels(normalized_labels(labels))
-    return any(described.incompatible(wanted) is None for wanted in alternatives(pod))
+def _selects(template: Pod, labels: dict[str, str]) -> bool:
+    """Return whether the pod's node selector and required node affinity allow a node with these labels."""
+    node_labels = Requirements.from_labels(normalized_labels(labels))
+    return any(node_labels.incompatible(requirements) is None for requirements in alternatives(template))
 
 
-def _also_on(cluster: ClusterState, daemonset: DaemonSet, pools: list[names.PoolName]) -> DaemonSet:
-    """Return a copy of the DaemonSet with one more term of node affinity for each pool."""
-    terms = [wanted.written() for wanted in alternatives(daemonset.template)]
+def _with_pools_selected(cluster: ClusterState, daemonset: DaemonSet, pools: list[names.PoolName]) -> DaemonSet:
+    """Return a copy of the DaemonSet with one more node affinity term for each pool. The real object is not changed."""
+    # These terms include the node selector, which is cleared below because it would also restrict the new terms.
+    terms = [requirements.written() for requirements in alternatives(daemonset.template)]
     for pool in pools:
-        term = [Requirement(names.NODEPOOL, "In", (pool,))]
-        if spared := _types_without(cluster, daemonset, pool):
-            term.append(Requirement(names.INSTANCE_TYPE, "NotIn", spared))
-        terms.append(tuple(term))
+        pool_term = [Requirement(names.NODEPOOL, "In", (pool,))]
+        unaffected_types = _unaffected_instance_types(cluster, daemonset, pool)
+        if unaffected_types:
+            pool_term.append(Requirement(names.INSTANCE_TYPE, "NotIn", unaffected_types))
+        terms.append(tuple(pool_term))
     if not all(terms):
-        return daemonset  # it selects every node by now
+        return daemonset  # an empty term: it was edited after it was recorded, and now selects every node anyway
     return replace(daemonset, template=replace(daemonset.template, node_selector={}, affinity_terms=tuple(terms)))
 
 
-def _types_without(cluster: ClusterState, daemonset: DaemonSet, pool: names.PoolName) -> tuple[str, ...]:
-    """Return the instance types of which the pool has older nodes, and none that the DaemonSet selects."""
-    selected = set[str]()
-    settled = set[str]()
+def _unaffected_instance_types(cluster: ClusterState, daemonset: DaemonSet, pool: names.PoolName) -> tuple[str, ...]:
+    """Return the instance types of which the pool has established nodes, none of which the DaemonSet selects."""
+    selected_types: set[str] = set()
+    unselected_types: set[str] = set()
     for node in cluster.snapshot.nodes:
         if node.meta.labels.get(names.NODEPOOL) != pool:
             continue
+        instance_type = node.meta.labels.get(names.INSTANCE_TYPE, "")
         if _selects(daemonset.template, node.meta.labels):
-            selected.add(node.meta.labels.get(names.INSTANCE_TYPE, ""))
-        elif not is_new(node, cluster.snapshot.now):
-            settled.add(node.meta.labels.get(names.INSTANCE_TYPE, ""))
-    return tuple(sorted(settled - selected))
+            selected_types.add(instance_type)
+        elif not is_new(node, cluster.snapshot.now):  # a new node may still get the label
+            unselected_types.add(instance_type)
+    return tuple(sorted(unselected_types - selected_types))
 
 
-def _reason(daemonset: DaemonSet, claim: NodeClaim, node: Node) -> Reason:
-    keys = {key for wanted in alternatives(daemonset.template) for key, _ in wanted} - _planned_labels(claim).keys()
-    sentence = (
+def _overfill_reason(daemonset: DaemonSet, claim: NodeClaim, node: Node) -> Reason:
+    unplanned_keys = _selected_label_keys(daemonset.template) - _planned_labels(claim).keys()
+    message = (
         f"DaemonSet {daemonset.meta.namespace}/{daemonset.meta.name} took room on node {node.name} that was planned "
         f"for pods, so it is now counted on the new nodes of NodePool {claim.pool}. It selects nodes by "
-        f"{', '.join(sorted(keys)) or 'a label'}, which the pool does not set; if all its nodes have that, add it to "
-        "spec.template.metadata.labels"
+        f"{', '.join(sorted(unplanned_keys)) or 'a label'}, which the pool does not set; if all its nodes have that, "
+        "add it to spec.template.metadata.labels"
     )
-    return Reason(BackoffKind.UNFORESEEN_DAEMONSET.code, sentence)
+    return Reason(_KIND.code, message)
