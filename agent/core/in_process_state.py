@@ -1,4 +1,11 @@
-"""What is remembered from one cycle to the next, and when it is forgotten."""
+"""Updates what the daemon remembers from one cycle to the next (``snapshot.memory``).
+
+A decision is a pure function of one snapshot, but some rules need history: a rate limit, the number of failed joins in
+a row, or how often EC2 has not listed an instance. So each plan carries an ``InProcessState``, which the daemon puts
+into the next snapshot. ``next_memory`` updates it during a decision, and ``absorb`` after an action has run.
+
+This state is lost when the daemon restarts. What has to survive a restart is in ``state_in_configmap``.
+"""
 
 from datetime import timedelta
 
@@ -17,139 +24,153 @@ from agent.model.kubernetes import NodeClaim
 from agent.model.names import ClaimName, ClaimUid, PoolName
 from agent.model.plan import InProcessState, Lesson
 
-LAUNCH_WINDOW = timedelta(minutes=1)
+_LAUNCH_RATE_WINDOW = timedelta(minutes=1)
+"""How long a launch counts against the limit on launches per minute."""
 
 
 def next_memory(
     cluster: ClusterState,
-    steps: dict[ClaimName, Step],
-    swept: Sweep,
-    pods: dict[ClaimUid, str],
+    claim_results: dict[ClaimName, Step],
+    sweep: Sweep,
+    pod_digests: dict[ClaimUid, str],
 ) -> InProcessState:
-    """Return what the daemon remembers until the next cycle.
+    """Return the state for the next cycle: without expired entries, and with this cycle's observations.
 
-    Expired entries are dropped, and this cycle's observations are added.
+    Args:
+        cluster: The cluster, whose snapshot has the current state.
+        claim_results: What this cycle does with each NodeClaim. Busy and deleted NodeClaims are missing.
+        sweep: This cycle's result for orphans, which are instances that Joinery launched but that have no NodeClaim.
+        pod_digests: A digest of the pods on each NodeClaim's node, by which the next cycle detects changes.
     """
     snapshot = cluster.snapshot
-    memory = with_seen_allocatable(cluster)
-    alive = {c.uid for c in snapshot.claims}
-    # Many cycles see the same listing of EC2, which counts as one look.
+    state = with_seen_allocatable(cluster)
+    claim_uids = {claim.uid for claim in snapshot.claims}
+
+    # Many cycles see the same list of EC2 instances, which must be counted only once.
     listed_at = snapshot.machines_at if snapshot.machines is not None else None
-    fresh = listed_at is not None and (memory.lookups_at is None or listed_at > memory.lookups_at)
-    failed_joins = _failed_joins(cluster, steps)
+    is_new_listing = listed_at is not None and (state.lookups_at is None or listed_at > state.lookups_at)
+
+    failed_joins = _failed_joins(cluster, claim_results)
+    # A failed NodeClaim appears in several snapshots. It is remembered until it is gone, so that it counts only once.
+    counted_failures = failed_joins | claim_uids.intersection(state.given_up)
+
     return msgspec.structs.replace(
-        memory,
-        capacity_errors=tuple(e for e in with_short_refusals(cluster) if e.until > snapshot.now),
-        answers={k: v for k, v in memory.answers.items() if k in alive},
-        sent_at={k: v for k, v in memory.sent_at.items() if k in alive},
-        failed_checks={k: v for k, v in memory.failed_checks.items() if k in alive},
-        empty_lookups=_count_empty_lookups(cluster) if fresh else memory.empty_lookups,
-        lookups_at=snapshot.machines_at if fresh else memory.lookups_at,
-        launches=tuple(t for t in memory.launches if snapshot.now - t < LAUNCH_WINDOW),
-        orphans=swept.orphans,
-        terminated=tuple(t for t in memory.terminated if snapshot.now - t < BRAKE_WINDOW),
-        join_failures=_count_join_failures(cluster, steps, failed_joins),
-        recent_joins=recent_joins(cluster, _join_outcomes(cluster, steps, failed_joins)),
-        given_up=tuple(sorted(failed_joins | alive.intersection(memory.given_up))),
-        pods=pods,
+        state,
+        capacity_errors=tuple(error for error in with_short_refusals(cluster) if error.until > snapshot.now),
+        answers={uid: error for uid, error in state.answers.items() if uid in claim_uids},
+        sent_at={uid: time for uid, time in state.sent_at.items() if uid in claim_uids},
+        failed_checks={uid: time for uid, time in state.failed_checks.items() if uid in claim_uids},
+        empty_lookups=_count_empty_lookups(cluster) if is_new_listing else state.empty_lookups,
+        lookups_at=snapshot.machines_at if is_new_listing else state.lookups_at,
+        launches=tuple(time for time in state.launches if snapshot.now - time < _LAUNCH_RATE_WINDOW),
+        orphans=sweep.orphans,
+        terminated=tuple(time for time in state.terminated if snapshot.now - time < BRAKE_WINDOW),
+        join_failures=_count_join_failures(cluster, claim_results, failed_joins),
+        recent_joins=recent_joins(cluster, _join_outcomes(cluster, claim_results, failed_joins)),
+        given_up=tuple(sorted(counted_failures)),
+        pods=pod_digests,
         folder_nodes=folder_nodes(cluster),
     )
 
 
-def absorb(memory: InProcessState, lesson: Lesson) -> InProcessState:
-    """Return a copy of the memory with the outcome of an executed action added, such as EC2's answer to a launch."""
-    changed: dict[str, object] = {}
-    if lesson.answer is not None:
-        uid, answer = lesson.answer
-        changed["answers"] = memory.answers | {uid: answer}
-    if lesson.sent is not None:
-        uid, at = lesson.sent
-        changed["sent_at"] = memory.sent_at | {uid: at}
-        changed["empty_lookups"] = {k: v for k, v in memory.empty_lookups.items() if k != uid}
-    if lesson.capacity_errors:
-        changed["capacity_errors"] = (*memory.capacity_errors, *lesson.capacity_errors)
-    if lesson.terminated is not None:
-        changed["terminated"] = (*memory.terminated, lesson.terminated)
-    if lesson.launched is not None:
-        changed["launches"] = (*memory.launches, lesson.launched)
-    if lesson.failed_check is not None:
-        uid, at = lesson.failed_check
-        changed["failed_checks"] = memory.failed_checks | {uid: at}
-    return msgspec.structs.replace(memory, **changed)
-
-
-def _join_outcomes(
-    cluster: ClusterState, steps: dict[ClaimName, Step], failed: frozenset[ClaimUid]
-) -> dict[PoolName, list[bool]]:
-    """Return this cycle's join outcomes by pool: True for each node that joined, False for each new failure."""
-    outcomes: dict[PoolName, list[bool]] = {}
-    for claim in cluster.snapshot.claims:
-        joined = claim.name in steps and steps[claim.name].joined
-        is_new_failure = claim.uid in failed and claim.uid not in cluster.snapshot.memory.given_up
-        if claim.pool is not None and (joined or is_new_failure):
-            outcomes.setdefault(claim.pool, []).append(joined)
-    return outcomes
+def absorb(state: InProcessState, result: Lesson) -> InProcessState:
+    """Return a copy of the state with the result of an executed action, such as EC2's response to a launch."""
+    changes: dict[str, object] = {}
+    if result.answer is not None:
+        claim_uid, launch_error = result.answer
+        changes["answers"] = state.answers | {claim_uid: launch_error}
+    if result.sent is not None:
+        claim_uid, sent_at = result.sent
+        changes["sent_at"] = state.sent_at | {claim_uid: sent_at}
+        # Listings from before this launch request say nothing about its instance.
+        changes["empty_lookups"] = {uid: count for uid, count in state.empty_lookups.items() if uid != claim_uid}
+    if result.capacity_errors:
+        changes["capacity_errors"] = (*state.capacity_errors, *result.capacity_errors)
+    if result.terminated is not None:
+        changes["terminated"] = (*state.terminated, result.terminated)
+    if result.launched is not None:
+        changes["launches"] = (*state.launches, result.launched)
+    if result.failed_check is not None:
+        claim_uid, failed_at = result.failed_check
+        changes["failed_checks"] = state.failed_checks | {claim_uid: failed_at}
+    return msgspec.structs.replace(state, **changes)
 
 
 def _count_empty_lookups(cluster: ClusterState) -> dict[ClaimUid, int]:
-    """Return, by claim UID, in how many consecutive EC2 listings the claim's instance was missing.
+    """Return, by NodeClaim UID, from how many EC2 listings in a row its instance has been missing.
 
-    Claims whose instance is listed are left out. So are claims that were launched too recently to be listed, and
-    those about whose instance ID EC2 has not been asked.
+    A NodeClaim whose instance is listed, or cannot be expected in this listing, has no entry.
     """
-    counted = {}
-    for claim in cluster.snapshot.claims:
-        if (
-            claim.uid
-            and _expects_instance(claim)
-            and not cluster.is_listed(claim)
-            and (claim.provider_id or "").rpartition("/")[2] not in cluster.snapshot.unasked
-            and _should_be_listed(cluster, claim)
-        ):
-            counted[claim.uid] = cluster.snapshot.memory.empty_lookups.get(claim.uid, 0) + 1
-    return counted
+    snapshot = cluster.snapshot
+    counts = {}
+    for claim in snapshot.claims:
+        if not claim.uid or not _may_have_instance(claim) or cluster.is_listed(claim):
+            continue
+        # An instance that has lost its tags is missing from the listing until EC2 is asked for it by ID.
+        instance_id = (claim.provider_id or "").rpartition("/")[2]
+        if instance_id not in snapshot.unasked and _is_listing_recent_enough(cluster, claim):
+            counts[claim.uid] = snapshot.memory.empty_lookups.get(claim.uid, 0) + 1
+    return counts
 
 
-def _expects_instance(claim: NodeClaim) -> bool:
+def _may_have_instance(claim: NodeClaim) -> bool:
+    """Return whether the NodeClaim is launched, or has recorded a launch request that may have reached EC2."""
     return claim.provider_id is not None or intent_of(claim) is not None
 
 
-def _should_be_listed(cluster: ClusterState, claim: NodeClaim) -> bool:
-    """Return whether the current list of instances is recent enough to include the claim's instance.
+def _is_listing_recent_enough(cluster: ClusterState, claim: NodeClaim) -> bool:
+    """Return whether the current list of instances should include the NodeClaim's instance.
 
     EC2 may take ``VISIBLE_AFTER`` from the launch request until it lists a new instance.
     """
-    sent = cluster.snapshot.memory.sent_at.get(claim.uid)
-    at = cluster.snapshot.machines_at
-    return sent is None or (at is not None and at - sent >= VISIBLE_AFTER)
+    sent_at = cluster.snapshot.memory.sent_at.get(claim.uid)
+    if sent_at is None:
+        return True
+    listed_at = cluster.snapshot.machines_at
+    return listed_at is not None and listed_at - sent_at >= VISIBLE_AFTER
 
 
-def _failed_joins(cluster: ClusterState, steps: dict[ClaimName, Step]) -> frozenset[ClaimUid]:
-    """Return the UIDs of claims that are being deleted and whose instance never joined the cluster.
+def _failed_joins(cluster: ClusterState, claim_results: dict[ClaimName, Step]) -> frozenset[ClaimUid]:
+    """Return the UIDs of the NodeClaims that are being deleted and whose instance never joined the cluster.
 
-    Claims that Joinery disrupted, and trial claims of `joinery try`, do not count.
+    NodeClaims that Joinery disrupted, and the test nodes of `joinery try`, do not count.
     """
-    failed = set[ClaimUid]()
+    failed_uids: set[ClaimUid] = set()
     for claim in cluster.snapshot.claims:
         if claim.is_true("Registered") or claim.is_true("DisruptionReason") or claim.is_trial:
             continue
-        is_given_up = any(isinstance(action, DeleteClaim) for action in steps.get(claim.name, Step()).actions)
-        if failed_launch(cluster, claim, is_given_up=is_given_up) is not None:
-            failed.add(claim.uid)
-    return frozenset(failed)
+        actions = claim_results.get(claim.name, Step()).actions
+        is_deleted_by_plan = any(isinstance(action, DeleteClaim) for action in actions)
+        if failed_launch(cluster, claim, is_given_up=is_deleted_by_plan) is not None:
+            failed_uids.add(claim.uid)
+    return frozenset(failed_uids)
 
 
 def _count_join_failures(
-    cluster: ClusterState, steps: dict[ClaimName, Step], failed: frozenset[ClaimUid]
+    cluster: ClusterState, claim_results: dict[ClaimName, Step], failed_joins: frozenset[ClaimUid]
 ) -> dict[PoolName, int]:
     """Return how many joins in a row have failed in each pool. A successful join resets the count."""
     counts = dict(cluster.snapshot.memory.join_failures)
-    counted = cluster.snapshot.memory.given_up
+    already_counted = cluster.snapshot.memory.given_up
     for claim in cluster.snapshot.claims:
         if claim.pool is None:
             continue
-        if claim.uid in failed and claim.uid not in counted:
+        if claim.uid in failed_joins and claim.uid not in already_counted:
             counts[claim.pool] = counts.get(claim.pool, 0) + 1
-        elif claim.name in steps and steps[claim.name].joined:
+        elif claim.name in claim_results and claim_results[claim.name].joined:
             counts[claim.pool] = 0
-    return {k: v for k, v in counts.items() if v and k in cluster.pool}
+    return {pool: count for pool, count in counts.items() if count and pool in cluster.pool}
+
+
+def _join_outcomes(
+    cluster: ClusterState, claim_results: dict[ClaimName, Step], failed_joins: frozenset[ClaimUid]
+) -> dict[PoolName, list[bool]]:
+    """Return this cycle's join outcomes by pool: True for each node that joined, False for each new failure."""
+    outcomes: dict[PoolName, list[bool]] = {}
+    already_counted = cluster.snapshot.memory.given_up
+    for claim in cluster.snapshot.claims:
+        has_joined = claim.name in claim_results and claim_results[claim.name].joined
+        is_new_failure = claim.uid in failed_joins and claim.uid not in already_counted
+        if claim.pool is not None and (has_joined or is_new_failure):
+            outcomes.setdefault(claim.pool, []).append(has_joined)
+    return outcomes

@@ -1,6 +1,13 @@
-"""Reads and writes the state that is stored in the cluster, so that it survives a restart.
+"""Maintains the *stored state*: what has to survive a restart of the daemon, and is therefore kept in a ConfigMap.
 
-That is launch backoffs, orphaned instances that await a decision, offerings at risk, and recent moves of pods.
+It has back-offs, offerings for which EC2 has recommended a rebalance, recent evictions, and the orphans that await a
+user's decision. (An orphan is an instance that Joinery launched, but that has no NodeClaim.)
+
+A write takes time and can fail, so a change passes through three steps:
+
+1. A decision computes the next state. If that differs enough (see ``unwritten``), it is kept in ``memory.unwritten``.
+2. The daemon calls ``write``, and carries out the action that it returns.
+3. Until the ConfigMap shows the change, ``with_unwritten_state`` lets later decisions see it anyway.
 """
 
 from collections.abc import Collection, Iterable
@@ -29,106 +36,120 @@ OBJECT: Final = "holds"
 
 
 def with_unwritten_state(snapshot: Snapshot) -> Snapshot:
-    """Return the snapshot with the latest stored state, even if that is still being written."""
-    return snapshot if snapshot.memory.unwritten is None else _with_state(snapshot, snapshot.memory.unwritten)
+    """Return the snapshot with the latest stored state, even if that has not reached the ConfigMap yet."""
+    if snapshot.memory.unwritten is None:
+        return snapshot
+    return replace(snapshot, configmap=replace(snapshot.configmap, stored=snapshot.memory.unwritten))
 
 
 def with_backoffs(cluster: ClusterState) -> ClusterState:
-    """Return a copy of the cluster state with its launch backoffs updated from failed and successful NodeClaims.
+    """Return a copy of the cluster state whose back-offs reflect the failures and successes that it shows.
 
-    If kube-scheduler keeps refusing to bind a pod, the copy also clears that pod's nominated node.
+    If kube-scheduler keeps rejecting a pod, the copy also clears that pod's nominated node.
     """
-    current = with_failed_joins(cluster, launch_backoff.updated_backoffs(cluster))
-    current = with_failing_pools(cluster, current)
-    current = with_early_ends(cluster, current)
-    current = with_unforeseen_daemonsets(cluster, current)
-    current = with_lost_data(cluster, current)
-    current = with_missing_directories(cluster, current)
-    snapshot = backoffs.with_backoffs(cluster.snapshot, current)
-    refused = {backoff.pod for backoff in backoffs.of_kind(current, backoffs.BackoffKind.SCHEDULER_REFUSES).values()}
-    if not refused:
+    updated = launch_backoff.updated_backoffs(cluster)
+    updated = with_failed_joins(cluster, updated)
+    updated = with_failing_pools(cluster, updated)
+    updated = with_early_ends(cluster, updated)
+    updated = with_unforeseen_daemonsets(cluster, updated)
+    updated = with_lost_data(cluster, updated)
+    updated = with_missing_directories(cluster, updated)
+    snapshot = backoffs.with_backoffs(cluster.snapshot, updated)
+
+    rejections = backoffs.of_kind(updated, backoffs.BackoffKind.SCHEDULER_REFUSES)
+    rejected_pods = {backoff.pod for backoff in rejections.values()}
+    if not rejected_pods:
         return replace(cluster, snapshot=snapshot)
-    # kube-scheduler did not follow our nomination, so it keeps no node.
-    pods = tuple(replace(pod, nominated_node=None) if pod.key in refused else pod for pod in snapshot.pods)
+    # A nomination protects its node from disruption. One that kube-scheduler does not follow must not.
+    pods = tuple(replace(pod, nominated_node=None) if pod.key in rejected_pods else pod for pod in snapshot.pods)
     return cluster.reindexed(replace(snapshot, pods=pods))
 
 
 def with_deletions(cluster: ClusterState, actions: Iterable[Action]) -> ClusterState:
-    """Return a copy of the cluster state in which the claims that ``actions`` delete are already marked as deleted.
+    """Return a copy of the cluster state in which the NodeClaims that ``actions`` delete already count as deleted.
 
-    Only launched claims are marked. The plan then puts no pods on them, and their launch backoff applies at once.
+    Only launched NodeClaims are changed. The plan then puts no pods on them, and their back-off applies at once.
     """
     snapshot = cluster.snapshot
-    deleted = {action.claim.name for action in actions if isinstance(action, DeleteClaim)}
-    if not deleted:
+    deleted_names = {action.claim.name for action in actions if isinstance(action, DeleteClaim)}
+    if not deleted_names:
         return cluster
-    claims = list[NodeClaim]()
+
+    claims: list[NodeClaim] = []
     for claim in snapshot.claims:
-        if claim.name in deleted and claim.provider_id is not None:
+        if claim.name in deleted_names and claim.provider_id is not None:
             claims.append(replace(claim, meta=replace(claim.meta, deleted_at=snapshot.now)))
         else:
             claims.append(claim)
-    # The API server may still refuse these deletions.
-    undeleted = frozenset(claim.name for claim in snapshot.claims if claim.name in deleted and not claim.is_leaving)
-    snapshot = replace(snapshot, claims=tuple(claims))
-    return with_backoffs(replace(cluster, undeleted=undeleted).reindexed(snapshot))
+
+    # The API server may still reject these deletions, so the rest of the decision needs to know which they are.
+    unconfirmed = frozenset(
+        claim.name for claim in snapshot.claims if claim.name in deleted_names and not claim.is_leaving
+    )
+    cluster = replace(cluster, undeleted=unconfirmed)
+    cluster = cluster.reindexed(replace(snapshot, claims=tuple(claims)))
+    return with_backoffs(cluster)
 
 
-def is_unwritten(snapshot: Snapshot, wanted: StoredState) -> bool:
-    """Return whether launches must wait until newly found orphaned instances are recorded in the cluster.
+def is_unwritten(snapshot: Snapshot, desired: StoredState) -> bool:
+    """Return whether launches must wait until newly found orphans are recorded in the ConfigMap.
 
-    These instances await an operator's decision, and a crash would lose the unwritten list. Launches wait for only one
+    These instances await a user's decision, and a crash would lose the unwritten list. Launches wait for only one
     attempt to write it, so that a missing permission cannot keep pods pending.
     """
-    new_orphans = set(wanted.instances) - set(snapshot.configmap.stored.instances)
+    new_orphans = set(desired.instances) - set(snapshot.configmap.stored.instances)
     if not new_orphans:
         return False
     last_attempt = snapshot.memory.unwritten
     if last_attempt is None or not new_orphans.issubset(last_attempt.instances):
-        return True  # no write has included them yet
-    return OBJECT in snapshot.busy
+        return True  # No write has included them yet.
+    is_write_in_progress = OBJECT in snapshot.busy
+    return is_write_in_progress
 
 
-def unwritten(stored: StoredState, wanted: StoredState) -> StoredState | None:
-    """Return ``wanted`` if it has changes that must be written to the cluster, else None.
+def unwritten(stored: StoredState, desired: StoredState) -> StoredState | None:
+    """Return ``desired`` if it has changes that must be written to the ConfigMap, else None.
 
-    The mere removal of an expired entry, such as a backoff, is not worth a write.
+    The mere removal of an expired entry is not worth a write, so for most fields a subset counts as unchanged.
     """
-    # Such a record does not expire, so it would apply again once the node that has ended it is gone.
-    failing = backoffs.BackoffKind.FAILING_POOL
-    is_stored = (
-        wanted.instances == stored.instances
-        and backoffs.of_kind(wanted.backoffs, failing) == backoffs.of_kind(stored.backoffs, failing)
-        and wanted.backoffs.items() <= stored.backoffs.items()
-        and set(wanted.at_risk) <= set(stored.at_risk)
-        and all(stored.moved.get(owner) == period for owner, period in wanted.moved.items())
-        and wanted.served.items() <= stored.served.items()
+    # A failing pool's record never expires, so its removal must be written too. Otherwise the record would apply again
+    # once the node that proved the pool healthy is gone.
+    failing_pool = backoffs.BackoffKind.FAILING_POOL
+    is_up_to_date = (
+        desired.instances == stored.instances
+        and backoffs.of_kind(desired.backoffs, failing_pool) == backoffs.of_kind(stored.backoffs, failing_pool)
+        and desired.backoffs.items() <= stored.backoffs.items()
+        and set(desired.at_risk) <= set(stored.at_risk)
+        and all(stored.moved.get(owner) == period for owner, period in desired.moved.items())
+        and desired.served.items() <= stored.served.items()
     )
-    return None if is_stored else wanted
+    return None if is_up_to_date else desired
 
 
 def write(plan: Plan) -> tuple[WriteHolds, ...]:
-    """Return an action that saves the plan's backoffs, other waiting states and peaks of memory in the cluster.
+    """Return the action that saves the plan's stored state, and the workloads' peak memory usage, in the ConfigMap.
 
-    Returns an empty tuple if they have not changed.
+    Returns an empty tuple if neither has changed.
     """
     if plan.memory.unwritten is None and not plan.memory.is_peak_memory_unwritten:
         return ()
-    why = Reason("StatusChanged", "what waits for a time or for a decision has changed")
-    backoffs = _encoded(plan.stored.backoffs)
-    risks = _encoded(plan.stored.at_risk)
-    moved = _encoded(plan.stored.moved)
-    served = _encoded(plan.stored.served)
+
+    # For the peaks, "" leaves the stored value unchanged, and "{}" clears it.
     peaks = ""
     if plan.memory.is_peak_memory_unwritten:
-        peaks = _encoded(peaks_to_store(plan.memory.peak_memory)) or "{}"
-    return (WriteHolds(why, plan.stored.instances, backoffs, risks, moved, served, peaks),)
+        peaks = _to_json(peaks_to_store(plan.memory.peak_memory)) or "{}"
+    action = WriteHolds(
+        Reason("StatusChanged", "what waits for a time or for a decision has changed"),
+        plan.stored.instances,
+        _to_json(plan.stored.backoffs),
+        _to_json(plan.stored.at_risk),
+        _to_json(plan.stored.moved),
+        _to_json(plan.stored.served),
+        peaks,
+    )
+    return (action,)
 
 
-def _encoded(entries: Collection[object]) -> str:
+def _to_json(entries: Collection[object]) -> str:
     """Return the entries as JSON, or "" if there are none."""
     return msgspec.json.encode(entries).decode() if entries else ""
-
-
-def _with_state(snapshot: Snapshot, stored: StoredState) -> Snapshot:
-    return replace(snapshot, configmap=replace(snapshot.configmap, stored=stored))
