@@ -1,1 +1,16 @@
-"""Searches for nodes whose pods would run for less on other nodes, and validates what it has found."""
+"""Finds nodes whose pods would run more cheaply on other nodes, or on cheaper new ones.
+
+``core.disruption.methods.underutilization`` chooses the candidates, calls this package, and disrupts the nodes. Empty
+nodes are not handled here. Prices are in nano-dollars per hour throughout.
+
+* ``underutilized_nodes``: the strategy, that is, which sets of nodes to try and in what order. Start here.
+* ``find_commands``: runs that strategy with the real scheduler, and explains why the other nodes are not consolidated.
+* ``validation``: checks a result again, because the cluster changes while the search runs.
+
+They use two quick estimates, ``fit_on_existing_nodes`` and ``price_on_new_nodes``, and these rules:
+
+* ``savings``: a saving must justify the evictions that it takes.
+* ``cpu_credits``: a burstable instance may cost more than its list price.
+* ``replica_spread``: a Service's replicas must not end up on one node.
+* ``pods_without_requests``: a pod that requests no memory still needs some.
+"""

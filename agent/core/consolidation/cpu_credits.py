@@ -1,7 +1,10 @@
-"""Works out what a consolidation adds in CPU credits, which T instances pay beside their list price.
+"""Estimates how much a consolidation would add to the cost of CPU credits.
 
-The daemon does not measure CPU, so pods are taken to use what they request. The result only ever prevents a move: no
-pod is moved to save credits that it may not be paying.
+A T instance (T3, T3a or T4g) looks cheap, but its list price includes only a baseline of CPU. Usage above that is
+charged in credits, which can cost more than the consolidation saves.
+
+The daemon does not measure CPU, so pods are assumed to use what they request. Because that is a guess, the result can
+only prevent a consolidation. No pod is evicted to save credits that it may not be paying.
 """
 
 from collections import Counter
@@ -15,11 +18,12 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import Launch
 from agent.model.burstable import PAY_FOR_CREDITS, baseline_milli, surplus
+from agent.model.kubernetes import Node
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
 from agent.model.scheduling_constraints import Requirement
 
-ASSUMED_MILLI: Final = 100
+_ASSUMED_CPU_MILLI: Final = 100
 """What kube-scheduler assumes when it scores nodes for a pod without a CPU request."""
 _NO_T_INSTANCE: Final = Requirement(names.INSTANCE_TYPE, "NotIn", tuple(sorted(PAY_FOR_CREDITS)))
 
@@ -28,84 +32,110 @@ class Load(NamedTuple):
     """A node's instance type, and the millicores that its pods request."""
 
     instance_type: str
-    milli: float
+    requested_milli: float
 
 
 def t_instance_loads(cluster: ClusterState) -> dict[NodeName, Load]:
-    """Return the load of each node that pays for CPU credits, whoever has launched it."""
-    loads = dict[NodeName, Load]()
+    """Return the load of each node that pays for CPU credits, including the nodes that Joinery did not launch."""
+    loads: dict[NodeName, Load] = {}
     for node in cluster.snapshot.nodes:
-        known = cluster.snapshot.fixed_instances.get(node.name)
-        kind = (
-            known.instance_type if known else (cluster.claim_of(node.name) or node).meta.labels.get(names.INSTANCE_TYPE)
-        )
-        if kind in PAY_FOR_CREDITS:
+        instance_type = _instance_type_of(cluster, node)
+        if instance_type in PAY_FOR_CREDITS:
             pods = cluster.pods_on.get(node.name, ())
-            loads[node.name] = Load(kind, sum(pod.requests.cpu_milli for pod in pods if not pod.is_finished))
+            requested_milli = sum(pod.requests.cpu_milli for pod in pods if not pod.is_finished)
+            loads[node.name] = Load(instance_type, requested_milli)
     return loads
 
 
-class MovedCpu:
-    """The CPU use that leaves some nodes, and what it costs in credits elsewhere.
+def _instance_type_of(cluster: ClusterState, node: Node) -> str | None:
+    """Return the node's instance type according to EC2, its NodeClaim or its own label. None if it is unknown."""
+    fixed_instance = cluster.snapshot.fixed_instances.get(node.name)
+    if fixed_instance is not None:
+        return fixed_instance.instance_type
+    claim_or_node = cluster.claim_of(node.name) or node
+    return claim_or_node.meta.labels.get(names.INSTANCE_TYPE)
 
-    Pods without a CPU request may use all the CPU that their node's price includes and nobody has requested. That is
-    what a new node must be able to pay for. On an existing node they count for ``ASSUMED_MILLI`` at most, or one idle
-    pod would keep a whole node beside the fixed T instances that have room for it.
+
+class CpuCreditEstimator:
+    """Estimates what the pods of the nodes to remove would pay in CPU credits on their target nodes.
+
+    The usage of pods without a CPU request has to be guessed. They may be using all the CPU that their current node's
+    price includes and that nobody has requested, so a new node must be able to pay for that much.
     """
 
-    def __init__(self, loads: Mapping[NodeName, Load], going: Sequence[Candidate]) -> None:
-        """Take the pods of the ``going`` nodes. ``loads`` has the cluster's T instances."""
-        self._loads, self._going = loads, going
-        self._unrequested = dict[PodKey, float]()
-        for candidate in going:
-            if unknown := [pod.key for pod in candidate.pods if not pod.requests.cpu_milli]:
-                self._unrequested |= dict.fromkeys(unknown, self._spare_milli(candidate) / len(unknown))
+    def __init__(self, t_instances: Mapping[NodeName, Load], to_remove: Sequence[Candidate]) -> None:
+        self._t_instances = t_instances
+        self._to_remove = to_remove
+        self._guessed_milli: dict[PodKey, float] = {}
+        """For each pod without a CPU request, an equal share of its node's spare millicores."""
+        for candidate in to_remove:
+            pods_without_request = [pod.key for pod in candidate.pods if not pod.requests.cpu_milli]
+            if pods_without_request:
+                share = self._spare_milli(candidate) / len(pods_without_request)
+                self._guessed_milli |= dict.fromkeys(pods_without_request, share)
 
     def _spare_milli(self, candidate: Candidate) -> float:
         """Return the millicores that the node's price includes and its pods do not request."""
-        if load := self._loads.get(candidate.node.name):
-            return max(0, baseline_milli(load.instance_type) - load.milli)
-        return max(0, candidate.node.allocatable.cpu_milli - sum(pod.requests.cpu_milli for pod in candidate.pods))
+        load = self._t_instances.get(candidate.node.name)
+        if load is not None:
+            return max(0, baseline_milli(load.instance_type) - load.requested_milli)
+        requested_milli = sum(pod.requests.cpu_milli for pod in candidate.pods)
+        return max(0, candidate.node.allocatable.cpu_milli - requested_milli)
 
     @property
     def is_guessed(self) -> bool:
-        """Whether some of the use stands for pods without a CPU request."""
-        return any(self._unrequested.values())
+        """Whether the estimate includes guessed usage of pods without a CPU request."""
+        return any(self._guessed_milli.values())
 
-    def added_credits(self, launches: Sequence[Launch], placements: Sequence[Placement]) -> int:
-        """Return how many nano-dollars per hour more the credits cost after the move; 0 if they cost no more."""
-        milli = {
-            pod.key: pod.requests.cpu_milli or min(self._unrequested[pod.key], ASSUMED_MILLI)
-            for candidate in self._going
-            for pod in candidate.pods
-        }
-        arriving = Counter[NodeName]()
+    def added_cost(self, launches: Sequence[Launch], placements: Sequence[Placement]) -> int:
+        """Return how much more the credits cost after the consolidation, in nano-dollars per hour. Never negative."""
+        arriving_milli = self._milli_arriving_on_t_instances(placements)
+
+        cost_change = sum(surplus(launch.instance_type, self._milli_on_new_node(launch)) for launch in launches)
+        for node_name, added_milli in arriving_milli.items():
+            instance_type, current_milli = self._t_instances[node_name]
+            cost_change += surplus(instance_type, current_milli + added_milli) - surplus(instance_type, current_milli)
+        for candidate in self._to_remove:
+            load = self._t_instances.get(candidate.node.name)
+            if load is not None:
+                cost_change -= surplus(load.instance_type, load.requested_milli)
+        return max(0, cost_change)
+
+    def _milli_arriving_on_t_instances(self, placements: Sequence[Placement]) -> Counter[NodeName]:
+        """Return the millicores that the evicted pods add to each existing T instance."""
+        milli_by_pod: dict[PodKey, float] = {}
+        for candidate in self._to_remove:
+            for pod in candidate.pods:
+                if pod.requests.cpu_milli:
+                    milli_by_pod[pod.key] = pod.requests.cpu_milli
+                else:
+                    # Without this cap, one idle pod would keep a whole node running beside T instances that it fits on.
+                    milli_by_pod[pod.key] = min(self._guessed_milli[pod.key], _ASSUMED_CPU_MILLI)
+
+        arriving_milli: Counter[NodeName] = Counter()
         for placement in placements:
-            if placement.node and placement.node in self._loads and placement.pod in milli:
-                arriving[NodeName(placement.node)] += round(milli[placement.pod])
+            if placement.node and placement.node in self._t_instances and placement.pod in milli_by_pod:
+                arriving_milli[NodeName(placement.node)] += round(milli_by_pod[placement.pod])
+        return arriving_milli
 
-        added = sum(surplus(launch.instance_type, self._milli_on(launch)) for launch in launches)
-        for name, more in arriving.items():
-            kind, requested = self._loads[name]
-            added += surplus(kind, requested + more) - surplus(kind, requested)
-        ended = sum(surplus(*self._loads[c.node.name]) for c in self._going if c.node.name in self._loads)
-        return max(0, added - ended)
+    def without_costlier_fallbacks(self, launch: Launch) -> Launch:
+        """Return the launch without the instance types that would pay more for credits than its expected type."""
+        used_milli = self._milli_on_new_node(launch)
+        expected_cost = surplus(launch.instance_type, used_milli)
+        instance_types = tuple(name for name in launch.instance_types if surplus(name, used_milli) <= expected_cost)
+        return replace(launch, instance_types=instance_types)
 
-    def without_dearer_fallbacks(self, launch: Launch) -> Launch:
-        """Return the launch without the types that would pay more for credits than the expected one."""
-        milli = self._milli_on(launch)
-        expected = surplus(launch.instance_type, milli)
-        return replace(launch, instance_types=tuple(t for t in launch.instance_types if surplus(t, milli) <= expected))
-
-    def _milli_on(self, launch: Launch) -> float:
+    def _milli_on_new_node(self, launch: Launch) -> float:
         """Return the millicores that a new node's pods may use, including those of DaemonSets."""
-        return launch.draft.requests.cpu_milli + sum(self._unrequested.get(key, 0) for key in launch.pods)
+        return launch.draft.requests.cpu_milli + sum(self._guessed_milli.get(key, 0) for key in launch.pods)
 
 
-def off_t_instances(candidate: Candidate) -> Candidate:
-    """Return a copy of the candidate whose pods may not go to an instance that pays for CPU credits."""
-    pods = (
-        replace(pod, affinity_terms=tuple((*term, _NO_T_INSTANCE) for term in pod.affinity_terms or ((),)))
-        for pod in candidate.pods
-    )
+def bar_from_t_instances(candidate: Candidate) -> Candidate:
+    """Return a copy of the candidate whose pods may not run on an instance that pays for CPU credits."""
+    pods = []
+    for pod in candidate.pods:
+        # The terms are alternatives, so each needs the requirement. A pod without terms gets one.
+        terms = pod.affinity_terms or ((),)
+        restricted_terms = tuple((*term, _NO_T_INSTANCE) for term in terms)
+        pods.append(replace(pod, affinity_terms=restricted_terms))
     return replace(candidate, pods=tuple(pods))

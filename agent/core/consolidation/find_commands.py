@@ -1,47 +1,73 @@
-"""Searches a snapshot for nodes to consolidate, respecting all pod constraints. Preferences that are met stay met."""
+"""Searches one snapshot for a consolidation, and explains why the other nodes are not consolidated.
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+The result is a *command*, as in Karpenter: the nodes to remove, and their replacement. The base class, in
+``underutilized_nodes``, chooses which sets of nodes to try. This module checks each set with the real scheduler, under
+stricter rules than kube-scheduler's:
+
+* A scheduling preference that a pod has met now must still be met afterwards.
+* Replicas on several nodes must not end up on one.
+* The saving must survive the cost of CPU credits on T instances.
+
+An *objection* is a message for users that says why a set of nodes cannot be consolidated. Prices and savings are in
+nano-dollars per hour. ``Candidate.cost`` is not money, but measures how disruptive a node's drain is.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain
 from math import inf
 from typing import Final, Protocol
 
-import msgspec
+from msgspec.structs import replace
 
-from agent.core.consolidation.cpu_credits import MovedCpu, off_t_instances
+from agent.core.consolidation.cpu_credits import CpuCreditEstimator, bar_from_t_instances
 from agent.core.consolidation.fit_on_existing_nodes import Moves
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
-from agent.core.consolidation.replica_spread import apart_from, nodes_to_avoid
-from agent.core.consolidation.savings import LEAST_SAVING, Command, Replacement, Savings, saved
-from agent.core.consolidation.underutilized_nodes import Consolidation
+from agent.core.consolidation.replica_spread import bar_from_sibling_node, nodes_to_avoid
+from agent.core.consolidation.savings import (
+    MIN_SAVING_FRACTION,
+    Command,
+    Replacement,
+    Savings,
+    hourly_saving,
+    total_price,
+)
+from agent.core.consolidation.underutilized_nodes import ConsolidationStrategy, has_job_pods
 from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.disruption_blockers.nodepool_budgets import BudgetUse
 from agent.core.provisioning.nodeclaims import with_cheaper_fallbacks
 from agent.core.provisioning.scheduler import start_scheduling
+from agent.core.scheduling.existing_nodes import ExistingNode
 from agent.core.scheduling.input_and_result import SchedulingInput
 from agent.core.scheduling.met_preferences import met_preferences
 from agent.core.state.cluster import ClusterState
 from agent.core.verification.pod_moves import check_saving
 from agent.model.actions import Launch
 from agent.model.kubernetes import NodePool, Pod
-from agent.model.names import ClaimName
+from agent.model.names import ClaimName, PodKey
 from agent.model.reasons import count
 from agent.model.resources import Resources
 
-ALONE: Final = 10
+_MAX_SINGLE_NODE_TRIES: Final = 10
 """This many nodes are tried one by one if no set of nodes can be removed. Each try takes as long as a decision."""
-LITTLE_USED: Final = 0.75
+_MAX_UTILIZATION_TO_SHRINK: Final = 0.75
 """The next smaller node has half the size. One that is fuller than this would have to give away too many pods."""
 
 
 class Replace(Protocol):
-    """A function that returns a cheaper replacement for nodes, or a sentence about why there is none."""
+    """A function that runs the scheduler to find a cheaper replacement for some nodes."""
 
-    def __call__(self, going: Sequence[Candidate], *, launch: bool, closed: Collection[str] = ()) -> Replacement | str:
-        """Plan the replacement. ``launch`` allows new nodes; the nodes named in ``closed`` take no pods."""
+    def __call__(
+        self, to_remove: Sequence[Candidate], /, *, launch: bool, closed: Collection[str] = ()
+    ) -> Replacement | str:
+        """Return the replacement or an objection. ``launch`` allows new nodes; the ``closed`` nodes take no pods."""
 
 
-class Search(Consolidation):
-    """Finds nodes to consolidate with the real scheduler, and explains why the others stay."""
+class Search(ConsolidationStrategy):
+    """One search for nodes to consolidate. It changes its own simulation as it runs, so it cannot be repeated.
+
+    Call either ``step``, followed by ``why_not`` if that found nothing, or ``unwanted``.
+    """
 
     def __init__(
         self,
@@ -49,89 +75,134 @@ class Search(Consolidation):
         inputs: SchedulingInput,
         candidates: Sequence[Candidate],
         budgets: BudgetUse,
-        replace: Replace,
+        find_replacement: Replace,
         *,
-        why_refused: Callable[[Sequence[Candidate], Replacement], str] = lambda _going, _replacement: "",
-        is_frugal: bool = False,
+        why_refused: Callable[[Sequence[Candidate], Replacement], str] = lambda _to_remove, _replacement: "",
+        ignore_preferences: bool = False,
     ) -> None:
-        """Prepare a search among ``candidates``: group their pods and estimate prices on new nodes.
+        """Group the candidates' pods, and prepare the price estimates.
 
-        All their pods must be in ``inputs``. A scheduling preference that is met now must still be met after a move,
-        and replicas on several nodes must not end up on one, unless ``is_frugal`` is set. Nothing is proposed for
-        which ``why_refused`` returns a sentence.
+        Args:
+            cluster: The current state.
+            inputs: The scheduler's input, which must have all pods of the candidates.
+            candidates: The nodes whose disruption nothing blocks.
+            budgets: The NodePools' disruption budgets.
+            find_replacement: Runs the scheduler.
+            why_refused: Returns the objection that validation would have to a command, or "". Such a command is not
+                proposed.
+            ignore_preferences: Lets pods lose their met preferences, and replicas share a node. This is only for
+                finding out what those two rules cost.
         """
         self._cluster = cluster
         self._budgets = budgets
-        self._cheaper = replace
-        self._is_frugal = is_frugal
-        self._as_given = (inputs, candidates)
-        self._why_refused = why_refused
-        self._unrestricted = {candidate.claim.name: candidate for candidate in candidates}
-        self.refused = set[ClaimName]()
-        """The nodes whose removal would save enough, but was refused."""
+        self._find_replacement = find_replacement
+        self._validation_objection = why_refused
+        self._ignore_preferences = ignore_preferences
         self.savings = cluster.once(Savings.of)
-        self._met_preferences = {} if is_frugal else met_preferences(cluster, (p for c in candidates for p in c.pods))
-        self._avoided = {} if is_frugal else nodes_to_avoid(cluster, candidates)
-        if self._met_preferences or self._avoided:
-            inputs = msgspec.structs.replace(inputs, pods=tuple(map(self._restricted, inputs.pods)))
-            candidates = [msgspec.structs.replace(c, pods=tuple(map(self._restricted, c.pods))) for c in candidates]
+
+        self._original_inputs = inputs
+        self._original_candidates = candidates
+        self._original_by_name = {candidate.claim.name: candidate for candidate in candidates}
+
+        # The stricter rules are enforced by turning them into hard requirements on copies of the pods.
+        pods = chain.from_iterable(candidate.pods for candidate in candidates)
+        self._met_preferences = {} if ignore_preferences else met_preferences(cluster, pods)
+        """By pod: the fields that make its met preferences required."""
+        self._sibling_nodes = {} if ignore_preferences else nodes_to_avoid(cluster, candidates)
+        """By pod: the node that has all the other replicas of its workload."""
+        if self._met_preferences or self._sibling_nodes:
+            inputs = replace(inputs, pods=self._restrict_pods(inputs.pods))
+            candidates = [replace(candidate, pods=self._restrict_pods(candidate.pods)) for candidate in candidates]
         self._inputs = inputs
         self.candidates = candidates
+
         self._scheduling = start_scheduling(inputs, inputs.pods, Moves)
-        self.elsewhere = NewNodePrices.of(self._scheduling)
-        group_of = self.elsewhere.group_of
-        self._groups = {c.claim.name: [group_of[pod.key] for pod in c.pods] for c in candidates}
-        self._fitting = set[ClaimName]()
-        """Nodes whose pods were found to fit on others."""
-        self._objections = dict[ClaimName, str]()
+        self.new_node_prices = NewNodePrices.of(self._scheduling)
+        group_by_pod = self.new_node_prices.group_by_pod
+        self._pod_groups: dict[ClaimName, list[int]] = {}
+        for candidate in candidates:
+            self._pod_groups[candidate.claim.name] = [group_by_pod[pod.key] for pod in candidate.pods]
+
+        self.refused: set[ClaimName] = set()
+        """The nodes whose removal was rejected by validation or because of CPU credits."""
+        self._drainable: set[ClaimName] = set()
+        """The nodes whose pods ``simulate_drains`` could fit on other nodes."""
+        self._objections: dict[ClaimName, str] = {}
+        """The objections to the nodes that were tried alone."""
+
+    def _restrict_pods(self, pods: Iterable[Pod]) -> tuple[Pod, ...]:
+        """Return the pods with their met preferences as requirements, and barred from their other replicas' node."""
+        restricted_pods = []
+        for pod in pods:
+            restricted = pod
+            if pod.key in self._met_preferences:
+                restricted = replace(restricted, **self._met_preferences[pod.key])
+            if pod.key in self._sibling_nodes:
+                restricted = bar_from_sibling_node(self._cluster, restricted, self._sibling_nodes[pod.key])
+            restricted_pods.append(restricted)
+        return tuple(restricted_pods)
+
+    # Choosing nodes
 
     def step(self) -> Command | None:
         """Return the nodes to remove now and their replacement, or None if no consolidation is worthwhile.
 
-        Raises PlanInvalid if a final check finds that the replacement is not cheaper.
+        Raises:
+            PlanInvalid: The final check found that the replacement is not cheaper, which is a bug.
         """
         command = super().step() or self._try_single_nodes()
         if command is not None:
-            going, replacement = command
-            check_saving(self._cluster, sum(c.price for c in going), replacement.launches)
+            to_remove, replacement = command
+            check_saving(self._cluster, total_price(to_remove), replacement.launches)
         return command
 
     def _try_single_nodes(self) -> Command | None:
-        """Try to replace single nodes, most promising first. Return the first success with its replacement, or None.
+        """Try to replace single nodes, most promising first. Return the first command that works, or None.
 
-        Records why each failed node stays. This is the fallback after the search for sets of nodes, in which one
-        irreplaceable node can spoil a whole set.
+        This is the fallback after the search for sets of nodes, in which one irreplaceable node can spoil a whole set.
         """
-        savings = {c: self._best_possible_saving(c) for c in self.candidates}
-        promising = [c for c, saving in savings.items() if not self.savings.too_little((c,), saving)]
-        promising.sort(key=lambda c: (c.job_rank, -savings[c], c.disturbance))
-        shrinkable = [c for c, saving in savings.items() if saving <= 0 and self._might_shrink(c)]
-        shrinkable.sort(key=lambda c: (self.used(c), c.disturbance))
-        for candidate in [*promising, *shrinkable][:ALONE]:
-            found = self._replace((candidate,), launch=True, closed=self._inputs.closed)
-            if isinstance(found, str):
-                self._objections[candidate.claim.name] = found
-            elif objection := self.savings.objection((candidate,), found):
+        best_savings = {candidate: self._best_possible_saving(candidate) for candidate in self.candidates}
+        promising = [node for node, saving in best_savings.items() if self._is_enough_saving(node, saving)]
+        promising.sort(key=lambda node: (node.job_rank, -best_savings[node], node.disturbance))
+        # The estimate does not cover splitting a node's pods between existing nodes and a smaller new one.
+        shrinkable = [node for node, saving in best_savings.items() if saving <= 0 and self._might_shrink(node)]
+        shrinkable.sort(key=lambda node: (self.utilization(node), node.disturbance))
+
+        for candidate in (promising + shrinkable)[:_MAX_SINGLE_NODE_TRIES]:
+            outcome = self._validated_replacement((candidate,), launch=True, closed=self._inputs.closed)
+            if isinstance(outcome, str):
+                self._objections[candidate.claim.name] = outcome
+            elif objection := self.savings.objection((candidate,), outcome):
                 self._objections[candidate.claim.name] = objection
             else:
-                return (candidate,), found
+                return (candidate,), outcome
         return None
 
     def _might_shrink(self, candidate: Candidate) -> bool:
-        """Return whether a cheaper node might do if other nodes took some of the pods. No Job restarts for that."""
-        if len(candidate.pods) <= 1 or candidate.job_rank > -inf or self.used(candidate) > LITTLE_USED:
+        """Return whether a cheaper node might do if other nodes took some of the pods. No Job is restarted for that."""
+        if len(candidate.pods) <= 1 or has_job_pods(candidate):
             return False
-        return not self.savings.too_little((candidate,), candidate.price - self.least(candidate))
+        if self.utilization(candidate) > _MAX_UTILIZATION_TO_SHRINK:
+            return False
+        return self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate))
 
     def _best_possible_saving(self, candidate: Candidate) -> float:
-        """Return the most that removing this node alone could save, in nano-dollars per hour.
+        """Return the most that removing this node could save, if its pods all go to existing nodes or to one new node.
 
-        Assumes that its pods go either to existing nodes or to a single new node.
+        The result is zero or negative if there is no saving worth trying.
         """
-        if candidate.claim.name in self._fitting:
+        if candidate.claim.name in self._drainable:
             return candidate.price
-        is_hopeless = self.savings.too_little((candidate,), candidate.price - self.least(candidate))
-        return 0.0 if is_hopeless else candidate.price - self.elsewhere.in_one(self.groups(candidate))
+        # The lower bound is much cheaper to compute than the price of a single node.
+        if not self._is_enough_saving(candidate, candidate.price - self.price_lower_bound(candidate)):
+            return 0.0
+        return candidate.price - self._single_node_price(candidate)
+
+    def _is_enough_saving(self, candidate: Candidate, saving: float) -> bool:
+        return not self.savings.amount_objection((candidate,), saving)
+
+    def _single_node_price(self, candidate: Candidate) -> float:
+        return self.new_node_prices.single_node_price(self.pod_groups(candidate))
 
     def unwanted(self) -> list[Candidate]:
         """Return the nodes that should take no new pods, so that they can be removed once their pods have finished.
@@ -139,176 +210,251 @@ class Search(Consolidation):
         A node qualifies if its pods would fit on other nodes, or on a new node of at most half the size and price.
         For a smaller gain it is cheaper to keep filling the node than to launch other nodes for new pods.
         """
-        order = sorted(self.candidates, key=lambda c: (not c.is_finishing, -c.price / c.cost, c.disturbance))
-        large = [c for c in order if self.used(c) <= 1 / 2 and self.elsewhere.in_one(self.groups(c)) <= c.price / 2]
-        closed = {c.node.name for c in large}
-        placement = self._scheduling.placement
-        placement.nodes = [node for node in placement.nodes if node.name not in closed]
-        return [*large, *self.emptied(order)]
+        # The nodes that are already tainted for this come first, and then those with the highest price per pod.
+        ordered = sorted(
+            self.candidates, key=lambda node: (not node.is_finishing, -node.price / node.cost, node.disturbance)
+        )
+        oversized = [
+            candidate
+            for candidate in ordered
+            if self.utilization(candidate) <= 1 / 2 and self._single_node_price(candidate) <= candidate.price / 2
+        ]
 
-    def why_not(self) -> Iterator[tuple[Candidate, Hold]]:
-        """Yield each candidate with the reason why it is not consolidated.
+        # The oversized nodes will be removed, so the drains of the others cannot count on them.
+        oversized_names = {candidate.node.name for candidate in oversized}
+        simulator = self._scheduling.placement
+        simulator.nodes = [node for node in simulator.nodes if node.name not in oversized_names]
+        return [*oversized, *self.simulate_drains(ordered)]
 
-        Call this only after ``step`` has returned None.
-        """
-        without = self._without_preferences() if self._met_preferences or self._avoided else None
-        apart = {c.claim.name for c in without[0]} if without is not None else set[ClaimName]()
-        others = "the nodes that may take pods now" if self._inputs.closed else "the other nodes"
-        for candidate in self.candidates:
-            if without is not None and candidate.claim.name in apart:
-                yield candidate, _preference_hold(candidate, *without, self._replica_kept_apart(without[0]))
-                continue
-            fits = candidate.claim.name in self._fitting
-            room = "its pods would fit on other nodes, but" if fits else f"{others} have no room for its pods, and"
-            if not fits and (replica := self._replica_kept_apart([candidate])):
-                room = f"{others} have no room for its pods or have the other replicas of pod {replica}, and"
-            sentence = f"it costs ${candidate.price / 1e9:.4f}/h, {room} {self._objection(candidate)}"
-            yield candidate, Hold(f"Node {candidate.node.name}", sentence, kind=HoldKind.NO_SAVING)
+    # The base class's abstract methods
 
-    def _objection(self, candidate: Candidate) -> str:
-        """Return why the node is neither removed nor replaced."""
-        if candidate.claim.name in self._objections:
-            return self._objections[candidate.claim.name]
-        if candidate.claim.name not in self._fitting:
-            least = self.least(candidate)
-            if least == inf:
-                return "no new node could be launched for them at present"
-            if candidate.price - least <= candidate.price * LEAST_SAVING:
-                return f"the cheapest nodes for its pods would cost ${least / 1e9:.4f}/h"
-            if not self.savings.are_worth((candidate,), candidate.price - least):
-                moved = count(len(candidate.pods), "pod")
-                dollars = (candidate.price - least) / 1e9
-                return f"at most ${dollars:.4f}/h could be saved, which is not worth moving {moved}"
-        if (saving := self._best_possible_saving(candidate)) <= 0:
-            return "no cheaper nodes were found for them"
-        untried = f"saving ${saving / 1e9:.4f}/h was not tried, because the {ALONE} most promising nodes had to stay"
-        return self.savings.too_little((candidate,), saving) or untried
-
-    def allowed(self, pool: NodePool) -> int:
-        """Return how many nodes of the pool the budgets allow to be disrupted as Underutilized."""
+    def allowed_disruptions(self, pool: NodePool) -> int:
         return self._budgets.allowed(pool, "Underutilized")[0]
 
-    def used(self, candidate: Candidate) -> float:
-        """Return the fraction of the node that its movable pods request, measured by the most used resource.
+    def utilization(self, candidate: Candidate) -> float:
+        """Return the fraction of the node that its reschedulable pods request, measured by the most used resource.
 
-        The room taken by other pods, such as DaemonSet pods, is subtracted from the node's size first.
+        The requests of the other pods, such as DaemonSet pods, are subtracted from the node's size first.
         """
-        on = self._cluster.pods_on[candidate.node.name]
-        moving = {pod.key for pod in candidate.pods}
-        others = Resources.total(pod.requests for pod in on if pod.key not in moving and not pod.is_finished)
-        room = candidate.node.allocatable - others
+        all_pods = self._cluster.pods_on[candidate.node.name]
+        reschedulable = {pod.key for pod in candidate.pods}
+        overhead = Resources.total(
+            pod.requests for pod in all_pods if pod.key not in reschedulable and not pod.is_finished
+        )
+        available = candidate.node.allocatable - overhead
         requests = Resources.total(pod.requests for pod in candidate.pods)
-        return max(amount / max(room.amount(name), 1) for name, amount in requests.items())
+        return max(amount / max(available.amount(resource), 1) for resource, amount in requests.items())
 
-    def groups(self, candidate: Candidate) -> Sequence[int]:
-        """Return the scheduler's group number for each pod of the node."""
-        return self._groups[candidate.claim.name]
+    def pod_groups(self, candidate: Candidate) -> Sequence[int]:
+        return self._pod_groups[candidate.claim.name]
 
-    def emptied(self, costliest: Sequence[Candidate]) -> list[Candidate]:
-        """Return the nodes whose pods all fit on the remaining nodes.
+    def simulate_drains(self, ordered: Sequence[Candidate]) -> list[Candidate]:
+        """Drain the nodes in the simulation, in this order. Return those whose pods all fit on the remaining nodes.
 
-        The nodes in ``costliest`` are emptied in that order, and each uses up room. Affinities and topology spread
-        constraints are respected.
+        Each successful drain uses up capacity. Affinities and topology spread constraints are respected.
         """
-        moves = self._scheduling.placement
-        assert isinstance(moves, Moves)
-        moves.nodes = sorted(moves.nodes, key=lambda node: (node.free.cpu_milli, node.free.memory_bytes, node.name))
-        nodes = {node.name: node for node in moves.nodes}
-        moves.begin({pod.key: nodes[c.node.name] for c in self.candidates for pod in c.pods if c.node.name in nodes})
-        emptied = [c for c in costliest if c.node.name in nodes and moves.empty(nodes[c.node.name])]
-        self._fitting = {c.claim.name for c in emptied}
-        return emptied
+        simulator = self._scheduling.placement
+        assert isinstance(simulator, Moves)
+        # The fullest nodes are filled first.
+        simulator.nodes = sorted(
+            simulator.nodes, key=lambda node: (node.free.cpu_milli, node.free.memory_bytes, node.name)
+        )
+        node_by_name = {node.name: node for node in simulator.nodes}
 
-    def replaced(self, going: Sequence[Candidate], later: Collection[str], *, launch: bool) -> Replacement | None:
-        """Plan where the pods of the ``going`` nodes would run once these nodes are gone.
+        current_nodes: dict[PodKey, ExistingNode] = {}
+        for candidate in self.candidates:
+            if (node := node_by_name.get(candidate.node.name)) is not None:
+                for pod in candidate.pods:
+                    current_nodes[pod.key] = node
+        simulator.start_from(current_nodes)
 
-        Returns None if a pod has no place or nothing is saved. The nodes named in ``later`` take no pods.
-        """
-        found = self._replace(going, launch=launch, closed=self._inputs.closed.union(later))
-        return None if isinstance(found, str) else found
+        drained = []
+        for candidate in ordered:
+            node = node_by_name.get(candidate.node.name)
+            if node is not None and simulator.try_drain(node):
+                drained.append(candidate)
+        self._drainable = {candidate.claim.name for candidate in drained}
+        return drained
 
-    def _replace(self, going: Sequence[Candidate], *, launch: bool, closed: Collection[str]) -> Replacement | str:
-        """Return a cheaper replacement for the ``going`` nodes, or a sentence that says why there is none."""
-        found = self._cheaper_after_credits(going, launch=launch, closed=closed)
-        if isinstance(found, str) or self._is_frugal or not self.savings.justify(going, found):
-            return found  # the caller will not propose it
-        # Validation sees the pods as kube-scheduler does, without the restrictions of this search.
-        unrestricted = [self._unrestricted[candidate.claim.name] for candidate in going]
-        refusal = self._why_refused(unrestricted, found)
-        if refusal and launch:
-            # kube-scheduler prefers a new, empty node to that of the other replicas, but not the gaps of full nodes.
-            every_node = {str(node.name) for node in self._cluster.snapshot.nodes}.union(closed)
-            on_new_nodes = self._cheaper_after_credits(going, launch=True, closed=every_node)
-            if not isinstance(on_new_nodes, str) and not self._why_refused(unrestricted, on_new_nodes):
-                return on_new_nodes
-        if refusal and len(going) == 1:
-            self.refused.add(going[0].claim.name)
-        return refusal or found
+    def plan_replacement(
+        self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
+    ) -> Replacement | None:
+        closed = self._inputs.closed.union(removed_later)
+        outcome = self._validated_replacement(to_remove, launch=launch, closed=closed)
+        return None if isinstance(outcome, str) else outcome
 
-    def _cheaper_after_credits(
-        self, going: Sequence[Candidate], *, launch: bool, closed: Collection[str]
+    # Planning a replacement
+
+    def _validated_replacement(
+        self, to_remove: Sequence[Candidate], *, launch: bool, closed: Collection[str]
     ) -> Replacement | str:
-        """Return a replacement that CPU credits do not make dearer, or a sentence that says why there is none.
+        """Return a cheaper replacement for the nodes, or an objection. The caller must check that it saves enough."""
+        outcome = self._replacement_after_credits(to_remove, launch=launch, closed=closed)
+        if isinstance(outcome, str):
+            return outcome
+        if self._ignore_preferences or not self.savings.accepts(to_remove, outcome):
+            return outcome  # It will not be carried out, so it needs no validation.
 
-        The scheduler goes by list prices, so T instances would hide every other saving. It gets a second try without
-        them.
-        """
-        found = self._cheaper(going, launch=launch, closed=closed)
-        if isinstance(found, str):
-            return found
-        objection = self.savings.credits_objection(going, found)
-        if not objection and (narrowed := self._with_affordable_fallbacks(going, found)):
-            return narrowed
-        elsewhere = [off_t_instances(candidate) for candidate in going]
-        other = self._cheaper(elsewhere, launch=launch, closed={*closed, *self.savings.t_instances})
-        if not isinstance(other, str) and self.savings.justify(going, other):
-            return other
-        objection = objection or "with CPU credits, too few instance types or zones would be cheaper"
-        if len(going) == 1:
-            self.refused.add(going[0].claim.name)
-            self._objections[going[0].claim.name] = objection
+        # Validation sees the pods as kube-scheduler does, without the restrictions of this search.
+        originals = [self._original_by_name[candidate.claim.name] for candidate in to_remove]
+        objection = self._validation_objection(originals, outcome)
+        if not objection:
+            return outcome
+
+        if launch:
+            # kube-scheduler may prefer the node of a pod's other replicas to a gap on a fairly full node, but not to a
+            # new, empty node. So try again with new nodes only.
+            all_nodes = {str(node.name) for node in self._cluster.snapshot.nodes}.union(closed)
+            on_new_nodes = self._replacement_after_credits(to_remove, launch=True, closed=all_nodes)
+            if not isinstance(on_new_nodes, str) and not self._validation_objection(originals, on_new_nodes):
+                return on_new_nodes
+        if len(to_remove) == 1:
+            self.refused.add(to_remove[0].claim.name)
         return objection
 
-    def _with_affordable_fallbacks(self, going: Sequence[Candidate], found: Replacement) -> Replacement | None:
-        """Narrow the launches to offerings that save money after CPU credits. Returns None if too few remain."""
-        moved = MovedCpu(self.savings.t_instances, going)
-        added = moved.added_credits(found.launches, found.result.placements)
-        launches = tuple(map(moved.without_dearer_fallbacks, found.launches))
-        if not found.price or (not added and launches == found.launches):
-            return found
-        ceiling, types = sum(c.price for c in going) - added, self._cluster.snapshot.instance_types
-        new = list[Launch]()
-        for one in launches:
-            narrowed = with_cheaper_fallbacks((one,), types, ceiling * one.price_nano_usd // found.price)
+    def _replacement_after_credits(
+        self, to_remove: Sequence[Candidate], *, launch: bool, closed: Collection[str]
+    ) -> Replacement | str:
+        """Return a replacement that is still cheaper with the cost of CPU credits, or an objection."""
+        outcome = self._find_replacement(to_remove, launch=launch, closed=closed)
+        if isinstance(outcome, str):
+            return outcome
+        objection = self.savings.credits_objection(to_remove, outcome)
+        if not objection:
+            narrowed = self._with_affordable_fallbacks(to_remove, outcome)
+            if narrowed is not None:
+                return narrowed
+            objection = "with CPU credits, too few instance types or zones would be cheaper"
+
+        # The scheduler goes by list prices, so T instances would hide every other saving. Try again without them.
+        barred = [bar_from_t_instances(candidate) for candidate in to_remove]
+        second_try = self._find_replacement(barred, launch=launch, closed={*closed, *self.savings.t_instances})
+        if not isinstance(second_try, str) and self.savings.accepts(to_remove, second_try):
+            return second_try
+
+        if len(to_remove) == 1:
+            self.refused.add(to_remove[0].claim.name)
+            self._objections[to_remove[0].claim.name] = objection
+        return objection
+
+    def _with_affordable_fallbacks(
+        self, to_remove: Sequence[Candidate], replacement: Replacement
+    ) -> Replacement | None:
+        """Narrow the launches to the offerings that save money after CPU credits. Returns None if too few remain.
+
+        EC2 may launch any offering that a launch lists, so each of them has to be cheap enough.
+        """
+        estimator = CpuCreditEstimator(self.savings.t_instances, to_remove)
+        credit_cost = estimator.added_cost(replacement.launches, replacement.result.placements)
+        launches = tuple(map(estimator.without_costlier_fallbacks, replacement.launches))
+        is_unaffected_by_credits = not credit_cost and launches == replacement.launches
+        if not replacement.price or is_unaffected_by_credits:
+            return replacement
+
+        total_ceiling = total_price(to_remove) - credit_cost
+        narrowed_launches: list[Launch] = []
+        for launch in launches:
+            # Each launch gets a share of the ceiling in proportion to its price.
+            ceiling = total_ceiling * launch.price_nano_usd // replacement.price
+            narrowed = with_cheaper_fallbacks((launch,), self._cluster.snapshot.instance_types, ceiling)
             if narrowed is None:
                 return None
-            new += narrowed
-        earlier = found.result.launches[: -len(new)]
-        return Replacement(msgspec.structs.replace(found.result, launches=(*earlier, *new)), tuple(new))
+            narrowed_launches += narrowed
 
-    def _without_preferences(self) -> Command | None:
-        return Search(self._cluster, *self._as_given, self._budgets, self._cheaper, is_frugal=True).step()
+        # The replacement's launches are the last ones in the result of the whole plan.
+        other_launches = replacement.result.launches[: -len(narrowed_launches)]
+        result = replace(replacement.result, launches=(*other_launches, *narrowed_launches))
+        return Replacement(result, tuple(narrowed_launches))
 
-    def _restricted(self, pod: Pod) -> Pod:
-        """Return the pod with its met preferences as requirements, and kept off the node of its other replicas."""
-        if pod.key in self._met_preferences:
-            pod = msgspec.structs.replace(pod, **self._met_preferences[pod.key])
-        return apart_from(self._cluster, pod, self._avoided[pod.key]) if pod.key in self._avoided else pod
+    # Explaining why nodes are not consolidated
 
-    def _replica_kept_apart(self, candidates: Sequence[Candidate]) -> str:
-        """Return the key of a pod on these nodes that may not join its other replicas, or ""."""
-        return next((pod.key for c in candidates for pod in c.pods if pod.key in self._avoided), "")
+    def why_not(self) -> Iterator[tuple[Candidate, Hold]]:
+        """Yield each candidate with the reason why it is not consolidated. Call this after ``step`` returned None."""
+        forgone_command = self._command_without_restrictions()
+        forgone_nodes = forgone_command[0] if forgone_command is not None else ()
+        forgone_names = {candidate.claim.name for candidate in forgone_nodes}
+
+        for candidate in self.candidates:
+            if forgone_command is not None and candidate.claim.name in forgone_names:
+                message = _restriction_message(candidate, forgone_command, self._first_barred_replica(forgone_nodes))
+            else:
+                message = (
+                    f"it costs ${candidate.price / 1e9:.4f}/h, "
+                    f"{self._describe_existing_nodes(candidate)} {self._describe_objection(candidate)}"
+                )
+            yield candidate, Hold(f"Node {candidate.node.name}", message, kind=HoldKind.NO_SAVING)
+
+    def _command_without_restrictions(self) -> Command | None:
+        """Return what could be consolidated if preferences and replicas did not matter. None if they block nothing."""
+        if not self._met_preferences and not self._sibling_nodes:
+            return None
+        search = Search(
+            self._cluster,
+            self._original_inputs,
+            self._original_candidates,
+            self._budgets,
+            self._find_replacement,
+            ignore_preferences=True,
+        )
+        return search.step()
+
+    def _first_barred_replica(self, candidates: Sequence[Candidate]) -> str:
+        """Return the key of a pod on these nodes that may not join its other replicas, or "" if there is none."""
+        for candidate in candidates:
+            for pod in candidate.pods:
+                if pod.key in self._sibling_nodes:
+                    return pod.key
+        return ""
+
+    def _describe_existing_nodes(self, candidate: Candidate) -> str:
+        """Return the part of the message that says whether the node's pods fit elsewhere. It ends in a conjunction."""
+        if candidate.claim.name in self._drainable:
+            return "its pods would fit on other nodes, but"
+        other_nodes = "the nodes that may take pods now" if self._inputs.closed else "the other nodes"
+        if replica := self._first_barred_replica([candidate]):
+            return f"{other_nodes} have no room for its pods or have the other replicas of pod {replica}, and"
+        return f"{other_nodes} have no room for its pods, and"
+
+    def _describe_objection(self, candidate: Candidate) -> str:
+        """Return the objection recorded for the node. If it was never tried, return what the estimates say."""
+        if candidate.claim.name in self._objections:
+            return self._objections[candidate.claim.name]
+
+        if candidate.claim.name not in self._drainable:
+            lower_bound = self.price_lower_bound(candidate)
+            if lower_bound == inf:
+                return "no new node could be launched for them at present"
+            max_saving = candidate.price - lower_bound
+            if max_saving <= candidate.price * MIN_SAVING_FRACTION:
+                return f"the cheapest nodes for its pods would cost ${lower_bound / 1e9:.4f}/h"
+            if not self.savings.has_enough_gain((candidate,), max_saving):
+                pods = count(len(candidate.pods), "pod")
+                return f"at most ${max_saving / 1e9:.4f}/h could be saved, which is not worth moving {pods}"
+
+        saving = self._best_possible_saving(candidate)
+        if saving <= 0:
+            return "no cheaper nodes were found for them"
+        if objection := self.savings.amount_objection((candidate,), saving):
+            return objection
+        return (
+            f"saving ${saving / 1e9:.4f}/h was not tried, "
+            f"because the {_MAX_SINGLE_NODE_TRIES} most promising nodes had to stay"
+        )
 
 
-def _preference_hold(candidate: Candidate, going: Sequence[Candidate], replacement: Replacement, replica: str) -> Hold:
-    """Return the explanation for a node that stays only for what pods prefer, or to keep a ``replica`` apart.
+def _restriction_message(candidate: Candidate, forgone_command: Command, replica: str) -> str:
+    """Return the message for a node that only the search's stricter rules keep, with the saving that is forgone.
 
-    The message names the saving that is given up.
+    ``replica`` is the key of a pod that is kept apart from its other replicas. If it is "", preferences are the cause.
     """
-    saving = saved(going, replacement) / 1e9
-    also = "it" if len(going) == 1 else f"it and {count(len(going) - 1, 'other node')}"
-    why = f"so that the replicas of pod {replica} stay on two nodes" if replica else "for what pods prefer and have now"
-    told = f"is kept {why}; without {also}, ${saving:.4f}/h would be saved"
-    return Hold(
-        f"Node {candidate.node.name}", f"it costs ${candidate.price / 1e9:.4f}/h and {told}", kind=HoldKind.NO_SAVING
+    nodes, replacement = forgone_command
+    saved_dollars = hourly_saving(nodes, replacement) / 1e9
+    removed = "it" if len(nodes) == 1 else f"it and {count(len(nodes) - 1, 'other node')}"
+    if replica:
+        purpose = f"so that the replicas of pod {replica} stay on two nodes"
+    else:
+        purpose = "for what pods prefer and have now"
+    return (
+        f"it costs ${candidate.price / 1e9:.4f}/h and is kept {purpose}; "
+        f"without {removed}, ${saved_dollars:.4f}/h would be saved"
     )

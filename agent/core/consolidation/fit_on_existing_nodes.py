@@ -1,4 +1,11 @@
-"""Simulates emptying nodes onto the others, one after the other. Either all pods of a node move, or none."""
+"""Finds out quickly which nodes could be drained onto the other existing nodes.
+
+A full scheduling run for each node would be too slow. So one simulation is kept for all of them, and the nodes are
+drained in it one after the other. Each successful drain uses up capacity that later drains cannot have. A drain in
+which some pod does not fit is rolled back.
+
+Pods are handled in *groups* of identical pods. ``number`` is a group's index in ``PodPlacement.groups``.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -14,89 +21,106 @@ from agent.core.scheduling.topology import Entry, add_to_counts
 from agent.model.names import PodKey
 from agent.model.resources import Resources
 
-CLOSED: Final = Resources(-1, -1, -1, -1)
-"""The room of a node that takes no pods."""
-NOWHERE: Final = Domains((), [])
-_Pods = dict[int, list[PodKey]]
-"""Pods by the number of their group."""
+_NO_FREE_CAPACITY: Final = Resources(-1, -1, -1, -1)
+"""The free capacity of a drained node. It is negative, so that no pod fits."""
+_NO_NEW_NODES: Final = Domains((), [])
+"""An empty set of topology domains to launch nodes in, which restricts pods to the existing nodes."""
+_PodsByGroup = dict[int, list[PodKey]]
 
 
-class _Step(msgspec.Struct):
-    """A move of pods to a node, with the node's previous state so that the move can be undone."""
+class _UndoRecord(msgspec.Struct):
+    """Some pods of one group that were put on a node, and the node's state before that."""
 
     node: ExistingNode
-    free: Resources
-    host: HostState
-    entries: tuple[Entry, ...]
-    number: int
-    keys: Sequence[PodKey]
+    previous_free: Resources
+    previous_host: HostState
+    topology_entries: tuple[Entry, ...]
+    """The topology counters in which the pods were counted."""
+    group_number: int
+    pod_keys: Sequence[PodKey]
 
 
 class Moves(PodPlacement):
-    """Tracks which pods are on which node, and tries moving them to other nodes."""
+    """A simulation of which pods are on which node. Call ``start_from`` once, and then ``try_drain`` for each node."""
 
-    on: defaultdict[str, _Pods] = msgspec.field(default_factory=lambda: defaultdict(dict))
-    """The pods of each node, by node name."""
-    _steps: list[_Step] = []
+    pods_by_node: defaultdict[str, _PodsByGroup] = msgspec.field(default_factory=lambda: defaultdict(dict))
+    _undo_log: list[_UndoRecord] = []
+    """The placements that the current call of ``try_drain`` has made."""
 
-    def begin(self, homes: Mapping[PodKey, ExistingNode]) -> None:
-        """Record every pod as placed on its current node, as given by ``homes``.
-
-        ``homes`` must not contain nodes that are not ready.
-        """
-        self.keep(homes)
+    def start_from(self, current_nodes: Mapping[PodKey, ExistingNode]) -> None:
+        """Record every pod as placed on its current node. ``current_nodes`` must not have nodes that are not ready."""
+        self.keep(current_nodes)
         self.waiting = {number: [] for number in self.waiting}
 
-    def empty(self, node: ExistingNode) -> bool:
+    def try_drain(self, node: ExistingNode) -> bool:
         """Try to move all pods of the node to other nodes, and return whether that succeeded.
 
-        On success the node takes no more pods. If any pod does not fit, all moves of this call are undone.
+        On success, the node takes no more pods. If any pod does not fit, all moves of this call are undone.
         """
-        pods = self.on.pop(node.name, {})
-        free = node.free
-        host = node.host
-        left = [(self._entries(number, node), keys) for number, keys in pods.items()]
-        for entries, keys in left:
+        pods_by_group = self.pods_by_node.pop(node.name, {})
+        previous_free = node.free
+        previous_host = node.host
+
+        # Take the pods off the node first, so that their own affinities and spread constraints do not count them there.
+        removed = [(self._topology_entries(number, node), keys) for number, keys in pods_by_group.items()]
+        for entries, keys in removed:
             add_to_counts(entries, -len(keys))
-        self._steps = []
-        node.free = CLOSED
+        node.free = _NO_FREE_CAPACITY
         node.host = EMPTY
-        if all(self._move_group(number, keys) for number, keys in pods.items()):
+
+        self._undo_log = []
+        if all(self._move_group(number, keys) for number, keys in pods_by_group.items()):
             return True
-        for step in reversed(self._steps):
-            add_to_counts(step.entries, -len(step.keys))
-            step.node.free = step.free
-            step.node.host = step.host
-            mine = self.on[step.node.name]
-            mine[step.number] = [key for key in mine[step.number] if key not in step.keys]
-        for entries, keys in left:
+
+        self._undo_placements()
+        for entries, keys in removed:
             add_to_counts(entries, len(keys))
             self.placed.update(dict.fromkeys(keys, node))
-        node.free = free
-        node.host = host
-        self.on[node.name] = pods
-        regained = {step.node.name: step.node for step in self._steps} | {node.name: node}
-        for nodes in self._accepting.values():
-            for own in nodes.values():
-                own.regained(regained.values())
+        node.free = previous_free
+        node.host = previous_host
+        self.pods_by_node[node.name] = pods_by_group
+        self._announce_freed_capacity(node)
         return False
 
     def _move_group(self, number: int, keys: Sequence[PodKey]) -> bool:
-        """Place these pods of group ``number`` on other nodes, and return whether all of them fit."""
-        self.waiting[number] = [*keys]
+        """Place these pods of one group on other nodes, and return whether all of them fit."""
+        self.waiting[number] = list(keys)
+        # Level 0 has all of the pods' scheduling preferences, and each further level has fewer.
         for level in range(len(self.groups[number].levels)):
             if self.waiting[number]:
-                self._place(number, level, NOWHERE, [])
-        left = self.waiting[number]
+                self._place(number, level, _NO_NEW_NODES, [])
+        unplaced = self.waiting[number]
         self.waiting[number] = []
-        return not left
-
-    def _entries(self, number: int, node: ExistingNode) -> tuple[Entry, ...]:
-        """Return the topology counters in which a pod of group ``number`` on this node is counted."""
-        rules = self.rules(number, len(self.groups[number].levels) - 1)
-        return rules.entries(tuple(map(node.value, rules.keys)), lambda spread: spread.counts(node))
+        return not unplaced
 
     def _put(self, number: int, level: int, node: ExistingNode, keys: Sequence[PodKey]) -> None:
-        self._steps.append(_Step(node, node.free, node.host, self._entries(number, node), number, keys))
-        self.on[node.name].setdefault(number, []).extend(keys)
+        """Extend the base class's method, through which all placements go, to record how to undo each."""
+        entries = self._topology_entries(number, node)
+        self._undo_log.append(_UndoRecord(node, node.free, node.host, entries, number, keys))
+        self.pods_by_node[node.name].setdefault(number, []).extend(keys)
         super()._put(number, level, node, keys)
+
+    def _undo_placements(self) -> None:
+        """Take the pods in the undo log off their target nodes again."""
+        for record in reversed(self._undo_log):
+            add_to_counts(record.topology_entries, -len(record.pod_keys))
+            record.node.free = record.previous_free
+            record.node.host = record.previous_host
+            pods_by_group = self.pods_by_node[record.node.name]
+            group_pods = pods_by_group[record.group_number]
+            pods_by_group[record.group_number] = [key for key in group_pods if key not in record.pod_keys]
+
+    def _announce_freed_capacity(self, source_node: ExistingNode) -> None:
+        """Tell the cached node lists which nodes got capacity back in a rollback. They would skip them otherwise."""
+        freed_nodes = {record.node.name: record.node for record in self._undo_log}
+        freed_nodes[source_node.name] = source_node
+        for node_list_by_domain in self._accepting.values():
+            for node_list in node_list_by_domain.values():
+                node_list.regained(freed_nodes.values())
+
+    def _topology_entries(self, number: int, node: ExistingNode) -> tuple[Entry, ...]:
+        """Return the topology counters in which a pod of this group on this node is counted."""
+        last_level = len(self.groups[number].levels) - 1
+        rules = self.rules(number, last_level)
+        topology_values = tuple(map(node.value, rules.keys))
+        return rules.entries(topology_values, lambda spread: spread.counts(node))

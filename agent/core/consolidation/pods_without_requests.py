@@ -1,4 +1,8 @@
-"""Counts memory for pods that request none, so that a move does not squeeze them onto a node that is too small."""
+"""Assumes some memory for pods that request none, when planning where evicted pods will run.
+
+By their requests, any number of such pods fit on the smallest node, which would then run out of memory. So they are
+planned with ``ASSUMED_BYTES`` each. Nothing is written to the real pods.
+"""
 
 from typing import Final
 
@@ -9,32 +13,41 @@ from agent.model.kubernetes import Pod
 from agent.model.resources import Resources
 
 ASSUMED_BYTES: Final = 200 * 2**20
-"""What kube-scheduler assumes when it scores nodes for such a pod."""
+"""200 MiB, which kube-scheduler assumes when it scores nodes for a pod without a memory request."""
 
 
 def with_assumed_memory(inputs: SchedulingInput) -> SchedulingInput:
     """Return the scheduler's input in which each pod without a memory request asks for ``ASSUMED_BYTES``.
 
-    What the plan has already decided must stay valid. So its pods and their nodes keep their real requests, and so do
-    all DaemonSets while it has decided anything.
+    The placements and launches that this plan has already decided must stay valid, and higher requests could overfill
+    their nodes. So the pods that they involve keep their real requests.
     """
     decided = inputs.decided
-    placed = {placement.pod for placement in decided.placements}
-    receiving = {placement.node for placement in decided.placements}
-    keeps_daemons = bool(decided.placements or decided.launches)
-    bound = list[Pod]()
+    placed_pods = {placement.pod for placement in decided.placements}
+    target_nodes = {placement.node for placement in decided.placements}
+    # DaemonSets also run on the nodes that are already planned.
+    keep_daemonset_requests = bool(decided.placements or decided.launches)
+
+    bound_pods: list[Pod] = []
     for pod in inputs.bound:
-        is_kept = pod.node_name in receiving or (keeps_daemons and pod.is_daemon)
-        bound.append(pod if is_kept else _with_memory(pod))
+        keep_request = pod.node_name in target_nodes or (keep_daemonset_requests and pod.is_daemon)
+        bound_pods.append(pod if keep_request else _with_assumed_request(pod))
+
     daemonsets = inputs.daemonsets
-    if not keeps_daemons:
-        daemonsets = tuple(replace(daemonset, template=_with_memory(daemonset.template)) for daemonset in daemonsets)
-    pods = tuple(pod if pod.key in placed else _with_memory(pod) for pod in inputs.pods)
-    return replace(inputs, pods=pods, bound=tuple(bound), daemonsets=daemonsets)
+    if not keep_daemonset_requests:
+        daemonsets = tuple(
+            replace(daemonset, template=_with_assumed_request(daemonset.template)) for daemonset in daemonsets
+        )
+
+    pods = tuple(pod if pod.key in placed_pods else _with_assumed_request(pod) for pod in inputs.pods)
+    return replace(inputs, pods=pods, bound=tuple(bound_pods), daemonsets=daemonsets)
 
 
-def _with_memory(pod: Pod) -> Pod:
-    """Return the pod with a request of ``ASSUMED_BYTES``, unless it requests memory or is a placeholder."""
+def _with_assumed_request(pod: Pod) -> Pod:
+    """Return the pod with a request of ``ASSUMED_BYTES``, unless it requests memory already.
+
+    A placeholder is unchanged too. It exists only in the plan, to reserve capacity, and so uses no memory.
+    """
     if pod.requests.memory_bytes or pod.placeholder_for is not None:
         return pod
     return replace(pod, requests=pod.requests + Resources(memory_bytes=ASSUMED_BYTES))

@@ -1,11 +1,19 @@
-"""Keeps a move from gathering a Service's replicas on one node, whose failure would then take the Service down.
+"""Keeps consolidation from gathering a Service's replicas on one node, whose failure would then take the Service down.
+
+Joinery only evicts pods; kube-scheduler decides where their replacements run. So there are two safeguards:
+
+* While planning, ``nodes_to_avoid`` and ``bar_from_sibling_node`` keep a replica off its *sibling node*, which is the
+  one node that runs all the other replicas of its workload.
+* Afterwards, ``colocation_risk`` predicts whether kube-scheduler would choose the sibling node despite the plan.
 
 There is one exception. During a burst, Joinery may have moved a replica off a cluster's only worker. That replica may
-go back when the burst is over, because the cluster would otherwise pay for a second node for ever.
+return when the burst is over, because the cluster would otherwise pay for a second node forever.
+
+A *serving* pod is a ready replica behind a Service. *Tainted* refers to the PreferNoSchedule taint that Joinery puts on
+a node whose memory is full.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,164 +32,234 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind
 from agent.core.state.cluster import ClusterState, nodes_by_name
 from agent.model import names
+from agent.model.ec2 import InstanceType
 from agent.model.kubernetes import Node, Pod
 from agent.model.names import NodeName, PodKey
 from agent.model.plan import Placement
 from agent.model.resources import Resources
 from agent.model.scheduling_constraints import Requirement
 
-SPREAD_OUTWEIGHS: Final = 0.2
-"""kube-scheduler's built-in spreading makes up for at least this difference in the free shares of two nodes."""
+_SPREAD_SCORE_MARGIN: Final = 0.2
+"""kube-scheduler's built-in spreading outweighs at least this difference between the free fractions of two nodes."""
 
 
 def nodes_to_avoid(cluster: ClusterState, candidates: Iterable[Candidate]) -> dict[PodKey, Node]:
-    """Return, by pod, the node that it must not move to, because all other replicas of its workload are there.
+    """Return the sibling node of each of the candidates' pods that must be kept off it.
 
-    Only workloads on exactly two nodes count. One pod of each per candidate is enough to keep a second node.
+    Only workloads on exactly two nodes count. Restricting one pod per workload and candidate is enough to keep the
+    workload on a second node.
     """
-    avoided = dict[PodKey, Node]()
+    sibling_nodes: dict[PodKey, Node] = {}
     for candidate in candidates:
-        for pods in _serving_by_workload(cluster, [candidate]):
-            nodes = cluster.once(_nodes_of_workload, pods[0].owner_uid)
-            if len(nodes) == 2 and candidate.node.name in nodes:  # noqa: PLR2004
-                other = next(node for name, node in nodes.items() if name != candidate.node.name)
-                if not _may_return_to_only_worker(cluster, pods[0], other, [candidate]):
-                    avoided[pods[0].key] = other
-    return avoided
+        for replicas in _serving_pods_by_workload(cluster, [candidate]):
+            pod = replicas[0]
+            workload_nodes = cluster.once(_nodes_of_workload, pod.owner_uid)
+            if len(workload_nodes) != 2 or candidate.node.name not in workload_nodes:  # noqa: PLR2004
+                continue
+            sibling_node = next(node for name, node in workload_nodes.items() if name != candidate.node.name)
+            if not _may_return_to_only_worker(cluster, pod, sibling_node, [candidate]):
+                sibling_nodes[pod.key] = sibling_node
+    return sibling_nodes
 
 
-def _may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, going: Sequence[Candidate]) -> bool:
-    """Return whether Joinery has moved this replica off the worker, which can be the only serving one again."""
+def _may_return_to_only_worker(cluster: ClusterState, pod: Pod, worker: Node, to_remove: Sequence[Candidate]) -> bool:
+    """Return whether Joinery has moved this replica off the worker, which can be the only serving worker again."""
+    # Such a move is recorded as a back-off.
     subject = only_worker_subject(cluster, pod, worker)
     if backoffs.active(cluster.snapshot, BackoffKind.ONLY_WORKER, subject) is None:
         return False
+
     # If a second worker went on serving, the replicas would be separated again at once.
-    accounted_for = {worker.name, *(candidate.node.name for candidate in going)}
-    if any(node.name not in accounted_for for node in cluster.once(first_serving_workers, len(accounted_for) + 1)):
+    expected_names = {worker.name} | {candidate.node.name for candidate in to_remove}
+    serving_workers = cluster.once(first_serving_workers, len(expected_names) + 1)
+    if any(node.name not in expected_names for node in serving_workers):
         return False
-    serving = _serving_pods(cluster, going)
-    has_capacity = Resources.total(moving.requests for moving in serving).fits_in(room_of(cluster, worker))
-    return has_capacity and all(suits(cluster, moving, worker) for moving in serving)
+
+    evicted_pods = _serving_pods(cluster, to_remove)
+    total_requests = Resources.total(evicted.requests for evicted in evicted_pods)
+    if not total_requests.fits_in(room_of(cluster, worker)):
+        return False
+    return all(suits(cluster, evicted, worker) for evicted in evicted_pods)
 
 
-def _serving_pods(cluster: ClusterState, candidates: Iterable[Candidate]) -> list[Pod]:
-    return [pod for candidate in candidates for pod in candidate.pods if is_serving(cluster, pod)]
+def kept_apart(cluster: ClusterState, to_remove: Iterable[Candidate], pods: Iterable[Pod]) -> tuple[Pod, ...]:
+    """Return the ``pods``, with the replicas from the nodes to remove barred from their sibling nodes."""
+    sibling_nodes = nodes_to_avoid(cluster, to_remove)
+    return tuple(
+        bar_from_sibling_node(cluster, pod, sibling_nodes[pod.key]) if pod.key in sibling_nodes else pod for pod in pods
+    )
 
 
-def kept_apart(cluster: ClusterState, going: Iterable[Candidate], pods: Iterable[Pod]) -> tuple[Pod, ...]:
-    """Return the ``pods``, with those on the ``going`` nodes barred from their ``nodes_to_avoid``."""
-    avoided = nodes_to_avoid(cluster, going)
-    return tuple(apart_from(cluster, pod, avoided[pod.key]) if pod.key in avoided else pod for pod in pods)
+def bar_from_sibling_node(cluster: ClusterState, pod: Pod, sibling_node: Node) -> Pod:
+    """Return a copy of the pod that cannot be planned onto its sibling node.
 
-
-def apart_from(cluster: ClusterState, pod: Pod, beside: Node) -> Pod:
-    """Return a copy of the pod that may go neither to the node of its other replicas, nor to one that it would pass.
-
-    kube-scheduler passes a tainted node for the node ``beside``, if that has room and no taint.
+    If the sibling node has capacity for the pod and no taint, kube-scheduler prefers it to any tainted node. A plan to
+    use a tainted node would then not come true, so the pod is barred from those too.
     """
-    full = cluster.once(full_nodes)
-    if not full or not fits(cluster, pod, beside):
-        return avoiding(pod, beside)
-    spared = frozenset(spared_workers(cluster, full, {pod.node_name or ""}))
-    if beside.name in full and beside.name not in spared:
-        return avoiding(pod, beside)
-    groups = cluster.once(_tainted_hosts, spared, keys_that_part(pod))
-    passed = (hosts for node, hosts in groups if prefers_untainted(pod, node, beside))
-    return avoiding(pod, beside, chain.from_iterable(passed))
+    full_node_names = cluster.once(full_nodes)
+    if not full_node_names or not fits(cluster, pod, sibling_node):
+        return _bar_from_nodes(pod, sibling_node)
+
+    # Some full workers are spared the taint, so that pods still have more than one node to choose from.
+    spared_names = frozenset(spared_workers(cluster, full_node_names, {pod.node_name or ""}))
+    is_sibling_tainted = sibling_node.name in full_node_names and sibling_node.name not in spared_names
+    if is_sibling_tainted:
+        return _bar_from_nodes(pod, sibling_node)
+
+    skipped_hostnames: list[str] = []
+    for sample_node, hostnames in cluster.once(_tainted_nodes_by_domain, spared_names, keys_that_part(pod)):
+        if prefers_untainted(pod, sample_node, sibling_node):
+            skipped_hostnames += hostnames
+    return _bar_from_nodes(pod, sibling_node, skipped_hostnames)
 
 
-def _tainted_hosts(
-    cluster: ClusterState, spared: frozenset[NodeName], keys: frozenset[str]
+def _tainted_nodes_by_domain(
+    cluster: ClusterState, spared_names: frozenset[NodeName], topology_keys: frozenset[str]
 ) -> list[tuple[Node, list[str]]]:
-    """Group the tainted nodes by their labels with these keys. Return a node of each group, with all its hostnames."""
-    groups = dict[tuple[str | None, ...], tuple[Node, list[str]]]()
-    for name in sorted(cluster.once(full_nodes) - spared) if names.HOSTNAME not in keys else ():
+    """Group the tainted nodes by their values for the keys of a pod's required anti-affinity and spread.
+
+    Returns a sample node and all hostnames of each group, so that the caller has to check only one node per group.
+    """
+    if names.HOSTNAME in topology_keys:
+        return []  # The pod's own rule tells every node apart from the sibling node, whatever the taints.
+
+    groups: dict[tuple[str | None, ...], tuple[Node, list[str]]] = {}
+    for name in sorted(cluster.once(full_nodes) - spared_names):
         node = cluster.once(nodes_by_name)[name]
-        _, hosts = groups.setdefault(tuple(map(node.meta.labels.get, keys)), (node, []))
-        hosts.append(node.meta.labels.get(names.HOSTNAME, name))
+        domain = tuple(map(node.meta.labels.get, topology_keys))
+        _, hostnames = groups.setdefault(domain, (node, []))
+        hostnames.append(node.meta.labels.get(names.HOSTNAME, name))
     return list(groups.values())
 
 
-def avoiding(pod: Pod, node: Node, other_hosts: Iterable[str] = ()) -> Pod:
-    """Return a copy of the pod that may go neither to the node nor to the other hosts.
+def _bar_from_nodes(pod: Pod, node: Node, other_hostnames: Iterable[str] = ()) -> Pod:
+    """Return a copy of the pod that may run neither on the node nor on the other hosts."""
+    hostname = node.meta.labels.get(names.HOSTNAME, node.name)
+    requirement = Requirement(names.HOSTNAME, "NotIn", (hostname, *other_hostnames))
+    # This goes into ``volume_terms``, because a node affinity would also change the domains of the pod's topology
+    # spread. The terms are alternatives, so each needs the requirement. A pod without terms gets one.
+    terms = pod.volume_terms or ((),)
+    return replace(pod, volume_terms=tuple((*term, requirement) for term in terms))
 
-    The restriction is added to ``volume_terms``. As a node affinity, it would also change the pod's topology spread.
-    """
-    elsewhere = Requirement(names.HOSTNAME, "NotIn", (node.meta.labels.get(names.HOSTNAME, node.name), *other_hosts))
-    return replace(pod, volume_terms=tuple((*term, elsewhere) for term in pod.volume_terms or ((),)))
 
+def colocation_risk(cluster: ClusterState, to_remove: Sequence[Candidate], replacement: Replacement) -> str:
+    """Return a message if replicas that are on several nodes could end up on one, else ""."""
+    removed_names = {candidate.node.name for candidate in to_remove}
+    removed_names |= {node.name for _, node in cluster.departures()}
+    placement_by_pod = {placement.pod: placement for placement in replacement.result.placements}
+    tainted_names = tainted_during(cluster, replacement.result.placements)
 
-def why_gathered(cluster: ClusterState, going: Sequence[Candidate], replacement: Replacement) -> str:
-    """Return a sentence if replicas that are on several nodes could end up on one, else ""."""
-    gone = {candidate.node.name for candidate in going} | {node.name for _, node in cluster.departures()}
-    places = {placement.pod: placement for placement in replacement.result.placements}
-    tainted = tainted_during(cluster, replacement.result.placements)
-    for pods in _serving_by_workload(cluster, going):
-        nodes = cluster.once(_nodes_of_workload, pods[0].owner_uid)
-        staying = [node for name, node in nodes.items() if name not in gone]
-        if len(nodes) <= 1 or len(staying) > 1:
-            continue
-        if staying and _may_return_to_only_worker(cluster, pods[0], staying[0], going):
-            targets = {places[pod.key].node for pod in _serving_pods(cluster, going) if pod.key in places}
-            if targets == {staying[0].name}:
+    for replicas in _serving_pods_by_workload(cluster, to_remove):
+        pod = replicas[0]
+        workload_nodes = cluster.once(_nodes_of_workload, pod.owner_uid)
+        remaining_nodes = [node for name, node in workload_nodes.items() if name not in removed_names]
+        if len(workload_nodes) <= 1 or len(remaining_nodes) > 1:
+            continue  # The replicas already share one node, or keep at least two.
+
+        message = f"pod {pod.key} and its replicas could end up on one node"
+        if not remaining_nodes:
+            # There is no telling where the first replacement pod lands. Such nodes must be removed one at a time.
+            return message
+
+        sibling_node = remaining_nodes[0]
+        if _may_return_to_only_worker(cluster, pod, sibling_node, to_remove):
+            serving_keys = [serving.key for serving in _serving_pods(cluster, to_remove)]
+            target_nodes = {placement_by_pod[key].node for key in serving_keys if key in placement_by_pod}
+            if target_nodes == {sibling_node.name}:
                 continue
-        # If none of their nodes stays, nothing says where the first successor lands. The nodes go one at a time then.
-        planned = (places[pod.key] for pod in pods if staying and pod.key in places)
-        if not any(_stays_apart(cluster, pods[0], place, replacement, staying[0], tainted) for place in planned):
-            return f"pod {pods[0].key} and its replicas could end up on one node"
+
+        placements = (placement_by_pod[replica.key] for replica in replicas if replica.key in placement_by_pod)
+        stays_on_two_nodes = any(
+            _scheduler_prefers_target(cluster, pod, placement, replacement, sibling_node, tainted_names)
+            for placement in placements
+        )
+        if not stays_on_two_nodes:
+            return message
     return ""
 
 
-def _stays_apart(
-    cluster: ClusterState, pod: Pod, place: Placement, replacement: Replacement, beside: Node, tainted: Collection[str]
+def _scheduler_prefers_target(
+    cluster: ClusterState,
+    pod: Pod,
+    placement: Placement,
+    replacement: Replacement,
+    sibling_node: Node,
+    tainted_names: Collection[str],
 ) -> bool:
-    """Return whether kube-scheduler would prefer the pod's planned place to the node of its other replicas."""
-    if place.node == beside.name:
+    """Return whether kube-scheduler would prefer the pod's planned target node to its sibling node."""
+    if placement.node == sibling_node.name:
         return False
-    if not fits(cluster, pod, beside):
+    if not fits(cluster, pod, sibling_node):
         return True
-    node = cluster.once(nodes_by_name).get(place.node or "")
-    if (
-        node is not None
-        and node.name in tainted
-        and beside.name not in tainted
-        and prefers_untainted(pod, node, beside)
-    ):
-        return False
+
+    # The taint outweighs all of a pod's preferences, so it is checked before them.
+    target_node = cluster.once(nodes_by_name).get(placement.node or "")
+    if target_node is not None:
+        is_only_target_tainted = target_node.name in tainted_names and sibling_node.name not in tainted_names
+        if is_only_target_tainted and prefers_untainted(pod, target_node, sibling_node):
+            return False
     if pod.anti_affinity or pod.preferred_anti_affinity or pod.spread:
         return True
-    if node is not None:
-        size = node.allocatable
-        free = unrequested_on(cluster, node)
+
+    # Without rules of its own, the pod goes to the emptier node, with a bonus for being away from its replicas.
+    if target_node is not None:
+        target_allocatable = target_node.allocatable
+        target_free = unrequested_on(cluster, target_node)
     else:
-        launch = next((launch for launch in replacement.result.launches if launch.id == place.launch), None)
-        kind = cluster.kind(launch.draft.node_class, launch.instance_type) if launch is not None else None
-        if kind is None:
+        instance_type = _launched_instance_type(cluster, placement, replacement)
+        if instance_type is None:
             return False
-        size = free = kind.allocatable
-    share_beside = _share(unrequested_on(cluster, beside) - pod.own_requests, beside.allocatable)
-    return _share(free - pod.own_requests, size) + SPREAD_OUTWEIGHS >= share_beside
+        target_allocatable = instance_type.allocatable
+        target_free = instance_type.allocatable
+    sibling_free = unrequested_on(cluster, sibling_node)
+    sibling_score = _free_fraction(sibling_free - pod.own_requests, sibling_node.allocatable)
+    target_score = _free_fraction(target_free - pod.own_requests, target_allocatable)
+    return target_score + _SPREAD_SCORE_MARGIN >= sibling_score
 
 
-def _share(free: Resources, size: Resources) -> float:
-    """Return the mean free share of CPU and memory, by which kube-scheduler scores a node."""
-    return (free.cpu_milli / max(size.cpu_milli, 1) + free.memory_bytes / max(size.memory_bytes, 1)) / 2
+def _launched_instance_type(
+    cluster: ClusterState, placement: Placement, replacement: Replacement
+) -> InstanceType | None:
+    """Return the expected instance type of the launch that the placement refers to, or None if that is unknown."""
+    for launch in replacement.result.launches:
+        if launch.id == placement.launch:
+            return cluster.kind(launch.draft.node_class, launch.instance_type)
+    return None
 
 
-def _serving_by_workload(cluster: ClusterState, candidates: Iterable[Candidate]) -> Iterator[list[Pod]]:
+def _free_fraction(free: Resources, allocatable: Resources) -> float:
+    """Return the mean of the free fractions of CPU and memory, by which kube-scheduler scores a node."""
+    cpu_fraction = free.cpu_milli / max(allocatable.cpu_milli, 1)
+    memory_fraction = free.memory_bytes / max(allocatable.memory_bytes, 1)
+    return (cpu_fraction + memory_fraction) / 2
+
+
+def _serving_pods(cluster: ClusterState, candidates: Iterable[Candidate]) -> list[Pod]:
+    pods = []
+    for candidate in candidates:
+        pods += [pod for pod in candidate.pods if is_serving(cluster, pod)]
+    return pods
+
+
+def _serving_pods_by_workload(cluster: ClusterState, candidates: Iterable[Candidate]) -> Iterator[list[Pod]]:
     """Yield the serving pods of each workload on these nodes. Nodes of pools that allow downtime are left out."""
-    by_workload = dict[str, list[Pod]]()
+    pods_by_workload: dict[str, list[Pod]] = {}
     for candidate in candidates:
         if candidate.pool.allows_downtime:
             continue
         for pod in candidate.pods:
             if is_serving(cluster, pod):
-                by_workload.setdefault(workload_of(cluster, pod.owner_uid), []).append(pod)
-    yield from by_workload.values()
+                pods_by_workload.setdefault(workload_of(cluster, pod.owner_uid), []).append(pod)
+    yield from pods_by_workload.values()
 
 
 def _nodes_of_workload(cluster: ClusterState, owner_uid: str) -> dict[str, Node]:
     """Return the nodes on which the workload has a ready pod, by name."""
-    nodes = cluster.once(nodes_by_name)
-    ready = (pod for pod in replicas_of(cluster, owner_uid).pods if pod.ready and is_active(pod))
-    return {node.name: node for pod in ready if (node := nodes.get(pod.node_name)) is not None}
+    all_nodes = cluster.once(nodes_by_name)
+    workload_nodes: dict[str, Node] = {}
+    for pod in replicas_of(cluster, owner_uid).pods:
+        if pod.ready and is_active(pod):
+            node = all_nodes.get(pod.node_name)
+            if node is not None:
+                workload_nodes[node.name] = node
+    return workload_nodes

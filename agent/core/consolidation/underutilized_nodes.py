@@ -1,15 +1,17 @@
-"""Finds nodes that are not worth their price, to move their pods to other nodes or to cheaper new ones.
+"""Chooses which sets of nodes consolidation tries to remove, and in what order.
 
-The search aims at the final state before it takes the first step, so that pods move only once. It tries to remove:
+There are too many sets to try them all, and removing one node at a time would evict the same pods again and again. So
+the search aims at the final state before it takes the first step. It has three strategies:
 
 1. Overpriced nodes: the part that their pods use costs more than these pods would cost elsewhere. The pods fill up the
    other nodes, and the cheapest new nodes are planned for the rest, as for pending pods.
 2. Nodes whose pods all fit on other nodes.
-3. Little-used nodes, alone or a few together, whose pods would fit on one cheaper node.
+3. Lightly used nodes, alone or a few together, whose pods would fit on one cheaper node.
 
-Each step is tried only if the earlier ones find nothing, and must save enough to justify the pods that it moves. Nodes
-that only wait for a budget before they are removed take no pods. Nodes with Job pods, which would have to start again,
-are tried only if no other node can be removed.
+Each strategy is tried only if the earlier ones find nothing that saves enough. Nodes with Job pods, which would have to
+start again, are tried only if no other node can be removed.
+
+Prices are in nano-dollars per hour. ``Candidate.cost`` is not money, but measures how disruptive a node's drain is.
 """
 
 from abc import ABC, abstractmethod
@@ -19,7 +21,14 @@ from math import inf
 from typing import Final
 
 from agent.core.consolidation.price_on_new_nodes import NewNodePrices
-from agent.core.consolidation.savings import LEAST_SAVING, Command, Replacement, Savings, saved
+from agent.core.consolidation.savings import (
+    MIN_SAVING_FRACTION,
+    Command,
+    Replacement,
+    Savings,
+    hourly_saving,
+    total_price,
+)
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.model import names
 from agent.model.kubernetes import NodePool
@@ -27,175 +36,200 @@ from agent.model.names import PoolName
 from agent.model.resources import Resources
 
 POLICIES: Final = frozenset({"WhenEmptyOrUnderutilized", "Balanced"})
-DEAR: Final = 0.1
-"""A node is overpriced if its used part costs more than its pods would cost elsewhere, by at least this fraction."""
-TOGETHER: Final = 4
-"""At most this many nodes are considered for merging into one."""
+"""The values of consolidationPolicy that allow removing nodes that are not empty."""
+_OVERPRICED_MARGIN: Final = 0.1
+"""A node is overpriced if its used part costs more than its pods would cost elsewhere, by more than this fraction."""
+_MAX_NODES_PER_MERGE: Final = 4
 
 
-class Consolidation(ABC):
+class ConsolidationStrategy(ABC):
     """One search for nodes to consolidate, among the nodes whose disruption nothing blocks.
 
-    Subclasses work out where pods can go.
+    The subclass in ``find_commands`` supplies the disruption budgets, and works out where pods can run.
     """
 
     candidates: Sequence[Candidate]
     savings: Savings
-    elsewhere: NewNodePrices
-    """Estimates what pods would cost on new nodes."""
+    new_node_prices: NewNodePrices
 
     @abstractmethod
-    def allowed(self, pool: NodePool) -> int:
+    def allowed_disruptions(self, pool: NodePool) -> int:
         """Return how many nodes of the pool may be disrupted now."""
 
     @abstractmethod
-    def used(self, candidate: Candidate) -> float:
-        """Return the fraction of the node that its pods use, measured by the most used resource."""
+    def utilization(self, candidate: Candidate) -> float:
+        """Return the fraction of the node that its pods request, measured by the most used resource."""
 
     @abstractmethod
-    def groups(self, candidate: Candidate) -> Sequence[int]:
+    def pod_groups(self, candidate: Candidate) -> Sequence[int]:
         """Return the group number of each pod on the node. Pods of one group have the same needs."""
 
-    def least(self, candidate: Candidate) -> float:
-        """Return a lower bound for what the node's pods would cost on new nodes, in nano-dollars per hour."""
-        return self.elsewhere.least(self.groups(candidate))
+    @abstractmethod
+    def simulate_drains(self, ordered: Sequence[Candidate]) -> list[Candidate]:
+        """Try to drain the nodes one by one, in this order. Return those whose pods fit on the remaining nodes."""
 
     @abstractmethod
-    def emptied(self, costliest: Sequence[Candidate]) -> list[Candidate]:
-        """Try to empty the nodes one by one, in this order. Return those whose pods fit on the remaining nodes."""
-
-    @abstractmethod
-    def replaced(self, going: Sequence[Candidate], later: Collection[str], *, launch: bool) -> Replacement | None:
-        """Return a cheaper placement for all pods of the ``going`` nodes, or None if there is none.
+    def plan_replacement(
+        self, to_remove: Sequence[Candidate], removed_later: Collection[str], *, launch: bool
+    ) -> Replacement | None:
+        """Return a cheaper placement for all pods of these nodes, or None if there is none.
 
         Args:
-            going: The nodes to remove.
-            later: Names of nodes that will be removed later, and so take none of the pods.
+            to_remove: The nodes to remove now.
+            removed_later: The names of nodes that will be removed later, and so take none of the pods.
             launch: Whether new nodes may be launched for the pods.
         """
 
+    def price_lower_bound(self, candidate: Candidate) -> float:
+        """Return a lower bound for what the node's pods would cost on new nodes."""
+        return self.new_node_prices.lower_bound(self.pod_groups(candidate))
+
     def step(self) -> Command | None:
         """Return the first set of nodes whose removal saves enough, with its replacement, or None."""
-        # Each search runs only when it is first needed, and its result serves both rounds.
-        ways = (
+        # Each strategy, with whether it may launch nodes. It runs when first needed, and is cached for round two.
+        strategies = (
             (cache(self._overpriced_nodes), True),
-            (cache(self._nodes_to_empty), False),
-            (cache(self._nodes_to_merge), True),
+            (cache(self._drainable_nodes), False),
+            (cache(self._mergeable_nodes), True),
         )
-        for jobs in (False, True):
-            for find_nodes, launch in ways:
-                command = self._largest_worthwhile(find_nodes(), launch=launch, jobs=jobs)
+        for with_jobs in (False, True):
+            for find_nodes, may_launch in strategies:
+                command = self._largest_worthwhile_set(find_nodes(), launch=may_launch, with_jobs=with_jobs)
                 if command is not None:
                     return command
         return None
 
-    def _largest_worthwhile(self, found: Sequence[Candidate], *, launch: bool, jobs: bool) -> Command | None:
-        """Find nodes in ``found`` that are worth removing. Return them with their replacement, or None.
+    def _largest_worthwhile_set(self, ranked: Sequence[Candidate], *, launch: bool, with_jobs: bool) -> Command | None:
+        """Return the first of the ``ranked`` nodes that are worth removing together, with their replacement, or None.
 
-        The first try takes as many nodes as the budgets allow. Each further try takes half as many.
-
-        With ``jobs``, only nodes that run Job pods are tried. Without it, only the other nodes are. ``launch`` allows
-        new nodes as the replacement.
+        The first try takes as many nodes as the budgets allow. Each further try takes half as many. If ``with_jobs`` is
+        set, only the nodes that run Job pods are tried, and otherwise only the others.
         """
-        every = {c.node.name for c in found}
-        going = list(self._within_budgets([c for c in found if (c.job_rank > -inf) == jobs]))
+        ranked_names = {candidate.node.name for candidate in ranked}
+        eligible = [candidate for candidate in ranked if has_job_pods(candidate) == with_jobs]
+        to_remove = list(self._within_budgets(eligible))
 
-        def replaced(going: Sequence[Candidate]) -> Replacement | None:
-            return self.replaced(going, every - {c.node.name for c in going}, launch=launch)
+        def plan_for(nodes: Sequence[Candidate]) -> Replacement | None:
+            # The other ranked nodes are next in line, so a pod that moved there would be evicted twice.
+            removed_later = ranked_names - {candidate.node.name for candidate in nodes}
+            return self.plan_replacement(nodes, removed_later, launch=launch)
 
-        while going:
-            replacement = replaced(going)
-            if replacement is not None and (less := _without_like_for_like(going, replacement)):
-                other = replaced(less)
-                if other is not None and saved(less, other) >= saved(going, replacement):
-                    going = less
-                    replacement = other
-            if replacement is not None and self.savings.justify(going, replacement):
-                return going, replacement
-            going = going[: len(going) // 2]
+        while to_remove:
+            replacement = plan_for(to_remove)
+            if replacement is not None:
+                # Spare the nodes that would only be launched again as they are, unless that lowers the saving.
+                fewer_nodes = _without_identical_replacements(to_remove, replacement)
+                alternative = plan_for(fewer_nodes) if fewer_nodes else None
+                saving = hourly_saving(to_remove, replacement)
+                if alternative is not None and hourly_saving(fewer_nodes, alternative) >= saving:
+                    to_remove = fewer_nodes
+                    replacement = alternative
+                if self.savings.accepts(to_remove, replacement):
+                    return to_remove, replacement
+            to_remove = to_remove[: len(to_remove) // 2]
         return None
 
-    def _within_budgets(self, going: Sequence[Candidate]) -> Iterator[Candidate]:
-        """Yield the first nodes of each pool, as many as its budgets allow."""
-        left = dict[PoolName, int]()
-        for candidate in going:
+    def _within_budgets(self, candidates: Sequence[Candidate]) -> Iterator[Candidate]:
+        """Yield the first nodes of each pool, as many as its disruption budgets allow."""
+        remaining_budget: dict[PoolName, int] = {}
+        for candidate in candidates:
             pool = candidate.pool
-            if pool.name not in left:
-                left[pool.name] = self.allowed(pool)
-            if left[pool.name] > 0:
-                left[pool.name] -= 1
+            if pool.name not in remaining_budget:
+                remaining_budget[pool.name] = self.allowed_disruptions(pool)
+            if remaining_budget[pool.name] > 0:
+                remaining_budget[pool.name] -= 1
                 yield candidate
 
     def _overpriced_nodes(self) -> list[Candidate]:
         """Return the nodes whose pods would be clearly cheaper on other instance types.
 
-        A node's unused room is left out of the comparison: a half-full node counts with half its price. The nodes that
-        waste most money per pod come first. Nodes with Job pods come last.
+        A node's free capacity is left out of the comparison: a half-full node counts with half its price. The nodes
+        that waste most money per pod come first. Nodes with Job pods come last.
         """
-        wasted = list[tuple[float, Candidate]]()
+        waste_per_pod: dict[Candidate, float] = {}
         for candidate in self.candidates:
-            least = self.least(candidate)
-            if (waste := candidate.price * self.used(candidate) - least) > least * DEAR:
-                wasted.append((-waste / candidate.cost, candidate))
-        return [c for _, c in sorted(wasted, key=lambda found: (found[1].job_rank, found[0], found[1].disturbance))]
+            lower_bound = self.price_lower_bound(candidate)
+            waste = candidate.price * self.utilization(candidate) - lower_bound
+            if waste > lower_bound * _OVERPRICED_MARGIN:
+                waste_per_pod[candidate] = waste / candidate.cost
+        return sorted(waste_per_pod, key=lambda node: (node.job_rank, -waste_per_pod[node], node.disturbance))
 
-    def _nodes_to_empty(self) -> list[Candidate]:
-        return self.emptied(sorted(self.candidates, key=lambda c: (c.job_rank, -c.price / c.cost, c.disturbance)))
+    def _drainable_nodes(self) -> list[Candidate]:
+        """Return the nodes whose pods fit on the others. Those with the highest price per pod get the first chance."""
+        ordered = sorted(self.candidates, key=lambda node: (node.job_rank, -node.price / node.cost, node.disturbance))
+        return self.simulate_drains(ordered)
 
-    def _nodes_to_merge(self) -> list[Candidate]:
-        """Return the nodes that could be replaced by one cheaper node, either singly or in small groups."""
-        merged = list[Candidate]()
-        at = 0
-        wasteful = (c for c in self.candidates if c.price - self.least(c) > c.price * LEAST_SAVING)
-        order = sorted(wasteful, key=lambda c: (c.job_rank, self.used(c), c.disturbance))
-        while at < len(order):
-            most, going = self._best_merge(order[at : at + TOGETHER])
-            if most > LEAST_SAVING * sum(c.price for c in going) and self.savings.are_worth(going, most):
-                merged += going
-                at += len(going)
-            else:
-                at += 1
-        return merged
+    def _mergeable_nodes(self) -> list[Candidate]:
+        """Return the nodes that could be replaced by one cheaper node, either singly or in small groups.
 
-    def _best_merge(self, nodes: Sequence[Candidate]) -> tuple[float, Sequence[Candidate]]:
-        """Find how many of the leading ``nodes`` are best replaced by one new node.
-
-        Returns the saving and those nodes. The best choice is the one that saves most per node.
+        The nodes are sorted by utilization, and only neighbors in that order are merged.
         """
-        most = -inf
-        best = nodes[:1]
-        price = least = 0.0
-        groups = list[int]()
-        for size, candidate in enumerate(nodes, 1):
-            price = price + candidate.price
-            least = least + self.least(candidate)
-            groups += self.groups(candidate)
+        wasteful = []
+        for candidate in self.candidates:
+            max_saving = candidate.price - self.price_lower_bound(candidate)
+            if max_saving > candidate.price * MIN_SAVING_FRACTION:
+                wasteful.append(candidate)
+        wasteful.sort(key=lambda node: (node.job_rank, self.utilization(node), node.disturbance))
+
+        mergeable: list[Candidate] = []
+        start = 0
+        while start < len(wasteful):
+            saving, merged = self._best_merge(wasteful[start : start + _MAX_NODES_PER_MERGE])
+            if saving > MIN_SAVING_FRACTION * total_price(merged) and self.savings.has_enough_gain(merged, saving):
+                mergeable += merged
+                start += len(merged)
+            else:
+                start += 1
+        return mergeable
+
+    def _best_merge(self, candidates: Sequence[Candidate]) -> tuple[float, Sequence[Candidate]]:
+        """Find how many of the leading ``candidates`` are best replaced by one new node.
+
+        Returns the saving and those nodes. The best choice is the one that saves most per node. The saving is minus
+        infinity if no new node fits.
+        """
+        best_saving = -inf
+        best_nodes = candidates[:1]
+        current_price = 0.0
+        lower_bound = 0.0
+        pod_groups: list[int] = []
+        for node_count, candidate in enumerate(candidates, 1):
+            current_price += candidate.price
+            lower_bound += self.price_lower_bound(candidate)
+            pod_groups += self.pod_groups(candidate)
+
+            best_saving_per_node = best_saving / len(best_nodes)
             # The lower bound is cheap to compute, and rules most sets out before their real price is needed.
-            if (price - least) / size > most / len(best):
-                saving = price - self.elsewhere.in_one(groups)
-                if saving / size > most / len(best):
-                    most = saving
-                    best = nodes[:size]
-        return most, best
+            if (current_price - lower_bound) / node_count > best_saving_per_node:
+                saving = current_price - self.new_node_prices.single_node_price(pod_groups)
+                if saving / node_count > best_saving_per_node:
+                    best_saving = saving
+                    best_nodes = candidates[:node_count]
+        return best_saving, best_nodes
+
+
+def has_job_pods(candidate: Candidate) -> bool:
+    return candidate.job_rank > -inf
 
 
 def has_few_servers(candidate: Candidate) -> bool:
-    """Return whether the pods that run for ever need at most a quarter of the node."""
-    servers = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy == "Always")
-    return Resources.total([servers] * 4).fits_in(candidate.node.allocatable)
+    """Return whether the long-running pods (restartPolicy Always) need at most a quarter of the node."""
+    requests = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy == "Always")
+    four_times_requests = Resources.total([requests] * 4)
+    return four_times_requests.fits_in(candidate.node.allocatable)
 
 
-def _without_like_for_like(going: Sequence[Candidate], replacement: Replacement) -> list[Candidate]:
-    """Return ``going`` without the nodes that would only be replaced by an identical node with the same pods.
+def _without_identical_replacements(to_remove: Sequence[Candidate], replacement: Replacement) -> list[Candidate]:
+    """Return ``to_remove`` without the nodes that would only be replaced by an identical node with the same pods.
 
-    Returns an empty list if there are no such nodes, to tell the caller that nothing has changed.
+    Returns an empty list if there are no such nodes, to tell the caller that there is nothing else to try.
     """
-    bought = {(*launch.pods, str(launch.instance_type), str(launch.capacity_type)) for launch in replacement.launches}
+    launched = {(*launch.pods, str(launch.instance_type), str(launch.capacity_type)) for launch in replacement.launches}
 
-    def is_bought_again(candidate: Candidate) -> bool:
+    def is_launched_again(candidate: Candidate) -> bool:
         labels = candidate.claim.meta.labels
-        pods = sorted(pod.key for pod in candidate.pods)
-        return (*pods, labels.get(names.INSTANCE_TYPE, ""), labels.get(names.CAPACITY_TYPE, "")) in bought
+        pod_keys = sorted(pod.key for pod in candidate.pods)
+        return (*pod_keys, labels.get(names.INSTANCE_TYPE, ""), labels.get(names.CAPACITY_TYPE, "")) in launched
 
-    less = [c for c in going if not is_bought_again(c)]
-    return less if len(less) < len(going) else []
+    other_nodes = [candidate for candidate in to_remove if not is_launched_again(candidate)]
+    return other_nodes if len(other_nodes) < len(to_remove) else []
