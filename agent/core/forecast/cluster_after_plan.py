@@ -1,13 +1,15 @@
-"""Predicts the cluster after a plan: disrupted nodes are gone, new ones have joined, and pods are where planned.
+"""Predicts the snapshot that follows a plan, so that a forecast can make the next decision on it.
 
-Everything is assumed to succeed: EC2 has the capacity, machines join, and pods end in time.
+In the predicted cluster, disrupted nodes are gone, launched nodes are ready, and pods run where the plan put them.
+Everything is assumed to succeed: EC2 has the capacity, instances join, and pods shut down in time. An evicted pod keeps
+its name, and stands for the pod that its controller would create.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from agent.core.disruption.deleted_nodeclaims import kept_although_deleted
 from agent.core.disruption.replica_separation import separated_pods
@@ -19,7 +21,7 @@ from agent.core.scheduling.taints import lasting_taints
 from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.actions import DeleteClaim, DisruptNode, Launch, RecordPodEvent, WritePoolStatus
-from agent.model.ec2 import InstanceType, Offering
+from agent.model.ec2 import InstanceType, Machine, Offering
 from agent.model.kubernetes import Condition, Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClaimName, NodeName, PodKey, ProviderId
 from agent.model.plan import Plan, Snapshot
@@ -29,184 +31,260 @@ from agent.model.scheduling_constraints import Requirement
 STEPS: Final = ("Launched", "Registered", "Initialized")
 """The conditions that a NodeClaim has once its node takes pods."""
 
+type _ClaimAndNode = tuple[NodeClaim, Node]
+
 
 def simulate_plan(snapshot: Snapshot, plan: Plan, now: datetime) -> Snapshot:
     """Return the cluster as expected at ``now``, with the plan and everything already in progress completed."""
     cluster = ClusterState.of(snapshot)
-    coming = {claim.name: pair for claim in snapshot.claims if (pair := _once_joined(cluster, claim, now)) is not None}
-    made = {launch.id: expected_node(cluster, launch, now) for launch in plan.launches}
-    gone = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
-    gone |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
-    waiting = waiting_nodes(cluster, plan.refusals)
-    gone -= kept_although_deleted(cluster).keys() | waiting.keys()
-    left = {node.name for claim in snapshot.claims if claim.name in gone and (node := cluster.node_of(claim))}
-    places: dict[PodKey, NodeName] = {}
-    for placement in plan.placements:
-        if placement.launch is not None:
-            places[placement.pod] = made[placement.launch][1].name
-        elif placement.claim is not None:
-            # If no known type suits the claim, its node cannot be predicted, and its pods stay pending.
-            if (pair := coming.get(ClaimName(placement.claim))) is not None:
-                places[placement.pod] = pair[1].name
-        else:
-            places[placement.pod] = NodeName(placement.node or "")
-    events = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
-    kept = [coming.get(c.name, (c, None)) for c in snapshot.claims if c.name not in gone]
-    begun = {node.name for _, node in kept if node is not None}
-    instances = {claim.provider_id.rpartition("/")[2] for claim, _ in kept if claim.provider_id is not None}
-    drained = left | {NodeName(entry.node) for entry in waiting.values()}  # a pod with a place leaves these too
-    # A replica that is separated from the others leaves a node that stays.
-    drained |= {pod.node_name for pod in separated_pods(cluster, plan.placements) if pod.node_name is not None}
-    pods = (_pod_afterwards(pod, drained if pod.key in places else left, places) for pod in snapshot.pods)
-    return msgspec.structs.replace(
+    started = _finish_starting_claims(cluster, now)
+    launched = {launch.id: expected_node(cluster, launch, now) for launch in plan.launches}
+
+    # A deleted NodeClaim remains if its pool was deleted and some pod has nowhere to go, or if its node has data.
+    removed_claims = {action.claim.name for action in plan.actions if isinstance(action, DisruptNode | DeleteClaim)}
+    removed_claims |= {claim.name for claim in snapshot.claims if claim.meta.deleted_at is not None}
+    stuck_in_deleted_pools = waiting_nodes(cluster, plan.refusals)
+    removed_claims -= kept_although_deleted(cluster).keys() | stuck_in_deleted_pools.keys()
+    removed_nodes = _node_names(cluster, removed_claims)
+
+    pod_event_times = {action.claim.name: action.at for action in plan.actions if isinstance(action, RecordPodEvent)}
+    claims: list[NodeClaim] = []
+    started_nodes: list[Node] = []
+    for claim in snapshot.claims:
+        if claim.name in removed_claims:
+            continue
+        updated_claim, node = started.get(claim.name, (claim, None))
+        claims.append(_with_pod_event(updated_claim, pod_event_times))
+        if node is not None:
+            started_nodes.append(node)
+    instances = _instances_of(snapshot, claims)
+
+    outdated_nodes = removed_nodes | {node.name for node in started_nodes}
+    nodes = [node for node in snapshot.nodes if node.name not in outdated_nodes]
+    nodes += started_nodes
+    for claim, node in launched.values():
+        claims.append(claim)
+        nodes.append(node)
+
+    # Some nodes remain, but still lose the pods that have a target node: those of deleted pools, and those from which a
+    # replica is moved in order to separate it from its other replicas.
+    partly_drained_nodes = {NodeName(blocked.node) for blocked in stuck_in_deleted_pools.values()}
+    separated_replicas = separated_pods(cluster, plan.placements)
+    partly_drained_nodes |= {pod.node_name for pod in separated_replicas if pod.node_name is not None}
+    target_nodes = _target_nodes(plan, started, launched)
+
+    return replace(
         snapshot,
         now=now,
-        seed=f"{snapshot.seed}+",
-        claims=(*(_with_pod_event(claim, events) for claim, _ in kept), *(claim for claim, _ in made.values())),
-        nodes=(
-            *(node for node in snapshot.nodes if node.name not in left | begun),
-            *(node for _, node in (*kept, *made.values()) if node is not None),
-        ),
-        pods=tuple(filter(None, pods)),
+        seed=f"{snapshot.seed}+",  # The names of new NodeClaims are derived from the seed, so it has to change.
+        claims=tuple(claims),
+        nodes=tuple(nodes),
+        pods=_pods_after_plan(snapshot.pods, removed_nodes, partly_drained_nodes, target_nodes),
         pools=tuple(_with_written_status(pool, plan) for pool in snapshot.pools),
-        machines=None if snapshot.machines is None else tuple(m for m in snapshot.machines if m.id in instances),
+        machines=instances,
         certificate_requests=(),
         busy=(),
-        target_groups=None,
-        configmap=msgspec.structs.replace(snapshot.configmap, stored=plan.stored),
-        # Earlier lookups in EC2 do not apply to simulated machines.
-        memory=msgspec.structs.replace(plan.memory, empty_lookups={}, unwritten=None),
+        target_groups=None,  # All nodes then count as registered with their load balancers.
+        configmap=replace(snapshot.configmap, stored=plan.stored),
+        # Earlier lookups in EC2 do not apply to simulated instances.
+        memory=replace(plan.memory, empty_lookups={}, unwritten=None),
     )
+
+
+def _node_names(cluster: ClusterState, claim_names: Collection[str]) -> set[NodeName]:
+    """Return the names of the nodes that these NodeClaims have."""
+    nodes = (cluster.node_of(claim) for claim in cluster.snapshot.claims if claim.name in claim_names)
+    return {node.name for node in nodes if node is not None}
+
+
+def _instances_of(snapshot: Snapshot, claims: Iterable[NodeClaim]) -> tuple[Machine, ...] | None:
+    """Return the snapshot's EC2 instances that belong to these NodeClaims, or None if EC2 could not be read."""
+    if snapshot.machines is None:
+        return None
+    instance_ids = {claim.provider_id.rpartition("/")[2] for claim in claims if claim.provider_id is not None}
+    return tuple(instance for instance in snapshot.machines if instance.id in instance_ids)
+
+
+def _target_nodes(
+    plan: Plan, started: Mapping[ClaimName, _ClaimAndNode], launched: Mapping[int, _ClaimAndNode]
+) -> dict[PodKey, NodeName]:
+    """Return the name of the node on which each pod that the plan places will run."""
+    target_nodes: dict[PodKey, NodeName] = {}
+    for placement in plan.placements:
+        if placement.launch is not None:
+            _, node = launched[placement.launch]
+            target_nodes[placement.pod] = node.name
+        elif placement.claim is not None:
+            # If no known instance type suits the NodeClaim, its node cannot be predicted, and its pods stay pending.
+            if placement.claim in started:
+                _, node = started[ClaimName(placement.claim)]
+                target_nodes[placement.pod] = node.name
+        else:
+            target_nodes[placement.pod] = NodeName(placement.node or "")
+    return target_nodes
 
 
 def expected_node(cluster: ClusterState, launch: Launch, now: datetime) -> tuple[NodeClaim, Node]:
-    """Return the claim and the ready node that a launch will become, with its expected instance type."""
+    """Return the NodeClaim and the ready node that a launch will become, with its expected instance type."""
     draft = launch.draft
-    kind = cluster.kind(draft.node_class, launch.instance_type)
+    instance_type = cluster.kind(draft.node_class, launch.instance_type)
     claim = draft.claim(now)
-    claim = msgspec.structs.replace(claim, meta=msgspec.structs.replace(claim.meta, uid=draft.name))
-    assert kind is not None, launch.instance_type
+    claim = replace(claim, meta=replace(claim.meta, uid=draft.name))
+    assert instance_type is not None, launch.instance_type
     offering = Offering(launch.zone, launch.capacity_type, launch.price_nano_usd)
-    return _as_node(claim, kind, offering, now)
+    return _simulate_launch(claim, instance_type, offering, now)
 
 
-def _once_joined(cluster: ClusterState, claim: NodeClaim, now: datetime) -> tuple[NodeClaim, Node] | None:
-    """Return a starting claim and its node as they will be once the node is ready.
+def _finish_starting_claims(cluster: ClusterState, now: datetime) -> dict[ClaimName, _ClaimAndNode]:
+    """Return each NodeClaim that is still starting, and its node, as they will be once the node is ready.
 
-    Returns None if the claim is deleted or already initialised, or if no offering suits it.
+    A NodeClaim that has no node yet, and that no offering suits, is left out.
     """
-    node = cluster.node_of(claim)
-    if claim.meta.deleted_at is not None or (node is not None and claim.is_true("Initialized")):
-        return None
-    if node is not None:
-        return _initialized(claim, node, now)
-    asked = Requirements.of(claim.requirements) & Requirements.from_labels(claim.meta.labels)
-    suitable = [
-        (offering.price_nano_usd, kind.name, offering.zone, kind, offering)
-        for kind in cluster.snapshot.instance_types.get(claim.node_class, ())
-        if asked.get(names.INSTANCE_TYPE).allows(kind.name) and claim.requests.fits_in(kind.allocatable)
-        for offering in kind.offerings
-        if is_allowed(asked, offering)
-    ]
-    if not suitable:
-        return None
-    *_, kind, offering = min(suitable, key=lambda found: found[:3])
-    return _as_node(claim, kind, offering, now)
+    started: dict[ClaimName, _ClaimAndNode] = {}
+    for claim in cluster.snapshot.claims:
+        if claim.meta.deleted_at is not None:
+            continue
+        node = cluster.node_of(claim)
+        if node is None:
+            if (cheapest := _cheapest_offering(cluster, claim)) is not None:
+                instance_type, offering = cheapest
+                started[claim.name] = _simulate_launch(claim, instance_type, offering, now)
+        elif not claim.is_true("Initialized"):
+            started[claim.name] = _simulate_initialization(claim, node, now)
+    return started
 
 
-def _initialized(claim: NodeClaim, node: Node, now: datetime) -> tuple[NodeClaim, Node]:
-    """Return the claim and its existing node as they will be once the node has finished starting."""
-    registered = node.taints if claim.is_true("Registered") else (*node.taints, *claim.taints)
-    marks = {names.REGISTERED: "true", names.INITIALIZED: "true"}
-    ready = msgspec.structs.replace(
+def _cheapest_offering(cluster: ClusterState, claim: NodeClaim) -> tuple[InstanceType, Offering] | None:
+    """Return the cheapest offering that suits the NodeClaim, with its instance type, or None if none does."""
+    requirements = Requirements.of(claim.requirements) & Requirements.from_labels(claim.meta.labels)
+    choices = []
+    for instance_type in cluster.snapshot.instance_types.get(claim.node_class, ()):
+        is_type_allowed = requirements.get(names.INSTANCE_TYPE).allows(instance_type.name)
+        if is_type_allowed and claim.requests.fits_in(instance_type.allocatable):
+            for offering in instance_type.offerings:
+                if is_allowed(requirements, offering):
+                    choices.append((instance_type, offering))
+
+    def by_price_then_name(choice: tuple[InstanceType, Offering]) -> tuple[int, str, str]:
+        instance_type, offering = choice
+        return offering.price_nano_usd, instance_type.name, offering.zone
+
+    return min(choices, key=by_price_then_name, default=None)
+
+
+def _simulate_initialization(claim: NodeClaim, node: Node, now: datetime) -> _ClaimAndNode:
+    """Return the NodeClaim and its existing node as they will be once the node has finished starting."""
+    # Registration copies the NodeClaim's taints to the node.
+    taints = node.taints if claim.is_true("Registered") else (*node.taints, *claim.taints)
+    lifecycle_labels = {names.REGISTERED: "true", names.INITIALIZED: "true"}
+    # A resource that the node does not report yet, such as a GPU, gets the amount that the NodeClaim expects.
+    allocatable = dict(claim.allocatable.items()) | dict(node.allocatable.items())
+    ready_node = replace(
         node,
-        meta=msgspec.structs.replace(node.meta, labels=claim.meta.labels | node.meta.labels | marks),
-        taints=lasting_taints(registered, claim),
-        allocatable=Resources.of(dict(claim.allocatable.items()) | dict(node.allocatable.items())),
+        meta=replace(node.meta, labels=claim.meta.labels | node.meta.labels | lifecycle_labels),
+        taints=lasting_taints(taints, claim),
+        allocatable=Resources.of(allocatable),
         ready="True",
         ready_since=now,
     )
-    return msgspec.structs.replace(claim, conditions=_started_conditions(claim, now)), ready
+    return replace(claim, conditions=_initialized_conditions(claim, now)), ready_node
 
 
-def _started_conditions(claim: NodeClaim, now: datetime) -> tuple[Condition, ...]:
-    """Return the claim's conditions with Launched, Registered and Initialized set to True."""
-    others = (condition for condition in claim.conditions if condition.type not in STEPS)
-    return (*(Condition(step, "True", step, last_transition=now) for step in STEPS), *others)
+def _simulate_launch(claim: NodeClaim, instance_type: InstanceType, offering: Offering, now: datetime) -> _ClaimAndNode:
+    """Return the NodeClaim as launched with this instance type and offering, and the ready node that it becomes."""
+    provider_id = claim.provider_id or ProviderId(f"aws:///{offering.zone}/{claim.name}")
+    node_name = NodeName(claim.node_name or provider_id.rpartition("/")[2])
 
-
-def _as_node(claim: NodeClaim, kind: InstanceType, offering: Offering, now: datetime) -> tuple[NodeClaim, Node]:
-    """Return the claim as launched with this type and offering, and the ready node that it becomes."""
-    provider = claim.provider_id or ProviderId(f"aws:///{offering.zone}/{claim.name}")
-    name = NodeName(claim.node_name or provider.rpartition("/")[2])
-    described = (*kind.requirements, *offering.requirements, *claim.requirements)
-    labels = {r.key: r.values[0] for r in described if _has_single_value(r)} | claim.meta.labels
-    labels |= {names.INSTANCE_TYPE: str(kind.name), **offering.labels}
-    joined = msgspec.structs.replace(
+    requirements = (*instance_type.requirements, *offering.requirements, *claim.requirements)
+    labels = {requirement.key: requirement.values[0] for requirement in requirements if _has_single_value(requirement)}
+    labels |= claim.meta.labels
+    labels |= {names.INSTANCE_TYPE: str(instance_type.name), **offering.labels}
+    launched_claim = replace(
         claim,
-        meta=msgspec.structs.replace(claim.meta, labels=labels),
-        provider_id=provider,
-        node_name=name,
-        capacity=kind.capacity,
-        allocatable=kind.allocatable,
-        conditions=_started_conditions(claim, now),
+        meta=replace(claim.meta, labels=labels),
+        provider_id=provider_id,
+        node_name=node_name,
+        capacity=instance_type.capacity,
+        allocatable=instance_type.allocatable,
+        conditions=_initialized_conditions(claim, now),
     )
-    own = {names.HOSTNAME: str(name), names.REGISTERED: "true", names.INITIALIZED: "true"}
+
+    node_labels = labels | {names.HOSTNAME: str(node_name), names.REGISTERED: "true", names.INITIALIZED: "true"}
     node = Node(
-        Meta(name, uid=name, labels=labels | own, annotations=claim.meta.annotations, created_at=now),
-        provider,
+        Meta(node_name, uid=node_name, labels=node_labels, annotations=claim.meta.annotations, created_at=now),
+        provider_id,
         taints=claim.taints,
-        capacity=kind.capacity,
-        allocatable=kind.allocatable,
+        capacity=instance_type.capacity,
+        allocatable=instance_type.allocatable,
         ready="True",
         ready_since=now,
     )
-    return joined, node
+    return launched_claim, node
+
+
+def _initialized_conditions(claim: NodeClaim, now: datetime) -> tuple[Condition, ...]:
+    """Return the NodeClaim's conditions with Launched, Registered and Initialized set to True."""
+    startup_conditions = [Condition(name, "True", name, last_transition=now) for name in STEPS]
+    other_conditions = [condition for condition in claim.conditions if condition.type not in STEPS]
+    return (*startup_conditions, *other_conditions)
 
 
 def _has_single_value(requirement: Requirement) -> bool:
     return requirement.operator == "In" and len(requirement.values) == 1
 
 
-def _with_pod_event(claim: NodeClaim, events: Mapping[str, datetime]) -> NodeClaim:
-    at = events.get(claim.name)
-    return claim if at is None else msgspec.structs.replace(claim, last_pod_event_at=at)
+def _with_pod_event(claim: NodeClaim, pod_event_times: Mapping[str, datetime]) -> NodeClaim:
+    event_time = pod_event_times.get(claim.name)
+    return claim if event_time is None else replace(claim, last_pod_event_at=event_time)
 
 
-def _pod_afterwards(pod: Pod, left: set[NodeName], places: Mapping[PodKey, NodeName]) -> Pod | None:
-    """Return the pod as it will be after the nodes named in ``left`` are removed, or None if it will be gone.
+def _pods_after_plan(
+    pods: Iterable[Pod],
+    removed_nodes: Collection[NodeName],
+    partly_drained_nodes: Collection[NodeName],
+    target_nodes: Mapping[PodKey, NodeName],
+) -> tuple[Pod, ...]:
+    """Return the pods after the plan. A removed node loses all its pods, a partly drained one those with a target."""
+    result = []
+    for pod in pods:
+        target_node = target_nodes.get(pod.key)
+        has_target = target_node is not None
+        if pod.node_name is None:
+            result.append(_scheduled_on(pod, target_node))
+        elif pod.node_name in removed_nodes or (has_target and pod.node_name in partly_drained_nodes):
+            # An evicted pod comes back only if a controller recreates it.
+            if is_reschedulable(pod) and pod.owner_kind:
+                result.append(_scheduled_on(pod, target_node))
+        else:
+            result.append(pod)
+    return tuple(result)
 
-    A pod that needs a node moves to the node that ``places`` gives for it. If ``places`` has no entry, the pod is
-    pending.
-    """
-    if pod.node_name is not None and pod.node_name not in left:
-        return pod
-    if pod.node_name is not None and (not is_reschedulable(pod) or not pod.owner_kind):
-        return None
-    # The nomination belonged to the old pod, not to its successor.
-    pod, place = msgspec.structs.replace(pod, nominated_node=None), places.get(pod.key)
-    if place is None:
-        return msgspec.structs.replace(pod, node_name=None, phase="Pending", unschedulable=True, ready=False)
-    return msgspec.structs.replace(pod, node_name=place, phase="Running", unschedulable=False, ready=True)
+
+def _scheduled_on(pod: Pod, node_name: NodeName | None) -> Pod:
+    """Return the pod as running on this node, or as unschedulable if the node is None."""
+    # A nomination belonged to the old pod, and not to its replacement.
+    pod = replace(pod, nominated_node=None)
+    if node_name is None:
+        return replace(pod, node_name=None, phase="Pending", unschedulable=True, ready=False)
+    return replace(pod, node_name=node_name, phase="Running", unschedulable=False, ready=True)
 
 
 def _with_written_status(pool: NodePool, plan: Plan) -> NodePool:
-    """Return a copy of the pool with the status that the plan writes.
-
-    The pool's conditions are updated only if they become Ready. A forecast from files often lacks the pool's
-    EC2NodeClass, and that must not disable the pool.
-    """
-    found = next((a for a in plan.actions if isinstance(a, WritePoolStatus) and a.pool.name == pool.name), None)
-    if found is None:
+    """Return the pool with the status that the plan writes, if it writes one."""
+    status_writes = (action for action in plan.actions if isinstance(action, WritePoolStatus))
+    status = next((write for write in status_writes if write.pool.name == pool.name), None)
+    if status is None:
         return pool
-    hashed = {names.NODEPOOL_HASH: pool.hash, names.NODEPOOL_HASH_VERSION: pool.hash_version}
-    is_ready = any((c.type, c.status) == ("Ready", "True") for c in found.conditions)
-    return msgspec.structs.replace(
+
+    hash_annotations = {names.NODEPOOL_HASH: pool.hash, names.NODEPOOL_HASH_VERSION: pool.hash_version}
+    is_ready = any(condition.type == "Ready" and condition.status == "True" for condition in status.conditions)
+    return replace(
         pool,
-        meta=msgspec.structs.replace(pool.meta, annotations=pool.meta.annotations | hashed),
-        node_count=found.node_count,
-        resources=found.resources,
-        class_generation=found.class_generation,
+        meta=replace(pool.meta, annotations=pool.meta.annotations | hash_annotations),
+        node_count=status.node_count,
+        resources=status.resources,
+        class_generation=status.class_generation,
         observed_generation=pool.meta.generation,
-        conditions=found.conditions if is_ready else pool.conditions,
+        # A forecast from files often lacks the pool's EC2NodeClass, and that must not disable the pool.
+        conditions=status.conditions if is_ready else pool.conditions,
     )

@@ -1,4 +1,9 @@
-"""Runs decisions one after the other until nothing more happens, and compares forecasts with and without an edit."""
+"""Predicts everything that follows from a cluster's state, or from an edit to its manifests.
+
+One plan shows only the first step: with a budget of one node, an edit that makes ten nodes drift disrupts just one. So
+``forecast`` makes a decision, simulates its outcome, and decides again, until nothing more happens. ``difference``
+compares the forecasts with and without an edit, to leave out what would have happened anyway.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -22,33 +27,35 @@ from agent.model.plan import Plan, Snapshot
 from agent.model.reasons import Blocked, Reason, Refusal
 
 CYCLE: Final = timedelta(minutes=3)
-"""The simulated length of a cycle. After it, its machines have joined and its pods have moved."""
+"""The simulated length of a cycle. After it, its instances have joined and its pods have been rescheduled."""
 HORIZON: Final = timedelta(days=7)
-"""How far ahead the forecast goes. The windows of most budgets repeat every week."""
-MOST_DECISIONS: Final = 300
+"""How far ahead the forecast goes. The schedules of most disruption budgets repeat every week."""
+_MAX_DECISIONS: Final = 300
+"""Ends the forecast of a cluster that never stops changing."""
 
 
 class Event(msgspec.Struct, frozen=True):
-    """The launch or removal of a node."""
+    """The predicted launch or removal of a node."""
 
     at: datetime
     action: Launch | DisruptNode
     claim: NodeClaim | None = None
-    """For a removal, the node's claim as it was before."""
+    """For a removal, the NodeClaim as it was before."""
     price_nano_usd: int = 0
     """The node's price per hour."""
     placeholders: dict[PodKey, Placeholder] = {}
-    """Those of the plan that has the launch."""
+    """For a launch, the pods that exist only in its plan, to reserve capacity."""
 
     @property
-    def alike(self) -> tuple[str, ...]:
-        """A key that is equal for matching events in two forecasts. It ignores the node's name."""
+    def match_key(self) -> tuple[str, ...]:
+        """A key that is equal for equivalent events in two forecasts. It ignores the time and the node's name."""
         action = self.action
         if isinstance(action, Launch):
             return ("launch", action.draft.pool, action.instance_type, action.capacity_type, action.reason.code)
         labels = self.claim.meta.labels if self.claim is not None else {}
-        kind, capacity_type = labels.get(names.INSTANCE_TYPE, ""), labels.get(names.CAPACITY_TYPE, "")
-        return ("disrupt", action.pool, kind, capacity_type, action.reason.code)
+        instance_type = labels.get(names.INSTANCE_TYPE, "")
+        capacity_type = labels.get(names.CAPACITY_TYPE, "")
+        return ("disrupt", action.pool, instance_type, capacity_type, action.reason.code)
 
 
 class Forecast(msgspec.Struct, frozen=True):
@@ -56,75 +63,125 @@ class Forecast(msgspec.Struct, frozen=True):
 
     events: tuple[Event, ...]
     moved: frozenset[PodKey]
-    """Pods that lose their node."""
+    """The pods that are evicted because their node is removed."""
     first: Plan
     """The plan for the present cycle."""
     last: Plan
     """The plan after which nothing more happens, or the last one computed."""
     price_nano_usd: int
-    """The price per hour at the end."""
+    """The price per hour of all NodeClaims at the end."""
     types: tuple[str, ...]
-    """The instance types of the nodes at the end."""
+    """The instance type of each NodeClaim at the end, sorted."""
     rests: bool
-    """False if the cluster still changes after ``MOST_DECISIONS`` decisions."""
+    """False if the cluster still changes after ``_MAX_DECISIONS`` decisions."""
     kept: tuple[Blocked, ...] = ()
-    """The nodes that stay although their NodeClaim is deleted: for their data, or for pods that have no place."""
+    """The nodes that remain although their NodeClaim is deleted: for their data, or for pods with nowhere to go."""
     staying_pods: frozenset[PodKey] = frozenset()
-    """The pods on those nodes. They go on running there."""
+    """The pods on those nodes, which keep running there."""
 
     @property
     def blocked(self) -> tuple[Blocked, ...]:
         """The nodes whose disruption is still blocked at the end. Nodes not worth consolidating are left out."""
-        well_packed = set(self.last.memory.unconsolidatable)
-        return (*self.kept, *(blocked for blocked in self.last.blocked if blocked not in well_packed))
+        not_worth_consolidating = set(self.last.memory.unconsolidatable)
+        blocked_nodes = [node for node in self.last.blocked if node not in not_worth_consolidating]
+        return (*self.kept, *blocked_nodes)
 
     @property
     def refusals(self) -> tuple[Refusal, ...]:
-        """The pods that run nowhere at the end."""
-        return tuple(refusal for refusal in self.last.refusals if refusal.pod not in self.staying_pods)
+        """The scheduling failures of the pods that run nowhere at the end."""
+        return tuple(failure for failure in self.last.refusals if failure.pod not in self.staying_pods)
 
 
 def forecast(snapshot: Snapshot, *, horizon: timedelta = HORIZON) -> Forecast:
     """Simulate cycle after cycle, until the cluster stops changing by itself or ``horizon`` has passed."""
-    until, events, moved = snapshot.now + horizon, list[Event](), set[PodKey]()
-    first: Plan | None = None
-    for _ in range(MOST_DECISIONS):
-        plan, cluster = decide(snapshot, tolerant=True), ClusterState.of(snapshot)
-        first = first or plan
-        actions = (*_deleted_claim_disruptions(cluster, plan), *plan.actions)
-        begun = [_event(cluster, plan, action) for action in actions if isinstance(action, Launch | DisruptNode)]
-        events += begun
-        left = {action.node.name for e in begun if isinstance(action := e.action, DisruptNode) and action.node}
-        moved |= {pod.key for pod in snapshot.pods if pod.node_name in left and not pod.goes_with_node}
-        then = snapshot.now + CYCLE
-        if not begun and not _has_pods_to_bind(snapshot, plan):
-            then = max(then, plan.next_at) if plan.next_at is not None else until
-        if then >= until:
+    end_time = snapshot.now + horizon
+    events: list[Event] = []
+    evicted_pods: set[PodKey] = set()
+    first_plan: Plan | None = None
+    has_reached_end = False
+
+    for _ in range(_MAX_DECISIONS):
+        plan = decide(snapshot, tolerant=True)
+        if first_plan is None:
+            first_plan = plan
+        new_events = _events_of(ClusterState.of(snapshot), plan)
+        events += new_events
+        evicted_pods |= _evicted_pods(snapshot, new_events)
+
+        next_time = snapshot.now + CYCLE
+        if not new_events and not _has_pods_to_bind(snapshot, plan):
+            # Nothing is in progress, so skip to when time alone changes the decision, such as a budget's schedule.
+            next_time = max(next_time, plan.next_at) if plan.next_at is not None else end_time
+        if next_time >= end_time:
+            has_reached_end = True
             break
-        snapshot = simulate_plan(snapshot, plan, then)
+        snapshot = simulate_plan(snapshot, plan, next_time)
+
+    assert first_plan is not None
     cluster = ClusterState.of(snapshot)
-    kept = {entry.node: entry for entry in _staying_although_deleted(cluster, plan).values()}
+    blocked_by_node = {blocked.node: blocked for blocked in _blocked_deletions(cluster, plan).values()}
     return Forecast(
         events=tuple(events),
-        moved=frozenset(moved),
-        first=first or plan,
+        moved=frozenset(evicted_pods),
+        first=first_plan,
         last=plan,
         price_nano_usd=sum(price_of(cluster, claim) for claim in snapshot.claims),
         types=tuple(sorted(claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims)),
-        rests=then >= until,
-        kept=tuple(kept.values()),
-        staying_pods=frozenset(pod.key for pod in cluster.bound if pod.node_name in kept),
+        rests=has_reached_end,
+        kept=tuple(blocked_by_node.values()),
+        staying_pods=frozenset(pod.key for pod in cluster.bound if pod.node_name in blocked_by_node),
     )
 
 
-def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
-    """Return whether the plan places any pod, other than placeholders on existing nodes. Those are never bound.
+def _events_of(cluster: ClusterState, plan: Plan) -> list[Event]:
+    """Return the launches and removals of one cycle, including those of NodeClaims that were already deleted."""
+    now = cluster.snapshot.now
+    events = []
+    for action in (*_deleted_claim_disruptions(cluster, plan), *plan.actions):
+        if isinstance(action, Launch):
+            events.append(Event(now, action, price_nano_usd=action.price_nano_usd, placeholders=plan.placeholders))
+        elif isinstance(action, DisruptNode):
+            claim = next(claim for claim in cluster.snapshot.claims if claim.name == action.claim.name)
+            events.append(Event(now, action, claim, price_of(cluster, claim)))
+    return events
 
-    A replica that is separated onto an existing node does not count either. Each would take a cycle of its own.
+
+def _deleted_claim_disruptions(cluster: ClusterState, plan: Plan) -> Iterator[DisruptNode]:
+    """Yield a made-up disruption for each NodeClaim that is already being deleted, so that the forecast lists it."""
+    blocked_claims = _blocked_deletions(cluster, plan)
+    for claim in cluster.snapshot.claims:
+        if claim.meta.deleted_at is not None and claim.name not in blocked_claims:
+            reason = Reason("ClaimDeleted", f"NodeClaim {claim.name} is deleted")
+            node = cluster.node_of(claim)
+            node_ref = target(node.meta) if node is not None else None
+            yield DisruptNode(reason, target(claim.meta), node_ref, claim.pool or PoolName(""))
+
+
+def _blocked_deletions(cluster: ClusterState, plan: Plan) -> dict[str, Blocked]:
+    """Return the nodes that remain although their NodeClaim is deleted, by NodeClaim name."""
+    return waiting_nodes(cluster, plan.refusals) | kept_although_deleted(cluster)
+
+
+def _evicted_pods(snapshot: Snapshot, events: Iterable[Event]) -> set[PodKey]:
+    """Return the pods on the nodes that these events remove, except DaemonSet pods and the like."""
+    removed_nodes = set()
+    for event in events:
+        if isinstance(event.action, DisruptNode) and event.action.node is not None:
+            removed_nodes.add(event.action.node.name)
+    return {pod.key for pod in snapshot.pods if pod.node_name in removed_nodes and not pod.goes_with_node}
+
+
+def _has_pods_to_bind(snapshot: Snapshot, plan: Plan) -> bool:
+    """Return whether the plan places a pod that is worth simulating another cycle for.
+
+    Two kinds of placements on existing nodes do not count. Placeholders, which only reserve capacity, are never bound.
+    Replicas that are only moved away from their other replicas would each take a cycle of their own.
     """
-    separated = separated_pods(ClusterState.of(snapshot), plan.placements) if plan.placements else []
-    real = {pod.key for pod in snapshot.pods} - {pod.key for pod in separated}
-    return any(placement.pod in real or placement.node is None for placement in plan.placements)
+    if not plan.placements:
+        return False
+    separated_replicas = separated_pods(ClusterState.of(snapshot), plan.placements)
+    ordinary_pods = {pod.key for pod in snapshot.pods} - {pod.key for pod in separated_replicas}
+    return any(placement.pod in ordinary_pods or placement.node is None for placement in plan.placements)
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -137,7 +194,7 @@ class Difference(msgspec.Struct, frozen=True):
     blocked: tuple[Blocked, ...]
     """The disruptions that are blocked only with the edit."""
     refusals: tuple[Refusal, ...]
-    """The pods that end up without a place because of the edit."""
+    """The pods that end up unschedulable only with the edit."""
 
     @property
     def is_empty(self) -> bool:
@@ -147,45 +204,23 @@ class Difference(msgspec.Struct, frozen=True):
 
 def difference(before: Forecast, after: Forecast) -> Difference:
     """Compare the forecasts without an edit (``before``) and with it (``after``), and return what the edit changes."""
-    held = {(b.node, b.reason) for b in before.blocked}
-    waiting = {refusal.pod for refusal in before.refusals}
+    blocked_anyway = {(blocked.node, blocked.reason) for blocked in before.blocked}
+    unschedulable_anyway = {failure.pod for failure in before.refusals}
     return Difference(
         added=_unmatched_events(after.events, before.events),
         dropped=_unmatched_events(before.events, after.events),
-        blocked=tuple(b for b in after.blocked if (b.node, b.reason) not in held),
-        refusals=tuple(refusal for refusal in after.refusals if refusal.pod not in waiting),
+        blocked=tuple(blocked for blocked in after.blocked if (blocked.node, blocked.reason) not in blocked_anyway),
+        refusals=tuple(failure for failure in after.refusals if failure.pod not in unschedulable_anyway),
     )
 
 
-def _unmatched_events(events: Iterable[Event], others: Iterable[Event]) -> tuple[Event, ...]:
-    """Return the events that have no equivalent in ``others``. Each event in ``others`` can match only once."""
-    left, found = Counter(event.alike for event in others), []
+def _unmatched_events(events: Iterable[Event], other_events: Iterable[Event]) -> tuple[Event, ...]:
+    """Return the events that have no equivalent in ``other_events``, each of which can match only once."""
+    available_matches = Counter(event.match_key for event in other_events)
+    unmatched = []
     for event in events:
-        if left[event.alike]:
-            left[event.alike] -= 1
+        if available_matches[event.match_key]:
+            available_matches[event.match_key] -= 1
         else:
-            found.append(event)
-    return tuple(found)
-
-
-def _staying_although_deleted(cluster: ClusterState, plan: Plan) -> dict[str, Blocked]:
-    return waiting_nodes(cluster, plan.refusals) | kept_although_deleted(cluster)
-
-
-def _deleted_claim_disruptions(cluster: ClusterState, plan: Plan) -> Iterator[DisruptNode]:
-    """Yield a disruption action for each claim that is already being deleted, so that the forecast lists it."""
-    kept = _staying_although_deleted(cluster, plan)
-    for claim in cluster.snapshot.claims:
-        if claim.meta.deleted_at is not None and claim.name not in kept:
-            node, reason = cluster.node_of(claim), Reason("ClaimDeleted", f"NodeClaim {claim.name} is deleted")
-            named = target(node.meta) if node is not None else None
-            yield DisruptNode(reason, target(claim.meta), named, claim.pool or PoolName(""))
-
-
-def _event(cluster: ClusterState, plan: Plan, action: Launch | DisruptNode) -> Event:
-    """Return the event for a launch or a disruption, with the node's price."""
-    now = cluster.snapshot.now
-    if isinstance(action, Launch):
-        return Event(now, action, price_nano_usd=action.price_nano_usd, placeholders=plan.placeholders)
-    claim = next(claim for claim in cluster.snapshot.claims if claim.name == action.claim.name)
-    return Event(now, action, claim, price_of(cluster, claim))
+            unmatched.append(event)
+    return tuple(unmatched)

@@ -1,50 +1,103 @@
-"""Names the Jobs and runners that request too little memory to get a node bought for them.
+"""Warns of Jobs and CI runners that request no memory, or too little.
 
-They never wait for a node, so a burst of them lands on the nodes that are there. Only a request prevents that.
+Joinery launches nodes only for pending pods. A pod that requests next to nothing always fits, so it is never pending,
+and a burst of such pods overloads the existing nodes. Only a request prevents that.
+
+These workloads often have no running pod, so they are looked for in three places: the pod templates of idle workloads
+(such as CronJobs), the pods that exist, and the memory usage recorded for earlier runs.
 """
 
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from agent.core.forecast.low_memory_requests import NOT_RECURRING, low_requests, recurs, template_of
-from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload, is_place
+from agent.core.forecast.low_memory_requests import NON_RECURRING_KINDS, find_template, low_requests, may_run_again
+from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload, may_run_on_node
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
 from agent.core.state.pod_owners import top_owner
-from agent.model.kubernetes import Pod
+from agent.model.plan import Snapshot
 
-_MOST_NAMES: Final = 3
+_MAX_NAMES_IN_MESSAGE: Final = 3
 
 
-def unsized_jobs(cluster: ClusterState, idle: Sequence[IdleWorkload], going: Collection[str] | None) -> list[str]:
-    """Return the kind and name of each such workload that may run on a node that is ``going``, or on any if None."""
+def job_cautions(
+    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+) -> Iterator[str]:
+    """Yield one warning that names the ``unsized_jobs`` and says what to do, or nothing if there are none."""
+    workloads = unsized_jobs(cluster, idle_workloads, nodes_to_remove)
+    if not workloads:
+        return
+    listed = ", ".join(workloads[:_MAX_NAMES_IN_MESSAGE])
+    unlisted_count = len(workloads) - _MAX_NAMES_IN_MESSAGE
+    more = f" and {unlisted_count} more" if unlisted_count > 0 else ""
+    yield (
+        f"the pods of {listed}{more} request no memory or too little, so no node is "
+        "bought for a run; give them requests, or their namespace a LimitRange"
+    )
+
+
+def unsized_jobs(
+    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+) -> list[str]:
+    """Return the recurring workloads that request too little memory, as sorted "Kind namespace/name" strings.
+
+    With ``nodes_to_remove``, templates and pods count only if they could run, or do run, on one of those nodes. With
+    None, all count. The recorded usage always counts.
+    """
     snapshot = cluster.snapshot
-    nodes = [node for node in snapshot.nodes if going is not None and node.name in going]
+    workloads = _unsized_by_template(cluster, idle_workloads, nodes_to_remove)
+    workloads |= _unsized_by_pods(snapshot, idle_workloads, nodes_to_remove)
+    workloads |= _unsized_by_usage(snapshot, idle_workloads)
+    return sorted(workloads)
 
-    def is_unsized(pod: Pod) -> bool:
-        is_affected = going is None or any(is_place(cluster, pod, node) for node in nodes)
-        return not pod.requested_bytes and is_affected
 
-    found = {f"{one.kind} {one.template.key}" for one in idle if one.runs_to_an_end and is_unsized(one.template)}
+def _unsized_by_template(
+    cluster: ClusterState, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+) -> set[str]:
+    """Return the idle workloads whose template for Jobs or runners requests no memory."""
+    nodes = []
+    if nodes_to_remove is not None:
+        nodes = [node for node in cluster.snapshot.nodes if node.name in nodes_to_remove]
+
+    workloads = set()
+    for workload in idle_workloads:
+        if not workload.runs_to_completion:
+            continue
+        template = workload.template
+        is_affected = nodes_to_remove is None or any(may_run_on_node(cluster, template, node) for node in nodes)
+        if is_affected and not template.requested_bytes:
+            workloads.add(f"{workload.kind} {template.key}")
+    return workloads
+
+
+def _unsized_by_pods(
+    snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload], nodes_to_remove: Collection[str] | None
+) -> set[str]:
+    """Return the recurring workloads without a known template, whose run-to-completion pods request no memory."""
+    workloads = set()
     for pod in snapshot.pods:
-        if pod.restart_policy != "Always" and not pod.requested_bytes and (going is None or pod.node_name in going):
-            owner = top_owner(snapshot, pod)
-            if recurs(owner, idle) and template_of(owner, idle) is None:
-                found.add(str(owner))
-    running = pods_by_workload(snapshot)
-    for low in low_requests(snapshot, idle):
-        is_server = any(pod.restart_policy == "Always" for pod in running.get(str(low.workload), ()))
-        is_named = not low.requested_bytes and template_of(low.workload, idle) is not None
-        if low.workload.kind not in NOT_RECURRING and not is_server and not is_named:
-            found.add(str(low.workload))
-    return sorted(found)
+        if pod.restart_policy == "Always" or pod.requested_bytes:
+            continue
+        if nodes_to_remove is not None and pod.node_name not in nodes_to_remove:
+            continue
+        owner = top_owner(snapshot, pod)
+        # A known template takes precedence, because it shows what the next run will request.
+        if may_run_again(owner, idle_workloads) and find_template(owner, idle_workloads) is None:
+            workloads.add(str(owner))
+    return workloads
 
 
-def job_cautions(cluster: ClusterState, idle: Sequence[IdleWorkload], going: Collection[str] | None) -> Iterator[str]:
-    """Yield a clause that names the ``unsized_jobs`` and says what to do, if there are any."""
-    if found := unsized_jobs(cluster, idle, going):
-        more = f" and {len(found) - _MOST_NAMES} more" if len(found) > _MOST_NAMES else ""
-        yield (
-            f"the pods of {', '.join(found[:_MOST_NAMES])}{more} request no memory or too little, so no node is "
-            "bought for a run; give them requests, or their namespace a LimitRange"
+def _unsized_by_usage(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload]) -> set[str]:
+    """Return the recurring workloads whose runs have used more memory than they request."""
+    running_pods = pods_by_workload(snapshot)
+    workloads = set()
+    for low_request in low_requests(snapshot, idle_workloads):
+        owner = low_request.workload
+        is_long_running = any(pod.restart_policy == "Always" for pod in running_pods.get(str(owner), ()))
+        # ``_unsized_by_template`` handles the templates that have no request at all.
+        has_template_without_request = (
+            not low_request.requested_bytes and find_template(owner, idle_workloads) is not None
         )
+        if owner.kind not in NON_RECURRING_KINDS and not is_long_running and not has_template_without_request:
+            workloads.add(str(owner))
+    return workloads

@@ -1,4 +1,12 @@
-"""Finds the workloads that use more memory than they request, and the request that would cover them."""
+"""Finds the workloads that use more memory than they request, and recommends a request for each.
+
+Joinery plans with the memory that pods really use, but kube-scheduler knows only their requests and can still overfill
+a node. So users are told which requests to raise. The recommendation is the amount that Joinery itself plans with: the
+workload's peak of the last week, plus a margin.
+
+A workload that runs now and then, such as a CronJob, may have a recorded peak but no running pod. Its request is then
+read from its pod template (see ``IdleWorkload``), or else from its last finished pod.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -13,11 +21,12 @@ from agent.core.state.pod_owners import TopOwner, top_owner, workload_key
 from agent.model.kubernetes import Pod
 from agent.model.plan import Peak, Snapshot
 
-NOT_RECURRING: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Node"})
-"""The kinds of owners that get no further run once their pods have gone."""
-_WITH_TEMPLATE: Final = frozenset({"CronJob", "ScaledJob"})
-"""The recurring kinds that are among the idle workloads for as long as they exist."""
-_KEY: Final = re.compile(r"(\S+) ([^\s/]+)/(\S+)")
+NON_RECURRING_KINDS: Final = frozenset({"pod", "Job", "ReplicaSet", "Deployment", "StatefulSet", "DaemonSet", "Node"})
+"""The kinds of owners that start no further run once their pods are gone. "pod" stands for a pod without an owner."""
+_ALWAYS_IDLE_KINDS: Final = frozenset({"CronJob", "ScaledJob"})
+"""The recurring kinds that are listed among the idle workloads for as long as they exist."""
+_WORKLOAD_KEY: Final = re.compile(r"(\S+) ([^\s/]+)/(\S+)")
+"""Matches "Kind namespace/name"."""
 
 
 class LowRequest(NamedTuple):
@@ -25,65 +34,106 @@ class LowRequest(NamedTuple):
 
     workload: TopOwner
     used_mib: int
+    """The peak of the last week."""
     requested_bytes: int
     advised_mib: int
+    """The recommended request."""
     is_request_known: bool = True
-    """False between runs, if no pod and no template shows the request. It was below the use in an earlier run."""
+    """False between runs, if no pod and no template shows the request. It was below the usage in an earlier run."""
 
 
-def low_requests(snapshot: Snapshot, idle: Sequence[IdleWorkload] | None = None) -> list[LowRequest]:
+def low_requests(snapshot: Snapshot, idle_workloads: Sequence[IdleWorkload] | None = None) -> list[LowRequest]:
     """Return the workloads whose peak of the last week exceeds their present request, the largest gap first.
 
-    The advice is what the daemon counts a pod for. It stays within a limit, since Kubernetes refuses a larger request.
-    Between runs, the request is that of the workload's template among ``idle``, or else that of its last pod.
+    ``idle_workloads`` is None if they are not known.
     """
+    # A kubelet's eviction shows how much memory the pod used, so the peaks need the latest evictions.
     snapshot = replace(snapshot, memory=replace(snapshot.memory, kubelet_evictions=recent_evictions(snapshot)))
-    workloads, ended = pods_by_workload(snapshot), last_runs(snapshot)
-    found = list[LowRequest | None]()
-    for key, (peak, *_) in updated_peaks(snapshot, workloads, most_counted_mib(snapshot)).items():
-        if key in workloads:
-            # During a rollout that raises the request, the advice has been followed.
-            pod = max(workloads[key], key=lambda pod: pod.requested_bytes)
-            found.append(_low_request(top_owner(snapshot, pod), peak, pod))
-        elif parts := _KEY.fullmatch(key):
-            owner = TopOwner("", *parts.groups())
-            if (template := template_of(owner, idle or ())) is not None:
-                found.append(_low_request(owner, peak, template))
-            elif recurs(owner, idle):
-                found.append(_low_request(owner, peak, ended.get(key)))
-    return sorted(filter(None, found), key=lambda one: (one.requested_bytes - one.used_mib * MIB, str(one.workload)))
+    running_pods = pods_by_workload(snapshot)
+    finished_pods = _last_finished_pods(snapshot)
+    peaks_by_workload = updated_peaks(snapshot, running_pods, most_counted_mib(snapshot))
+
+    results: list[LowRequest] = []
+    for key, peaks in peaks_by_workload.items():
+        highest_peak = peaks[0]
+        if key in running_pods:
+            # Take the highest request: during a rollout that raises it, the advice has already been followed.
+            pod = max(running_pods[key], key=lambda pod: pod.requested_bytes)
+            result = _check_request(top_owner(snapshot, pod), highest_peak, pod)
+        else:
+            result = _check_workload_between_runs(key, highest_peak, idle_workloads, finished_pods.get(key))
+        if result is not None:
+            results.append(result)
+    return sorted(results, key=_largest_gap_first)
 
 
-def _low_request(workload: TopOwner, peak: Peak, pod: Pod | None) -> LowRequest | None:
-    """Return the advice for a workload whose next pod is like this one, or None if its request is enough."""
+def _largest_gap_first(low_request: LowRequest) -> tuple[int, str]:
+    gap_bytes = low_request.used_mib * MIB - low_request.requested_bytes
+    return -gap_bytes, str(low_request.workload)
+
+
+def _check_workload_between_runs(
+    key: str, peak: Peak, idle_workloads: Sequence[IdleWorkload] | None, last_pod: Pod | None
+) -> LowRequest | None:
+    """Return the advice for a workload without running pods. None if its request is enough, or it never runs again."""
+    match = _WORKLOAD_KEY.fullmatch(key)
+    if match is None:
+        return None
+    kind, namespace, name = match.groups()
+    owner = TopOwner("", kind, namespace, name)  # The key does not have the owner's UID.
+
+    template = find_template(owner, idle_workloads or ())
+    if template is not None:
+        return _check_request(owner, peak, template)
+    if may_run_again(owner, idle_workloads):
+        return _check_request(owner, peak, last_pod)
+    return None
+
+
+def _check_request(workload: TopOwner, peak: Peak, pod: Pod | None) -> LowRequest | None:
+    """Return the advice for a workload whose next pod is like this one, or None if its request is enough.
+
+    ``pod`` is None if nothing shows what the next pod will request.
+    """
     advised_mib = max(peak.used_mib, peak.counted_mib)
     if pod is None:
         return LowRequest(workload, peak.used_mib, 0, advised_mib, is_request_known=False)
     if pod.limit_bytes:
+        # Kubernetes rejects a request that is above the limit.
         advised_mib = min(advised_mib, pod.limit_bytes // MIB)
-    if min(peak.used_mib, advised_mib) * MIB <= pod.requested_bytes:
+
+    needed_bytes = min(peak.used_mib, advised_mib) * MIB
+    if needed_bytes <= pod.requested_bytes:
         return None
     return LowRequest(workload, peak.used_mib, pod.requested_bytes, advised_mib)
 
 
-def last_runs(snapshot: Snapshot) -> dict[str, Pod]:
+def _last_finished_pods(snapshot: Snapshot) -> dict[str, Pod]:
     """Return the newest finished pod of each workload, by ``workload_key``."""
-    ended = (pod for pod in snapshot.pods if pod.is_finished)
-    by_age = sorted(ended, key=lambda pod: pod.meta.created_at or snapshot.now)
-    return {workload_key(snapshot, pod): pod for pod in by_age}
+    finished_pods = (pod for pod in snapshot.pods if pod.is_finished)
+    oldest_first = sorted(finished_pods, key=lambda pod: pod.meta.created_at or snapshot.now)
+    return {workload_key(snapshot, pod): pod for pod in oldest_first}
 
 
-def recurs(owner: TopOwner, idle: Sequence[IdleWorkload] | None) -> bool:
-    """Return whether an owner that has no template among ``idle`` may create pods again. None: they are not known."""
-    return owner.kind not in NOT_RECURRING and (idle is None or owner.kind not in _WITH_TEMPLATE)
+def may_run_again(owner: TopOwner, idle_workloads: Sequence[IdleWorkload] | None) -> bool:
+    """Return whether an owner that is not among the idle workloads may create pods again. None: they are not known."""
+    if owner.kind in NON_RECURRING_KINDS:
+        return False
+    is_deleted = idle_workloads is not None and owner.kind in _ALWAYS_IDLE_KINDS
+    return not is_deleted
 
 
-def template_of(owner: TopOwner, idle: Iterable[IdleWorkload]) -> Pod | None:
-    """Return the pod that this owner would create next, or None if it is none of these workloads.
+def find_template(owner: TopOwner, idle_workloads: Iterable[IdleWorkload]) -> Pod | None:
+    """Return the pod that this owner would create next, or None if it is none of these workloads."""
+    kind = owner.kind
+    name = owner.name
+    if kind == "EphemeralRunner":
+        # GitHub Actions runners are named after their AutoscalingRunnerSet, as in NAME-x7k2p-runner.
+        kind = "AutoscalingRunnerSet"
+        name = name.rsplit("-", 2)[0]
 
-    GitHub's runners are named after their AutoscalingRunnerSet, as in ``NAME-x7k2p-runner``.
-    """
-    if owner.kind == "EphemeralRunner":
-        owner = owner._replace(kind="AutoscalingRunnerSet", name=owner.name.rsplit("-", 2)[0])
-    key = f"{owner.namespace}/{owner.name}"
-    return next((one.template for one in idle if (one.kind, one.template.key) == (owner.kind, key)), None)
+    key = f"{owner.namespace}/{name}"
+    for workload in idle_workloads:
+        if workload.kind == kind and workload.template.key == key:
+            return workload.template
+    return None

@@ -1,4 +1,8 @@
-"""Finds the pods that request no memory, and names them and those that use more than they request."""
+"""Finds the pods that request no memory, and words the warnings about missing and low requests.
+
+Nodes are sized by requests, so such pods can end up on a node that is too small for them. Several commands warn of
+that, and share the wording here.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,29 +15,35 @@ from agent.model.resources import Resources
 
 Usage = Mapping[PodKey, Resources]
 """The CPU and memory that pods use at present."""
-_MOST_NAMES = 3
+_MAX_NAMES_IN_MESSAGE = 3
 
 
 def without_memory_request(pods: Iterable[Pod]) -> list[Pod]:
-    """Return the pods that need a node and request no memory, those of the largest workload first."""
-    found = [pod for pod in pods if not pod.requests.memory_bytes and is_reschedulable(pod)]
-    sizes = Counter(pod.key.rpartition("-")[0] for pod in found)
-    return sorted(found, key=lambda pod: (-sizes[pod.key.rpartition("-")[0]], pod.key))
+    """Return the reschedulable pods that request no memory. Those of the workload with most such pods come first."""
+    unsized_pods = [pod for pod in pods if not pod.requests.memory_bytes and is_reschedulable(pod)]
+    count_by_workload = Counter(_workload_prefix(pod) for pod in unsized_pods)
+    return sorted(unsized_pods, key=lambda pod: (-count_by_workload[_workload_prefix(pod)], pod.key))
 
 
-def request_no_memory(keys: Sequence[str]) -> str:
-    """Return a clause that counts these pods and names the first: ``5 pods request no memory (a, b, c, 2 more)``."""
-    return f"{count(len(keys), 'pod')} {'requests' if len(keys) == 1 else 'request'} no memory ({_first(keys)})"
+def _workload_prefix(pod: Pod) -> str:
+    """Return the pod's key without its last part, which its replicas share: "shop/web-5d9" for "shop/web-5d9-x7k2p"."""
+    return pod.key.rpartition("-")[0]
 
 
-def use_more_memory(keys: Sequence[str]) -> str:
-    """Return a clause that counts the pods that use more memory than they request, and names the first."""
-    what = "uses more memory than it requests" if len(keys) == 1 else "use more memory than they request"
-    return f"{count(len(keys), 'pod')} ({_first(keys)}) {what}"
+def request_no_memory(pod_keys: Sequence[str]) -> str:
+    """Return a message such as "5 pods request no memory (a, b, c, 2 more)"."""
+    verb = "requests" if len(pod_keys) == 1 else "request"
+    return f"{count(len(pod_keys), 'pod')} {verb} no memory ({_abbreviated_list(pod_keys)})"
 
 
-def _first(keys: Sequence[str]) -> str:
-    named = list(keys[:_MOST_NAMES])
-    if len(keys) > _MOST_NAMES:
-        named.append(f"{len(keys) - _MOST_NAMES} more")
-    return ", ".join(named)
+def use_more_memory(pod_keys: Sequence[str]) -> str:
+    """Return a message such as "2 pods (a, b) use more memory than they request"."""
+    problem = "uses more memory than it requests" if len(pod_keys) == 1 else "use more memory than they request"
+    return f"{count(len(pod_keys), 'pod')} ({_abbreviated_list(pod_keys)}) {problem}"
+
+
+def _abbreviated_list(pod_keys: Sequence[str]) -> str:
+    items = list(pod_keys[:_MAX_NAMES_IN_MESSAGE])
+    if len(pod_keys) > _MAX_NAMES_IN_MESSAGE:
+        items.append(f"{len(pod_keys) - _MAX_NAMES_IN_MESSAGE} more")
+    return ", ".join(items)

@@ -1,4 +1,9 @@
-"""Finds the workloads that have no pods for now, and whose next pods could run only on nodes that are to go."""
+"""Warns of idle workloads whose next pods could run only on nodes that are about to be removed.
+
+A drain checks only the pods that exist. A nightly CronJob whose nodeSelector matches just one worker has no pod during
+the day, so removing that worker seems safe until the next run stays Pending. This module checks the pod templates of
+such workloads against the remaining nodes and the NodePools.
+"""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -10,41 +15,50 @@ from agent.core.state.cluster import ClusterState
 from agent.model import names
 from agent.model.kubernetes import Node, Pod
 
-_PASSING_TAINTS = ("node.kubernetes.io/", "karpenter.sh/")
-"""Prefixes of the taints that tell a node's state, such as a cordon."""
+_TEMPORARY_TAINT_PREFIXES = ("node.kubernetes.io/", "karpenter.sh/")
+"""These taints reflect a node's current state, such as a cordon, and not what the node is for."""
 
 
 class IdleWorkload(msgspec.Struct, frozen=True):
-    """A workload at zero replicas, or one that creates Jobs or runners."""
+    """A workload that may have no pods now: it is scaled to zero, or it creates Jobs or CI runners."""
 
     kind: str
     template: Pod
-    """A pod as it would create them, with the workload's namespace and name."""
+    """A pod as the workload would create it, with the workload's namespace and name."""
 
     @property
-    def runs_to_an_end(self) -> bool:
-        """Whether its pods are those of Jobs or runners, and no servers."""
+    def runs_to_completion(self) -> bool:
+        """Whether its pods are those of Jobs or runners, and not long-running ones."""
         return self.kind not in {"Deployment", "StatefulSet"}
 
 
-def lost_places(cluster: ClusterState, going: Collection[str], workloads: Iterable[IdleWorkload]) -> Iterator[str]:
-    """Yield a clause for each of the workloads that some of these nodes suit, but no other node and no pool."""
+def lost_places(
+    cluster: ClusterState, nodes_to_remove: Collection[str], workloads: Iterable[IdleWorkload]
+) -> Iterator[str]:
+    """Yield a warning for each workload that can run on some of these nodes, but on no other node and in no pool."""
     snapshot = cluster.snapshot
     for workload in workloads:
         pod = workload.template
+        # A template that sets nodeName cannot use any node that a pool launches.
         if pod.node_name is None and any(may_run_in(pod, pool) for pool in snapshot.pools):
             continue
-        places = [node for node in snapshot.nodes if is_place(cluster, pod, node)]
-        lost = sorted(node.name for node in places if node.name in going)
-        if lost and all(node.name in going or names.REPLACE in node.meta.labels for node in places):
+
+        suitable_nodes = [node for node in snapshot.nodes if may_run_on_node(cluster, pod, node)]
+        lost_nodes = sorted(node.name for node in suitable_nodes if node.name in nodes_to_remove)
+        # A node with this label is already being drained by `joinery replace`.
+        has_remaining_node = any(
+            node.name not in nodes_to_remove and names.REPLACE not in node.meta.labels for node in suitable_nodes
+        )
+        if lost_nodes and not has_remaining_node:
             yield (
-                f"{workload.kind} {pod.key} could run its next pod only on {', '.join(lost)}; "
+                f"{workload.kind} {pod.key} could run its next pod only on {', '.join(lost_nodes)}; "
                 "let its template select the nodes of a NodePool too, or delete it"
             )
 
 
-def is_place(cluster: ClusterState, pod: Pod, node: Node) -> bool:
-    """Return whether a pod of this template may run on the node, once that has no taint that passes."""
-    if pod.node_name is not None:
-        return pod.node_name == node.name
-    return suits(cluster, pod, node, [taint for taint in node.taints if not taint.key.startswith(_PASSING_TAINTS)])
+def may_run_on_node(cluster: ClusterState, template: Pod, node: Node) -> bool:
+    """Return whether a pod of this template may run on the node. Free capacity and temporary taints are ignored."""
+    if template.node_name is not None:
+        return template.node_name == node.name
+    permanent_taints = [taint for taint in node.taints if not taint.key.startswith(_TEMPORARY_TAINT_PREFIXES)]
+    return suits(cluster, template, node, permanent_taints)
