@@ -1,1 +1,18 @@
-"""Decides which nodes to disrupt, and plans their replacements."""
+"""Decides which nodes to remove or replace in this cycle, and plans their replacements.
+
+Start with ``disrupt``, the entry point. It runs the disruption methods in ``methods`` (drift, expiration,
+consolidation and so on). Each adds its decisions to a shared ``plan_builder``, and asks ``simulation`` where a node's
+pods would run without it. ``replacement_queue`` follows up in later cycles, until the replacements are ready. The drain
+itself is in ``core.draining``, and the rules that protect a node are in ``core.disruption_blockers``.
+
+The other modules, by topic:
+
+* Too little capacity for a replacement: ``terminate_first``, ``memory_usage_fallback``.
+* Taints and cordons that prepare a disruption: ``empty_node_taints``, ``waiting_for_jobs``, ``job_node_taints``,
+  ``cordon_for_database_operators``.
+* Deleted objects whose node has data: ``deleted_nodeclaims``, ``deleted_nodes_with_data``.
+* Replicas that share one node: ``replica_separation``, ``second_nodes``, ``colocation_notes``.
+* Warnings and advice: ``blocked_node_warnings``, ``blocked_savings``, ``blocking_workloads``, ``effects_on_pods``,
+  ``data_at_closing``, ``warnings_during_closed_hours``.
+* State that lasts across cycles: ``oversized_job_nodes``, ``rebalance_recommendations``.
+"""

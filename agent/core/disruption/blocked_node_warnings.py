@@ -1,15 +1,30 @@
-"""Warns of nodes that should have gone, with what keeps them, what they have cost and the way out."""
+"""Warns about nodes whose disruption is blocked, with the cause and what the user can do about it.
+
+Most blockers end by themselves, so a warning for each would be noise. A node gets at most one warning, the first of:
+
+1. *Dead:* it is not ready, and its data prevents its replacement. Reported after ``_DEAD_AFTER``.
+2. *Urgent:* for example, EC2's maintenance is coming, and only the user can unblock the node. Reported at once.
+3. *Long blocked:* it has been due for removal, or has run the same Job, for ``KEPT_TOO_LONG`` (two days).
+4. *Stalled:* it has drifted or expired, and only the user can unblock it. Reported after ``_STALLED_AFTER``.
+
+Each NodePool also gets one warning if blocked consolidation wastes much money (``blocked_savings``). A *closed* pool is
+one that runs no nodes at certain hours, by the annotation ``joinery.sh/closed``.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
-from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from agent.core.disruption import data_at_closing
 from agent.core.disruption.blocked_savings import kept_nodes, waste_by_pool, wasted_on
-from agent.core.disruption.blocking_workloads import ACCEPT_DOWNTIME, EDITED, PRINT_EDITS, staying_workloads
+from agent.core.disruption.blocking_workloads import (
+    ACCEPT_DOWNTIME,
+    CAUSES_WITH_PRINTED_EDITS,
+    PRINT_EDITS_COMMAND,
+    staying_workloads,
+)
 from agent.core.disruption.methods.closed_hours import LONG_WEEKEND, Closed
 from agent.core.disruption.methods.emptiness import Empty
 from agent.core.disruption.methods.underutilization import Underutilized
@@ -41,9 +56,9 @@ from agent.model.reasons import Blocked, Reason, ReasonCode, count, monthly
 from agent.model.resources import Resources
 from agent.model.user_messages import shell
 
-_MEANT: Final = frozenset({HoldKind.CONSOLIDATE_AFTER, HoldKind.POOL_BUDGET})
-"""The kinds of holds by which a pool's settings keep nodes on purpose."""
-_URGENT: Final = frozenset(
+_INTENDED_KINDS: Final = frozenset({HoldKind.CONSOLIDATE_AFTER, HoldKind.POOL_BUDGET})
+"""The kinds of blockers that the user has configured on the pool on purpose."""
+_KINDS_NEEDING_USER: Final = frozenset(
     {
         HoldKind.DATA,
         HoldKind.NO_CONTROLLER,
@@ -53,282 +68,351 @@ _URGENT: Final = frozenset(
         HoldKind.OVERLAP,
     }
 )
-"""The kinds of holds that only a person ends."""
-_BUDGETS: Final = frozenset({HoldKind.POD_BUDGET, HoldKind.NODE_POD_BUDGET})
-STALLED_AFTER: Final = timedelta(minutes=45)
-"""A drift or an expiry that only a person can continue is told after this long, which is within the hour."""
-_STARTS_WITHIN: Final = timedelta(minutes=30)
-"""A pod that is not ready, and younger than this, may yet open the budget or end the shortage of its workload."""
-_MOST_NAMED: Final = 5
-_MOST_ADVISED: Final = 100
-"""The warning of waste is written in each cycle, so it looks at the workloads of only so many nodes."""
+"""The kinds of blockers that never end by themselves."""
+_PDB_KINDS: Final = frozenset({HoldKind.POD_BUDGET, HoldKind.NODE_POD_BUDGET})
+
 _DEAD_AFTER: Final = timedelta(minutes=3)
 """A node that is not ready for this long is not just rebooting."""
+_STALLED_AFTER: Final = timedelta(minutes=45)
+"""The manual promises a warning within the hour."""
+_POD_STARTUP_TIME: Final = timedelta(minutes=30)
+"""An unready pod that is younger than this may still become ready, and so end a blocker."""
+_MAX_NODES_IN_COMMAND: Final = 5
+_MAX_NODES_ANALYZED: Final = 100
+"""The waste warning is rebuilt in every cycle, so it analyzes the workloads of only this many nodes."""
 
 
-def kept_node_warnings(planning: Planning) -> Iterator[Notice]:
-    """Yield a warning for each node that has been kept for ``KEPT_TOO_LONG``, or by a pod that has run for that long.
+class _Due(NamedTuple):
+    """Why a node should be removed, and since when."""
 
-    A node that is annotated do-not-disrupt is kept on purpose, and gets none. Some reasons are told at once, and a
-    drift after ``STALLED_AFTER`` if only a person can continue it. The warnings that are not urgent quote their
-    cause, and reports join them into one message for each pool. A pool's waste gets one warning too.
-    """
-    cluster = planning.cluster
-    by_node = dict[str, list[Blocked]]()
-    for entry in planning.blocked:
-        by_node.setdefault(entry.node, []).append(entry)
-    for candidate in planning.candidates:
-        name = candidate.node.name
-        blocked = by_node.get(name, [])
-        sentence = _why_dead_node_stays(planning, candidate) or _why_urgent(cluster, candidate, blocked)
-        if sentence:
-            yield Notice("Node", name, Reason("NodeKept", sentence), uid=candidate.node.meta.uid)
-        elif name not in planning.gone and not _is_told_or_meant(cluster, candidate):
-            found = (find(cluster, candidate, blocked) for find in (_kept_for_long, _stalled))
-            yield from islice(filter(None, found), 1)
-    yield from data_at_closing.notices(cluster)
+    reason: ReasonCode
+    since: datetime
+
+
+def blocked_node_warnings(plan: Planning) -> Iterator[Notice]:
+    """Yield the warnings about blocked nodes, about data in closed pools, and about each pool's waste."""
+    cluster = plan.cluster
+    blocked_by_node: dict[str, list[Blocked]] = {}
+    for entry in plan.blocked:
+        blocked_by_node.setdefault(entry.node, []).append(entry)
+    for candidate in plan.candidates:
+        if warning := _node_warning(plan, candidate, blocked_by_node.get(candidate.node.name, [])):
+            yield warning
+
+    yield from data_at_closing.data_warnings(cluster)
     for waste in cluster.once(waste_by_pool).values():
-        if waste.is_told and (kept := kept_nodes(cluster, waste)):
-            yield _waste_notice(cluster, waste, kept)
+        if waste.is_told and (blocked_nodes := kept_nodes(cluster, waste)):
+            yield _waste_warning(cluster, waste, blocked_nodes)
 
 
-def _is_told_or_meant(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether ``local_data_tracking`` has warned of the node already, or an annotation keeps it on purpose."""
-    has_unused_data = any(data.is_unused for data in cluster.local_volumes.get(candidate.node.name, ()))
-    return has_unused_data or held_by_annotation(cluster, candidate) is not None
+def _node_warning(plan: Planning, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+    """Return the node's most serious warning, or None. ``blocked`` are the plan's entries for this node."""
+    cluster = plan.cluster
+    node = candidate.node
+    message = _dead_node_message(plan, candidate) or _urgent_message(cluster, candidate, blocked)
+    if message:
+        return Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid)
+
+    if node.name in plan.disrupted:
+        return None
+    if any(volume.is_unused for volume in cluster.local_volumes.get(node.name, ())):
+        return None  # `local_data_tracking` warns about it
+    if held_by_annotation(cluster, candidate) is not None:
+        return None  # the user keeps it on purpose
+    return _long_blocked_warning(cluster, candidate, blocked) or _stalled_warning(cluster, candidate, blocked)
 
 
-def _kept_for_long(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
-    """Return a warning if the node should have gone long ago, and is not kept on purpose; else None."""
-    name = candidate.node.name
-    started = min(filter(None, (pod.started_at for pod in candidate.unfinished)), default=None)
-    due = _due(cluster, candidate, started)
+def _dead_node_message(plan: Planning, candidate: Candidate) -> str:
+    """Return a message if the node has stopped working and its data prevents its replacement, else ""."""
+    cluster = plan.cluster
+    node = candidate.node
+    if node.ready == "True" or node.ready_since is None:
+        return ""
+    blocker = lasting_hold(cluster, node, is_dead=True)
+    instance = cluster.machine_of(candidate.claim)
+    is_stopped = instance is not None and instance.state == "stopped"
+    if blocker is None or is_stopped:  # a stopped instance has its own warning
+        return ""
+
+    warn_at = node.ready_since + _DEAD_AFTER
+    plan.recheck_times.append(warn_at)
+    if cluster.snapshot.now < warn_at:
+        return ""
+    return f"node {node.name} is not ready. Fix its machine: it is not replaced, because {blocker.message}"
+
+
+def _urgent_message(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> str:
+    """Return a message about the last of the node's ``blocked`` entries that is urgent, or "" if none is."""
+    for entry in reversed(blocked):
+        if not _is_urgent(cluster, candidate, entry):
+            continue
+        find_ec2_deadline = policy_of(entry.reason).ends_at
+        deadline = find_ec2_deadline(candidate.claim) if find_ec2_deadline is not None else None
+        when = ""
+        if deadline is not None:
+            when = f" before {deadline.astimezone(UTC):%Y-%m-%d %H:%M} UTC, when EC2 may stop it with all its pods"
+        cause = _describe_with_fix(cluster, candidate, entry)
+        return f"node {entry.node} should go ({entry.reason}){when}, but {cause}"
+    return ""
+
+
+def _is_urgent(cluster: ClusterState, candidate: Candidate, entry: Blocked) -> bool:
+    """Return whether the user should know about this blocker at once."""
+    now = cluster.snapshot.now
+    if entry.reason == Closed.reason and entry.kind in {HoldKind.POD_BUDGET, HoldKind.NO_PLACE}:
+        # The node runs until its pool opens again. That is only worth a warning if the pool is closed for long.
+        opens_at = next_buying_time(candidate.pool, now) or now
+        return opens_at - now > LONG_WEEKEND and not cluster.once(_pdb_has_unsettled_pod, _key_of(entry.blocker))
+
+    policy = policy_of(entry.reason)
+    if not policy.is_told_at_once:
+        return False
+    if entry.kind in _KINDS_NEEDING_USER:
+        return True
+    has_ec2_deadline = policy.ends_at is not None
+    if not has_ec2_deadline:
+        return False
+
+    # EC2's deadline is going to override the following protections.
+    if entry.kind in _PDB_KINDS:
+        # A database operator first gets its chance to switch over. A back-off shows that this has failed.
+        return backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None
+    if entry.kind == HoldKind.WORK:
+        is_deadline_near = entry.until is not None and entry.until - now < KEPT_TOO_LONG
+        return is_deadline_near or may_never_end(candidate.unfinished, now)
+    return entry.kind == HoldKind.PROTECTED_POD
+
+
+def _long_blocked_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+    """Return a warning if the node should have been removed long ago, and is not blocked on purpose; else None."""
+    oldest_job_start = min((pod.started_at for pod in candidate.unfinished if pod.started_at), default=None)
+    due = _due_by_drift_or_expiry(cluster, candidate) or _due_by_consolidation(cluster, candidate, oldest_job_start)
     if due is None:
         return None
-    reason, since = due
-    if cluster.snapshot.now - min(since, started or since) < KEPT_TOO_LONG:
+    blocked_since = due.since if oldest_job_start is None else min(due.since, oldest_job_start)
+    if cluster.snapshot.now - blocked_since < KEPT_TOO_LONG:
         return None
-    causes = [hold.of(name, reason) for hold in holds(cluster, candidate, reason)]
+
+    causes = [blocker.of(candidate.node.name, due.reason) for blocker in holds(cluster, candidate, due.reason)]
     if not causes:
-        # Only the plan knows of a budget that is used up, or a pod that has no place.
-        causes = [entry for entry in blocked if entry.reason == reason][:1]
-    causes = [cause for cause in causes if not _is_due_to_closing(cluster, candidate, cause)]
-    if not causes or any(cause.kind in _MEANT for cause in causes):
+        # Only the plan knows of a disruption budget that is used up, or of a pod that fits nowhere else.
+        causes = [entry for entry in blocked if entry.reason == due.reason][:1]
+    causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
+    if not causes or any(cause.kind in _INTENDED_KINDS for cause in causes):
         return None
-    notice = kept_notice(cluster, candidate.claim, candidate.node, due, _with_way_out(cluster, candidate, causes[0]))
-    return _with_last_resort(notice, reason)
+    description = _describe_with_fix(cluster, candidate, causes[0])
+    return _with_silencing_advice(kept_notice(cluster, candidate.claim, candidate.node, due, description), due.reason)
 
 
-def _stalled(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
-    """Return a warning if the node has drifted or expired a while ago, and only a person can free it; else None."""
-    due = _overdue(cluster, candidate)
-    # A closed pool buys no replacement, so the time counts from its opening.
-    if due is None or cluster.snapshot.now - (next_buying_time(candidate.pool, due[1]) or due[1]) < STALLED_AFTER:
+def _stalled_warning(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> Notice | None:
+    """Return a warning if the node drifted or expired a while ago, and only the user can unblock it; else None."""
+    due = _due_by_drift_or_expiry(cluster, candidate)
+    if due is None or cluster.snapshot.now < _stalled_at(candidate, due):
         return None
-    name, (reason, since) = candidate.node.name, due
-    causes = [h.of(name, reason) for h in holds(cluster, candidate, reason) if _needs_person(cluster, candidate, h)]
-    # Only the plan knows of a pod that has no place.
-    causes += (one for one in blocked if (one.reason, one.kind, one.until) == (reason, HoldKind.NO_PLACE, None))
-    causes = [cause for cause in causes if not _is_due_to_closing(cluster, candidate, cause)]
+
+    node = candidate.node
+    causes: list[Blocked] = []
+    for blocker in holds(cluster, candidate, due.reason):
+        if _needs_user_action(cluster, candidate, blocker):
+            causes.append(blocker.of(node.name, due.reason))
+    for entry in blocked:  # only the plan knows of a pod that fits nowhere else
+        if entry.reason == due.reason and entry.kind == HoldKind.NO_PLACE and entry.until is None:
+            causes.append(entry)
+    causes = [cause for cause in causes if not _is_caused_by_closed_hours(cluster, candidate, cause)]
     if not causes:
         return None
-    return _notice(cluster, candidate, f"is {reason} since {since.astimezone(UTC):%Y-%m-%d %H:%M} UTC", causes[0])
+
+    state = f"is {due.reason} since {due.since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+    message = f"node {node.name} {state}, but {_describe_with_fix(cluster, candidate, causes[0])}"
+    return _with_silencing_advice(Notice("Node", node.name, Reason("NodeKept", message), uid=node.meta.uid), due.reason)
 
 
-def _is_due_to_closing(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> bool:
-    """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas.
+def _stalled_at(candidate: Candidate, due: _Due) -> datetime:
+    """Return when a drifted or expired node counts as stalled."""
+    # A closed pool launches no replacement, so the time counts from its opening.
+    return (next_buying_time(candidate.pool, due.since) or due.since) + _STALLED_AFTER
 
-    Returns False for a node that has been stalled for a day. Its warning would otherwise end each night.
-    """
-    now, pool = cluster.snapshot.now, candidate.pool
-    if not any(next_buying_time(pool, time) for time in (now, now - _STARTS_WITHIN)):
+
+def _due_by_drift_or_expiry(cluster: ClusterState, candidate: Candidate) -> _Due | None:
+    """Return the earlier of the node's drift and its expiry, or None if neither has happened."""
+    past: list[_Due] = []
+    for reason, policy in REASONS.items():
+        since = policy.due_at(candidate.claim) if policy.due_at is not None else None
+        if since is not None and since <= cluster.snapshot.now:
+            past.append(_Due(reason, since))
+    return min(past, key=lambda due: due.since, default=None)
+
+
+def _due_by_consolidation(
+    cluster: ClusterState, candidate: Candidate, oldest_job_start: datetime | None
+) -> _Due | None:
+    """Return since when the node has been empty, or has run only small Jobs. None if it has not."""
+    if candidate.idle_since is None:
+        return None
+    if Empty().why(cluster, candidate):
+        return _Due(Empty.reason, candidate.idle_since)
+    is_static_pool = candidate.pool.replicas is not None
+    if oldest_job_start is not None and not is_static_pool and _runs_only_small_jobs(candidate):
+        return _Due(Underutilized.reason, max(oldest_job_start, candidate.idle_since))
+    return None
+
+
+def _runs_only_small_jobs(candidate: Candidate) -> bool:
+    """Return whether the node has only pods that must finish, and they request under a quarter of each resource."""
+    if len(candidate.unfinished) != len(candidate.pods) or candidate.headroom:
         return False
-    if (due := _overdue(cluster, candidate)) is not None:
-        stalled_at = (next_buying_time(pool, due[1]) or due[1]) + STALLED_AFTER
-        if now - stalled_at > timedelta(days=1) and not next_buying_time(pool, stalled_at):
-            return False
+    requests = Resources.total(pod.requests for pod in candidate.unfinished)
+    return all(4 * amount < candidate.node.allocatable.amount(name) for name, amount in requests.items() if amount)
+
+
+def _is_caused_by_closed_hours(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> bool:
+    """Return whether the node's pool is closed or has just opened, and the cause is a lack of nodes or replicas."""
+    now = cluster.snapshot.now
+    pool = candidate.pool
+    is_or_was_closed = next_buying_time(pool, now) or next_buying_time(pool, now - _POD_STARTUP_TIME)
+    if not is_or_was_closed:
+        return False
+
+    due = _due_by_drift_or_expiry(cluster, candidate)
+    if due is not None:
+        stalled_at = _stalled_at(candidate, due)
+        stalled_while_open = not next_buying_time(pool, stalled_at)
+        if now - stalled_at > timedelta(days=1) and stalled_while_open:
+            return False  # otherwise the node's warning would end each night, and be sent again each morning
+
     if cause.kind == HoldKind.POD_BUDGET:
         return waits_for_other_pods(cluster, candidate)
     return cause.kind in {HoldKind.NO_PLACE, HoldKind.NO_REPLACEMENT, HoldKind.REPLICAS}
 
 
-def _needs_person(cluster: ClusterState, candidate: Candidate, hold: Hold) -> bool:
-    """Return whether nothing but a person will end the hold. Work ends, and so do rollouts and moves."""
-    if hold.passes or (hold.until is not None and candidate.claim.termination_grace_seconds is not None):
+def _needs_user_action(cluster: ClusterState, candidate: Candidate, blocker: Hold) -> bool:
+    """Return whether the blocker will not end by itself, as Jobs, rollouts and other drains do."""
+    ends_at_grace_period = blocker.until is not None and candidate.claim.termination_grace_seconds is not None
+    if blocker.passes or ends_at_grace_period:
         return False
-    if hold.kind in _BUDGETS:
-        return not cluster.once(_budget_has_starting_pod, hold.blocker.partition(" ")[2])
-    if hold.kind is HoldKind.REPLICAS:
-        held = (replicas_of(cluster, pod.owner_uid) for pod in candidate.pods if f"Pod {pod.key}" == hold.blocker)
-        short = (one for one in held if one.shortage and not _has_starting_pod(cluster, one.pods))
-        return any(not _has_halted_move(cluster, one.pods) for one in short)
-    return hold.kind in _URGENT or hold.kind is HoldKind.PROTECTED_POD
+    if blocker.kind in _PDB_KINDS:
+        return not cluster.once(_pdb_has_unsettled_pod, _key_of(blocker.blocker))
+    if blocker.kind is HoldKind.REPLICAS:
+        blocking_pods = (pod for pod in candidate.pods if f"Pod {pod.key}" == blocker.blocker)
+        return any(_lacks_replicas_indefinitely(cluster, pod) for pod in blocking_pods)
+    return blocker.kind in _KINDS_NEEDING_USER or blocker.kind is HoldKind.PROTECTED_POD
 
 
-def _budget_has_starting_pod(cluster: ClusterState, budget_key: str) -> bool:
-    return _has_starting_pod(cluster, pods_of_budget(cluster, budget_key))
-
-
-def _has_starting_pod(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
-    """Return whether one of the pods is ending, or is new and not ready yet."""
-    now = cluster.snapshot.now
-    unsettled = (pod for pod in pods if not pod.is_finished and (not pod.ready or pod.meta.deleted_at is not None))
-    return any(now - (pod.meta.deleted_at or pod.meta.created_at or now) < _STARTS_WITHIN for pod in unsettled)
-
-
-def _has_halted_move(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
-    """Return whether the move of the pods' workload has halted. That has a warning of its own."""
-    return any(pod.meta.uid in cluster.once(_pods_of_halted_moves) for pod in pods)
+def _lacks_replicas_indefinitely(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod's workload is short of ready replicas, with no recovery in sight and no other warning."""
+    replicas = replicas_of(cluster, pod.owner_uid)
+    if not replicas.shortage or _has_unsettled_pod(cluster, replicas.pods):
+        return False
+    return not any(replica.meta.uid in cluster.once(_pods_of_halted_moves) for replica in replicas.pods)
 
 
 def _pods_of_halted_moves(cluster: ClusterState) -> set[str]:
-    """Return the UIDs of the pods that the warnings of halted moves name."""
-    return {notice.uid for _, notice in halted_moves(cluster)}
+    """Return the UIDs of the pods that have their own warning, because an evicted pod's replacement is not ready."""
+    return {warning.uid for _, warning in halted_moves(cluster)}
 
 
-def _waste_notice(cluster: ClusterState, waste: Waste, kept: Sequence[tuple[Candidate, Hold]]) -> Notice:
-    """Return the warning of a pool's waste: its sum, the remedy of each workload, and then those for the whole pool."""
-    nodes = [candidate for candidate, _ in kept]
-    pool = nodes[0].pool
-    wasted = wasted_on(nodes, waste)
-    title = f"NodePool {pool.name} wastes about {monthly(wasted)} on {count(len(kept), 'node')}"
-    staying = staying_workloads(cluster, nodes[:_MOST_ADVISED])
-    clauses = [title, f"its kept nodes cost {monthly(sum(node.price for node in nodes))} in all", *staying.clauses()]
-    if len(nodes) > _MOST_ADVISED:
-        clauses.append(f"these are the workloads of the {_MOST_ADVISED} worst nodes; to see all: `joinery cost`")
-    if not EDITED.isdisjoint(staying.by_cause):
-        clauses.append(f"to print the edits: `{PRINT_EDITS}`")
-    # What no workload explains has a message and a command of its own, such as a volume that no pod uses.
-    unexplained = (pair for pair in kept if pair[1].cause is None or pair[1].kind is HoldKind.WORK)
-    for worst, hold in islice(unexplained, 1):
-        clauses.append(f"node {worst.node.name} stays: {hold.message}")
-    if waste.is_from_jobs:
-        clauses.append("to keep such pods off large nodes, give Jobs and CI runners a tainted NodePool of their own")
-    if staying.pools:
-        clauses.append(f"as a last resort, {ACCEPT_DOWNTIME}: {staying.downtime_command}")
-    if len(kept) > 1:
-        clauses.append(f"to see each node: `joinery explain nodepool/{shell(pool.name)}`")
-    clauses.append(silencing(*(candidate.node.name for candidate, _ in kept[:_MOST_NAMED])))
-    reason = Reason("NodeKept", "; ".join(clauses), quoted=Reason(Underutilized.reason, title))
-    return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted)
+def _key_of(blocking_object: str) -> str:
+    """Return the ``namespace/name`` of an object that is written as ``Kind namespace/name``."""
+    _kind, _, key = blocking_object.partition(" ")
+    return key
 
 
-def _notice(cluster: ClusterState, candidate: Candidate, state: str, cause: Blocked) -> Notice:
-    node = candidate.node
-    sentence = f"node {node.name} {state}, but {_with_way_out(cluster, candidate, cause)}"
-    return _with_last_resort(Notice("Node", node.name, Reason("NodeKept", sentence), uid=node.meta.uid), cause.reason)
+def _pdb_has_unsettled_pod(cluster: ClusterState, pdb_key: str) -> bool:
+    return _has_unsettled_pod(cluster, pods_of_budget(cluster, pdb_key))
 
 
-def _with_last_resort(notice: Notice, reason: ReasonCode) -> Notice:
-    """Return the notice with the way to end it. It quotes the rest, under the node's ``reason`` to go."""
-    sentence = f"{notice.reason}. {silencing(notice.name)}"
-    return replace(notice, reason=Reason(notice.reason.code, sentence, quoted=Reason(reason, notice.reason.message)))
+def _has_unsettled_pod(cluster: ClusterState, pods: Iterable[Pod]) -> bool:
+    """Return whether one of the pods has recently begun to terminate, or is new and not ready yet."""
+    now = cluster.snapshot.now
+    for pod in pods:
+        is_serving = pod.ready and pod.meta.deleted_at is None
+        if pod.is_finished or is_serving:
+            continue
+        changed_at = pod.meta.deleted_at or pod.meta.created_at or now
+        if now - changed_at < _POD_STARTUP_TIME:
+            return True
+    return False
 
 
-def silencing(*nodes: str) -> str:
-    """Return the sentence on how to keep the nodes on purpose, which ends their warnings."""
-    return f"To end only this warning: {protect_nodes(*nodes)}"
+def _describe_with_fix(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> str:
+    """Return the cause's message with a fix. Nobody has asked to remove the node, so no command destroys its data."""
+    sentences = [cause.message]
+    if cause.kind == HoldKind.DATA:
+        # `first_hold` also names any further blocker, so that the user does not give up data in vain.
+        detailed = first_hold(cluster, candidate, cause.reason)
+        if detailed is not None and detailed.kind is HoldKind.DATA:
+            sentences = [detailed.message]
 
-
-def _with_way_out(cluster: ClusterState, candidate: Candidate, cause: Blocked) -> str:
-    """Return the cause with what to do. Nobody has asked to remove the node, so no command destroys its data."""
-    whole = first_hold(cluster, candidate, cause.reason) if cause.kind == HoldKind.DATA else None
-    sentences = [whole.message if whole is not None and whole.kind is HoldKind.DATA else cause.message]
-    kind, _, key = cause.blocker.partition(" ")
+    object_kind, _, key = cause.blocker.partition(" ")
     namespace, _, name = key.partition("/")
     if cause.kind == HoldKind.NO_CONTROLLER:
         sentences.append(f"Delete it, or let it be evicted: {allow_eviction(namespace, name)}")
     elif cause.kind == HoldKind.POD_BUDGET and any(len(budgets_of(cluster, pod)) > 1 for pod in candidate.pods):
+        # The Eviction API rejects every pod that more than one PodDisruptionBudget selects.
         sentences.append(f"Let only one budget select each pod. To list them: `kubectl get pdb -n {shell(namespace)}`")
-    elif kind == "PodDisruptionBudget" and cause.kind == HoldKind.POD_BUDGET:
-        named = (budget for budget in cluster.budgets.get(namespace, ()) if budget.key == key)
-        sentences += (_how_to_open(cluster, budget) for budget in named)
+    elif cause.kind == HoldKind.POD_BUDGET and object_kind == "PodDisruptionBudget":
+        sentences += [_pdb_fix(cluster, pdb) for pdb in cluster.budgets.get(namespace, ()) if pdb.key == key]
     elif cause.kind == HoldKind.TIED_REPLICAS:
         sentences.append(f"To remove it anyway: {delete_machine('nodeclaim', candidate.claim.name)}")
     return ". ".join(sentences)
 
 
-def _how_to_open(cluster: ClusterState, budget: PodDisruptionBudget) -> str:
-    """Return a sentence on how to open a closed PodDisruptionBudget. An operator would undo an edit of its own."""
-    if belongs_to_operator(cluster, budget):
+def _pdb_fix(cluster: ClusterState, pdb: PodDisruptionBudget) -> str:
+    """Return a sentence on how to make the PodDisruptionBudget allow an eviction."""
+    if belongs_to_operator(cluster, pdb):  # the operator would undo an edit
         return f"If all its pods are ready, {Edit.INSTANCE}"
-    edits = edits_to_open(cluster, budget)
+    edits = edits_to_open(cluster, pdb)
     verb = "edit" if Edit.OPEN_BUDGET in edits else "describe"
-    command = f"kubectl {verb} pdb -n {shell(budget.meta.namespace, budget.meta.name)}"
+    command = f"kubectl {verb} pdb -n {shell(pdb.meta.namespace, pdb.meta.name)}"
     return f"To let the pod go, {worded([edits])}: `{command}`"
 
 
-def _why_urgent(cluster: ClusterState, candidate: Candidate, blocked: Sequence[Blocked]) -> str:
-    """Return a sentence about the last of the node's ``blocked`` entries that a person should know at once, or ""."""
-    for entry in reversed(blocked):
-        if not _is_urgent(cluster, candidate, entry):
-            continue
-        ends_at = policy_of(entry.reason).ends_at
-        deadline = ends_at(candidate.claim) if ends_at is not None else None
-        when = ""
-        if deadline is not None:
-            when = f" before {deadline.astimezone(UTC):%Y-%m-%d %H:%M} UTC, when EC2 may stop it with all its pods"
-        return f"node {entry.node} should go ({entry.reason}){when}, but {_with_way_out(cluster, candidate, entry)}"
-    return ""
+def _with_silencing_advice(warning: Notice, disruption_reason: ReasonCode) -> Notice:
+    """Return the warning with the command that silences it.
+
+    The original message is kept as ``quoted``, from which reports join such warnings into one for each pool.
+    """
+    message = f"{warning.reason}. {silencing(warning.name)}"
+    original = Reason(disruption_reason, warning.reason.message)
+    return replace(warning, reason=Reason(warning.reason.code, message, quoted=original))
 
 
-def _is_urgent(cluster: ClusterState, candidate: Candidate, blocked: Blocked) -> bool:
-    """Return whether a person should know at once what keeps the node."""
-    now = cluster.snapshot.now
-    if blocked.reason == Closed.reason and blocked.kind in {HoldKind.POD_BUDGET, HoldKind.NO_PLACE}:
-        is_long = (next_buying_time(candidate.pool, now) or now) - now > LONG_WEEKEND
-        return is_long and not cluster.once(_budget_has_starting_pod, blocked.blocker.partition(" ")[2])
-    policy = policy_of(blocked.reason)
-    if not policy.is_told_at_once:
-        return False
-    if blocked.kind in _URGENT:
-        return True
-    if policy.ends_at is None:
-        return False
-    # EC2's deadline is going to override the following protections.
-    if blocked.kind in _BUDGETS:
-        # An operator first gets its chance to switch over.
-        return backoffs.last(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name) is not None
-    if blocked.kind == HoldKind.WORK:
-        is_near = blocked.until is not None and blocked.until - now < KEPT_TOO_LONG
-        return is_near or may_never_end(candidate.unfinished, now)
-    return blocked.kind == HoldKind.PROTECTED_POD
+def silencing(*node_names: str) -> str:
+    """Return a sentence with the command that annotates the nodes do-not-disrupt, which ends their warnings."""
+    return f"To end only this warning: {protect_nodes(*node_names)}"
 
 
-def _why_dead_node_stays(planning: Planning, candidate: Candidate) -> str:
-    """Return a sentence if the node has stopped working and its data keeps it from being replaced, else ""."""
-    if candidate.node.ready == "True" or candidate.node.ready_since is None:
-        return ""
-    hold = lasting_hold(planning.cluster, candidate.node, is_dead=True)
-    machine = planning.cluster.machine_of(candidate.claim)
-    if hold is None or (machine is not None and machine.state == "stopped"):  # a stopped one has its own warning
-        return ""
-    planning.times.append(candidate.node.ready_since + _DEAD_AFTER)
-    if planning.cluster.snapshot.now < candidate.node.ready_since + _DEAD_AFTER:
-        return ""
-    return f"node {candidate.node.name} is not ready. Fix its machine: it is not replaced, because {hold.message}"
+def _waste_warning(cluster: ClusterState, waste: Waste, blocked_nodes: Sequence[tuple[Candidate, Hold]]) -> Notice:
+    """Return the warning about a pool's waste: the amount, the fix for each workload, then those for the whole pool.
 
+    ``blocked_nodes`` are the wasteful nodes with their blockers, the worst first.
+    """
+    nodes = [candidate for candidate, _ in blocked_nodes]
+    pool = nodes[0].pool
+    wasted_per_hour = wasted_on(nodes, waste)
+    title = f"NodePool {pool.name} wastes about {monthly(wasted_per_hour)} on {count(len(nodes), 'node')}"
+    parts = [title, f"its kept nodes cost {monthly(sum(node.price for node in nodes))} in all"]
 
-def _due(cluster: ClusterState, candidate: Candidate, started: datetime | None) -> tuple[ReasonCode, datetime] | None:
-    """Return why and since when the node should be gone, or None. ``started`` is when its oldest work started."""
-    if (overdue := _overdue(cluster, candidate)) or candidate.idle_since is None:
-        return overdue
-    if Empty().why(cluster, candidate):
-        return Empty.reason, candidate.idle_since
-    if started is not None and candidate.pool.replicas is None and _has_only_little_work(candidate):
-        return Underutilized.reason, max(started, candidate.idle_since)
-    return None
+    workloads = staying_workloads(cluster, nodes[:_MAX_NODES_ANALYZED])
+    parts += workloads.clauses()
+    if len(nodes) > _MAX_NODES_ANALYZED:
+        parts.append(f"these are the workloads of the {_MAX_NODES_ANALYZED} worst nodes; to see all: `joinery cost`")
+    if not CAUSES_WITH_PRINTED_EDITS.isdisjoint(workloads.by_cause):
+        parts.append(f"to print the edits: `{PRINT_EDITS_COMMAND}`")
+    # Some blockers are not in the list of workloads, such as a volume that no pod uses. Show the worst node's.
+    for candidate, blocker in blocked_nodes:
+        if blocker.cause is None or blocker.kind is HoldKind.WORK:
+            parts.append(f"node {candidate.node.name} stays: {blocker.message}")
+            break
 
+    if waste.is_from_jobs:
+        parts.append("to keep such pods off large nodes, give Jobs and CI runners a tainted NodePool of their own")
+    if workloads.pools:
+        parts.append(f"as a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
+    if len(nodes) > 1:
+        parts.append(f"to see each node: `joinery explain nodepool/{shell(pool.name)}`")
+    worst_node_names = [candidate.node.name for candidate in nodes[:_MAX_NODES_IN_COMMAND]]
+    parts.append(silencing(*worst_node_names))
 
-def _overdue(cluster: ClusterState, candidate: Candidate) -> tuple[ReasonCode, datetime] | None:
-    """Return the earlier of the node's drift and its expiry, with its time; None if neither has come."""
-    times = {reason: policy.due_at(candidate.claim) for reason, policy in REASONS.items() if policy.due_at is not None}
-    past = [(reason, time) for reason, time in times.items() if time is not None and time <= cluster.snapshot.now]
-    return min(past, key=lambda due: due[1], default=None)
-
-
-def _has_only_little_work(candidate: Candidate) -> bool:
-    """Return whether the node runs nothing but work, which asks for less than a quarter of each of its resources."""
-    requests = Resources.total(pod.requests for pod in candidate.unfinished)
-    is_little = all(4 * amount < candidate.node.allocatable.amount(name) for name, amount in requests.items() if amount)
-    return is_little and len(candidate.unfinished) == len(candidate.pods) and not candidate.headroom
+    reason = Reason("NodeKept", "; ".join(parts), quoted=Reason(Underutilized.reason, title))
+    return Notice("NodePool", pool.name, reason, uid=pool.meta.uid, wasted_nano_usd=wasted_per_hour)

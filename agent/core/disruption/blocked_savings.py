@@ -1,8 +1,14 @@
-"""Adds up what each pool wastes on nodes that consolidation would remove or shrink, if nothing kept them.
+"""Estimates how much money each NodePool wastes on nodes whose consolidation is blocked.
 
-The waste is an estimate from the pods' requests. Its average over several days decides on the warning, because a daily
-peak uses these nodes well for some hours, and must neither hide the waste nor end its warning. That average lags, so
-the figure that people are told is the average of the last day.
+A single pod, such as a database without a second replica, can keep a large, nearly empty node running for months. The
+consolidation search skips blocked nodes, so this module makes its own rough estimate from the pods' requests: what
+would be saved by removing those nodes, or by giving them a cheaper instance type? ``blocked_node_warnings`` reports it.
+
+Each pool has a ``Waste`` record in the process's state, with two averages. The one over several days decides whether
+to warn, because a daily peak may use the nodes well for some hours, and must neither hide the waste nor end its
+warning. That average lags, so the figure that users see is the average of the last day.
+
+All amounts are in nano-dollars per hour.
 """
 
 import math
@@ -14,7 +20,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from agent.core.disruption.methods.underutilization import Underutilized
-from agent.core.disruption.oversized_job_nodes import allows_type, types_by_price
+from agent.core.disruption.oversized_job_nodes import affinity_allows_type, types_by_price
 from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, holds, keeps_apart
 from agent.core.disruption_blockers.candidates import Candidate, as_candidate
 from agent.core.disruption_blockers.nodepool_budgets import is_always_forbidden
@@ -32,216 +38,256 @@ from agent.model.plan import Waste
 from agent.model.resources import Resources
 from agent.model.times import HOURS_PER_MONTH
 
-LARGE: Final = 50 * 10**9 // HOURS_PER_MONTH
-"""A pool's waste is told from $50 a month, here in nano-dollars per hour."""
-MOST_USED: Final = 0.5
-"""A node of which a larger share is requested is not too large, though other nodes may have room for its pods."""
-FEWEST_NODES: Final = 2
+_WARNING_THRESHOLD: Final = 50 * 10**9 // HOURS_PER_MONTH
+"""$50 a month."""
+_MAX_UTILIZATION_TO_SHRINK: Final = 0.5
+"""A node with a larger share requested is not oversized. It may still be removable, if its pods fit elsewhere."""
+_MIN_NODES_PER_POOL: Final = 2
 """Consolidation keeps replicas on two nodes, so a pool's last two can only shrink."""
-LONGEST_PEAK: Final = timedelta(hours=20)
-"""The waste is over once its nodes have been well used for this long."""
-MEASURE_EVERY: Final = timedelta(minutes=5)
-AVERAGE_OVER: Final = timedelta(days=3)
+_LONGEST_DAILY_PEAK: Final = timedelta(hours=20)
+"""The waste is over once it has been below the threshold for this long."""
+_MEASURE_EVERY: Final = timedelta(minutes=5)
+_LONG_AVERAGE_PERIOD: Final = timedelta(days=3)
 _DAY: Final = timedelta(days=1)
-_MOST_COMPARED: Final = 25
-"""A larger pool is judged in parts of this many nodes, so that the time grows only with its size."""
+_BATCH_SIZE: Final = 25
+"""A larger pool is estimated in batches of this many nodes, so that the time grows only linearly with its size."""
 
 
 def waste_by_pool(cluster: ClusterState) -> dict[PoolName, Waste]:
-    """Return each pool's record for ``InProcessState.waste``, measured again if it is ``MEASURE_EVERY`` old."""
-    records = dict[PoolName, Waste]()
-    for pool in filter(_wants_savings, cluster.snapshot.pools):
+    """Return each pool's record for ``InProcessState.waste``, measured again if it is ``_MEASURE_EVERY`` old."""
+    records: dict[PoolName, Waste] = {}
+    for pool in cluster.snapshot.pools:
+        if not _allows_consolidation(pool):
+            continue
         record = cluster.snapshot.memory.waste.get(pool.name)
-        if record is None or cluster.snapshot.now - record.measured_at >= MEASURE_EVERY:
-            record = _measure(cluster, pool, record)
+        if record is None or cluster.snapshot.now - record.measured_at >= _MEASURE_EVERY:
+            record = _updated_record(cluster, pool, record)
         records[pool.name] = record
     return records
 
 
 def kept_nodes(cluster: ClusterState, waste: Waste) -> list[tuple[Candidate, Hold]]:
-    """Return the wasteful nodes that still exist and are still kept, each with its hold, the worst first."""
-    kept = list[tuple[Candidate, Hold]]()
-    for candidate in running_nodes(cluster, filter(None, map(cluster.claim_of, waste.nodes))):
-        if (hold := _lasting_hold(cluster, candidate)) is not None:
-            kept.append((candidate, hold))
-    return kept
+    """Return the record's nodes that still exist and are still blocked, each with its blocker, the worst first."""
+    claims = [claim for name in waste.nodes if (claim := cluster.claim_of(name))]
+    blocked_nodes: list[tuple[Candidate, Hold]] = []
+    for candidate in running_nodes(cluster, claims):
+        if (blocker := _indefinite_blocker(cluster, candidate)) is not None:
+            blocked_nodes.append((candidate, blocker))
+    return blocked_nodes
 
 
 def wasted_on(nodes: Iterable[Candidate], waste: Waste) -> int:
-    """Return the pool's waste of the last day, but at most the price of these nodes, since others may have gone."""
-    times = [*(max(start, waste.measured_at - _DAY) for start, _ in waste.last_day), waste.measured_at]
-    average = waste.per_hour  # all that a new record has
-    if span := times[-1] - times[0]:
-        periods = zip(waste.last_day, pairwise(times), strict=True)
-        average = round(sum(amount * ((end - start) / span) for (_, amount), (start, end) in periods))
-    return min(average, sum(candidate.price for candidate in nodes))
+    """Return the pool's average waste of the last day, but at most the price of these nodes: others may be gone."""
+    return min(_last_day_average(waste), sum(candidate.price for candidate in nodes))
 
 
-def requested_share(cluster: ClusterState, node: Node) -> float:
-    """Return the requested share of the node's fullest resource."""
-    return _share(node.allocatable - room_of(cluster, node), node)
+def _last_day_average(waste: Waste) -> int:
+    """Return the average of the amounts in ``waste.last_day``, each weighted by how long it lasted."""
+    day_start = waste.measured_at - _DAY
+    boundaries = [max(start, day_start) for start, _ in waste.last_day]
+    boundaries.append(waste.measured_at)
+    span = boundaries[-1] - boundaries[0]
+    if not span:
+        return waste.per_hour  # a new record has no history yet
+    amounts = [amount for _, amount in waste.last_day]
+    weights = [(end - start) / span for start, end in pairwise(boundaries)]
+    return round(sum(amount * weight for amount, weight in zip(amounts, weights, strict=True)))
 
 
-def _share(requested: Resources, node: Node) -> float:
-    return max((requested.amount(name) / amount for name, amount in node.allocatable.items() if amount), default=1.0)
+def running_nodes(cluster: ClusterState, claims: Iterable[NodeClaim]) -> Iterator[Candidate]:
+    """Yield the NodeClaims' nodes as candidates, except those that are not initialized or are being disrupted."""
+    for claim in claims:
+        node = cluster.node_of(claim)
+        pool = cluster.pool_of(claim)
+        if node is not None and pool is not None and not claim.is_leaving and claim.is_true("Initialized"):
+            yield as_candidate(cluster, claim, node, pool)
 
 
-def _wants_savings(pool: NodePool) -> bool:
+def _allows_consolidation(pool: NodePool) -> bool:
     """Return False if the pool's consolidateAfter or one of its budgets forbids consolidation at all times."""
     return pool.consolidate_after_seconds is not None and not is_always_forbidden(pool, Underutilized.reason)
 
 
-def _measure(cluster: ClusterState, pool: NodePool, before: Waste | None) -> Waste:
-    """Return the pool's record with its present waste added. ``before`` is None after the daemon's start."""
+def _updated_record(cluster: ClusterState, pool: NodePool, previous: Waste | None) -> Waste:
+    """Return the pool's record with its present waste added. ``previous`` is None after the daemon's start."""
     now = cluster.snapshot.now
-    claims = (claim for claim in cluster.snapshot.claims if claim.pool == pool.name)
-    nodes = list(running_nodes(cluster, claims))
-    in_use = [candidate for candidate in nodes if candidate.pods]
-    parts = math.ceil(len(in_use) / _MOST_COMPARED)
-    wasted = dict[Candidate, int]()
-    for part in range(parts):
-        wasted |= _waste_by_node(cluster, in_use[part::parts])
-    total = sum(wasted.values())
+    pool_claims = (claim for claim in cluster.snapshot.claims if claim.pool == pool.name)
+    nodes = list(running_nodes(cluster, pool_claims))
+    waste_by_node = _estimate_in_batches(cluster, [candidate for candidate in nodes if candidate.pods])
+    current = sum(waste_by_node.values())
 
-    if before is None:
-        # The oldest pod stands in for the lost memory, so that a restart ends no warning.
-        since = _oldest_start(list(wasted), now)
-        record = Waste(now, since, per_hour=total, large_at=now, last_day=((since, total),))
-    elif _is_over(cluster, before) and not (before.is_told and total >= LARGE):
-        record = Waste(now, since=now, per_hour=total, large_at=now)
+    if previous is None:
+        # The oldest pod's start stands in for the lost history, so that a restart ends no warning.
+        since = _oldest_pod_start(waste_by_node, now)
+        record = Waste(now, since, per_hour=current, large_at=now, last_day=((since, current),))
+    elif _is_over(cluster, previous) and not (previous.is_told and current >= _WARNING_THRESHOLD):
+        record = Waste(now, since=now, per_hour=current, large_at=now)
     else:
-        # In the running average, the present waste stands for the time since the last measurement.
-        period = min(now - before.since, AVERAGE_OVER)
-        weight = min((now - before.measured_at) / period, 1.0)
-        average = round(before.per_hour * (1 - weight) + total * weight)
-        record = replace(before, measured_at=now, per_hour=average, last_day=_last_day(before, total, now))
+        record = _with_updated_averages(previous, current, now)
 
-    # A warning outlasts a somewhat smaller waste, so that it does not come and go at the threshold.
-    threshold = LARGE // 2 if record.is_told else LARGE
-    if total >= threshold:
-        worst_first: list[str] = [one.node.name for one in sorted(wasted, key=lambda one: -wasted[one])]
-        if total < record.per_hour:
-            # The morning's load fills the nodes one by one, but all of them will be idle again at night.
-            worst_first += filter(cluster.claim_of, record.nodes)
+    # A warning outlasts a somewhat smaller waste, so that it does not flap at the threshold.
+    threshold = _WARNING_THRESHOLD // 2 if record.is_told else _WARNING_THRESHOLD
+    if current >= threshold:
+        worst_first: list[str] = [c.node.name for c in sorted(waste_by_node, key=lambda c: -waste_by_node[c])]
+        if current < record.per_hour:
+            # The morning's load fills the nodes one by one. They stay listed, because they will be idle again at night.
+            worst_first += [name for name in record.nodes if cluster.claim_of(name)]
         record = replace(record, large_at=now, nodes=tuple(dict.fromkeys(worst_first)))
-        if record.per_hour >= LARGE and now - record.since >= KEPT_TOO_LONG:
+        if record.per_hour >= _WARNING_THRESHOLD and now - record.since >= KEPT_TOO_LONG:
             record = replace(record, is_told=True)
     if any(_is_filled_by_jobs(candidate) for candidate in nodes if candidate.node.name in record.nodes):
         record = replace(record, is_from_jobs=True)
     return record
 
 
-def _last_day(before: Waste, amount: int, now: datetime) -> tuple[tuple[datetime, int], ...]:
-    """Return the next value of ``Waste.last_day``. The present amount stands for the time since the last one."""
-    amounts = list(before.last_day)
-    if not amounts or amounts[-1][1] != amount:
-        amounts.append((before.measured_at, amount))
-    return (*(one for one, (end, _) in pairwise(amounts) if end > now - _DAY), amounts[-1])
+def _with_updated_averages(previous: Waste, current: int, now: datetime) -> Waste:
+    """Return the record with the ``current`` waste added, which counts for the time since the last measurement."""
+    period = min(now - previous.since, _LONG_AVERAGE_PERIOD)
+    weight = min((now - previous.measured_at) / period, 1.0)
+    long_average = round(previous.per_hour * (1 - weight) + current * weight)
+
+    history = list(previous.last_day)
+    amounts = [amount for _, amount in history]
+    if not amounts or amounts[-1] != current:
+        history.append((previous.measured_at, current))
+    # An entry ends where the next one starts. Drop those that ended more than a day ago.
+    last_day = [entry for entry, (ended_at, _) in pairwise(history) if ended_at > now - _DAY]
+    last_day.append(history[-1])
+    return replace(previous, measured_at=now, per_hour=long_average, last_day=tuple(last_day))
 
 
 def _is_over(cluster: ClusterState, waste: Waste) -> bool:
     """Return whether the recorded waste has ended, or there was none."""
-    if not waste.nodes or cluster.snapshot.now - waste.large_at >= LONGEST_PEAK:
+    if not waste.nodes or cluster.snapshot.now - waste.large_at >= _LONGEST_DAILY_PEAK:
         return True
     return waste.is_told and not kept_nodes(cluster, waste)
 
 
-def running_nodes(cluster: ClusterState, claims: Iterable[NodeClaim]) -> Iterator[Candidate]:
-    """Yield the claims' nodes as candidates, except those that have not joined or are leaving."""
-    for claim in claims:
-        node, pool = cluster.node_of(claim), cluster.pool_of(claim)
-        if node is not None and pool is not None and not claim.is_leaving and claim.is_true("Initialized"):
-            yield as_candidate(cluster, claim, node, pool)
-
-
-class _Load(NamedTuple):
-    """A node's pods and its free room, after the consolidations so far."""
-
-    pods: tuple[Pod, ...]
-    room: Resources
-
-
-def _waste_by_node(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candidate, int]:
-    """Return what the removal or a cheaper type would save for each of a pool's kept nodes, in nano-dollars an hour."""
-    kept = [candidate for candidate in nodes if _lasting_hold(cluster, candidate) is not None]
-    # If either of two nodes could go, the warning should name the one that an edit frees, and not that of a database.
-    kept.sort(key=lambda one: (_needs_downtime(cluster, one), -one.price, requested_share(cluster, one.node)))
-    # Pods go first to the nodes that are the last to be removed.
-    receivers = (*(one for one in nodes if one not in kept), *reversed(kept))
-    loads = {one: _Load(one.pods, room_of(cluster, one.node)) for one in receivers}
-    wasted = dict[Candidate, int]()
-    for candidate in kept:
-        if len(loads) > FEWEST_NODES and (rest := _without(cluster, candidate, loads)) is not None:
-            wasted[candidate], loads = candidate.price, rest
-    for candidate in (one for one in kept if one in loads):
-        requested = candidate.node.allocatable - loads[candidate].room
-        is_oversized = _share(requested, candidate.node) <= MOST_USED
-        if is_oversized and (saving := candidate.price - _price_of_smallest(cluster, candidate, requested)) > 0:
-            wasted[candidate] = saving
-    return wasted
-
-
-def _needs_downtime(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether the node has an only replica that cannot be handed over."""
-    return any(not can_run_twice(cluster, pod) and is_only_replica(cluster, pod) for pod in candidate.pods)
-
-
-def _without(
-    cluster: ClusterState, going: Candidate, loads: Mapping[Candidate, _Load]
-) -> dict[Candidate, _Load] | None:
-    """Return the loads of the other nodes once they have taken this node's pods, or None if one pod fits nowhere."""
-    rest = {one: load for one, load in loads.items() if one is not going}
-    for pod in sorted(loads[going].pods, key=lambda pod: -_share(pod.requests, going.node)):
-        roomy = (one for one, load in rest.items() if pod.requests.fits_in(load.room))
-        place = next((one for one in roomy if _may_move(cluster, pod, going.node, one.node, rest[one].pods)), None)
-        if place is None:
-            return None
-        rest[place] = _Load((*rest[place].pods, pod), rest[place].room - pod.requests)
-    return rest
-
-
-def _may_move(cluster: ClusterState, pod: Pod, old: Node, new: Node, neighbours: Iterable[Pod]) -> bool:
-    """Return whether the new node suits the pod's selectors and its volume's zone, and has no replica that it shuns."""
-    if pod.node_selector or pod.affinity_terms:
-        # A pod that is pinned to its host is advised to end that, so only its other selectors count.
-        host = {names.HOSTNAME: name} if (name := pinned_host(cluster, pod)) else {}
-        labels = cluster.once(as_requirements, tuple({**new.meta.labels, **host}.items()))
-        if all(labels.incompatible(wanted) for wanted in node_affinity(pod)):
-            return False
-    if pod.claims and old.meta.labels.get(names.ZONE) != new.meta.labels.get(names.ZONE):
-        return False
-    return not keeps_apart(pod) or all(other.owner_uid != pod.owner_uid for other in neighbours)
-
-
-def _lasting_hold(cluster: ClusterState, candidate: Candidate) -> Hold | None:
-    """Return what blocks the node's consolidation until a person acts. None: nothing, or it is kept on purpose."""
-    if not Underutilized().why(cluster, candidate):
-        return None
-    for hold in holds(cluster, candidate, Underutilized.reason):
-        if hold.kind is HoldKind.ANNOTATION:
-            return None
-        ends_by_itself = hold.kind is HoldKind.WORK and not may_never_end(candidate.unfinished, cluster.snapshot.now)
-        if not (hold.passes or ends_by_itself):
-            return hold
-    return None
-
-
-def _oldest_start(nodes: Sequence[Candidate], now: datetime) -> datetime:
-    return min([now, *(pod.started_at or now for candidate in nodes for pod in candidate.pods)])
+def _oldest_pod_start(nodes: Iterable[Candidate], now: datetime) -> datetime:
+    oldest = now
+    for candidate in nodes:
+        for pod in candidate.pods:
+            oldest = min(oldest, pod.started_at or now)
+    return oldest
 
 
 def _is_filled_by_jobs(candidate: Candidate) -> bool:
-    """Return whether pods that run to an end request more than a quarter of the node."""
-    jobs = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy != "Always")
-    return not Resources.total([jobs] * 4).fits_in(candidate.node.allocatable)
+    """Return whether run-to-completion pods request more than a quarter of one of the node's resources."""
+    job_requests = Resources.total(pod.requests for pod in candidate.pods if pod.restart_policy != "Always")
+    quadrupled = Resources.total([job_requests] * 4)
+    return not quadrupled.fits_in(candidate.node.allocatable)
 
 
-def _price_of_smallest(cluster: ClusterState, candidate: Candidate, requested: Resources) -> int:
-    """Return the price of the pool's cheapest type that holds these requests and suits its pods, or else its own."""
+class _Load(NamedTuple):
+    """A node's pods and its free capacity, after the imagined consolidations so far."""
+
+    pods: tuple[Pod, ...]
+    free: Resources
+
+
+def _estimate_in_batches(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candidate, int]:
+    batch_count = math.ceil(len(nodes) / _BATCH_SIZE)
+    waste_by_node: dict[Candidate, int] = {}
+    for batch in range(batch_count):
+        waste_by_node |= _estimate(cluster, nodes[batch::batch_count])
+    return waste_by_node
+
+
+def _estimate(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[Candidate, int]:
+    """Return what each blocked node wastes: its price if its pods fit on the others, else what a cheaper type saves."""
+    blocked = [c for c in nodes if _indefinite_blocker(cluster, c) is not None]
+    # If either of two nodes could be removed, the warning should name the one that an edit unblocks without downtime,
+    # and not that of a database.
+    blocked.sort(key=lambda c: (_needs_downtime(cluster, c), -c.price, _utilization(cluster, c.node)))
+    # Pods move first to the nodes that are the last to be removed.
+    targets = [c for c in nodes if c not in blocked] + blocked[::-1]
+    loads = {c: _Load(c.pods, room_of(cluster, c.node)) for c in targets}
+
+    waste_by_node: dict[Candidate, int] = {}
+    for candidate in blocked:
+        if len(loads) <= _MIN_NODES_PER_POOL:
+            break
+        remaining_loads = _loads_after_removal(cluster, candidate, loads)
+        if remaining_loads is not None:
+            waste_by_node[candidate] = candidate.price
+            loads = remaining_loads
+
+    for candidate in blocked:
+        if candidate not in loads:
+            continue  # counted as removed
+        requested = candidate.node.allocatable - loads[candidate].free
+        if _largest_share(requested, candidate.node) <= _MAX_UTILIZATION_TO_SHRINK:
+            saving = candidate.price - _cheapest_sufficient_price(cluster, candidate, requested)
+            if saving > 0:
+                waste_by_node[candidate] = saving
+    return waste_by_node
+
+
+def _indefinite_blocker(cluster: ClusterState, candidate: Candidate) -> Hold | None:
+    """Return what blocks the node's consolidation until a user acts. None if nothing does, or the user intends it."""
+    if not Underutilized().why(cluster, candidate):
+        return None
+    for blocker in holds(cluster, candidate, Underutilized.reason):
+        if blocker.kind is HoldKind.ANNOTATION:
+            return None
+        is_finite_job = blocker.kind is HoldKind.WORK and not may_never_end(candidate.unfinished, cluster.snapshot.now)
+        if not blocker.passes and not is_finite_job:
+            return blocker
+    return None
+
+
+def _needs_downtime(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the node has a single replica whose replacement pod cannot start before it stops."""
+    return any(not can_run_twice(cluster, pod) and is_only_replica(cluster, pod) for pod in candidate.pods)
+
+
+def _utilization(cluster: ClusterState, node: Node) -> float:
+    """Return the requested share of the node's fullest resource, from 0 to 1."""
+    return _largest_share(node.allocatable - room_of(cluster, node), node)
+
+
+def _largest_share(requested: Resources, node: Node) -> float:
+    return max((requested.amount(name) / amount for name, amount in node.allocatable.items() if amount), default=1.0)
+
+
+def _loads_after_removal(
+    cluster: ClusterState, removed: Candidate, loads: Mapping[Candidate, _Load]
+) -> dict[Candidate, _Load] | None:
+    """Return the loads of the other nodes once they have taken this node's pods, or None if a pod fits nowhere."""
+    remaining = {candidate: load for candidate, load in loads.items() if candidate is not removed}
+    largest_first = sorted(loads[removed].pods, key=lambda pod: -_largest_share(pod.requests, removed.node))
+    for pod in largest_first:
+        for target, load in remaining.items():
+            if pod.requests.fits_in(load.free) and _may_move(cluster, pod, removed.node, target.node, load.pods):
+                remaining[target] = _Load((*load.pods, pod), load.free - pod.requests)
+                break
+        else:
+            return None
+    return remaining
+
+
+def _may_move(cluster: ClusterState, pod: Pod, old: Node, new: Node, pods_on_new: Iterable[Pod]) -> bool:
+    """Return whether the new node roughly suits the pod's selectors, its volume's zone and its anti-affinity."""
+    if pod.node_selector or pod.affinity_terms:
+        labels = dict(new.meta.labels)
+        if hostname := pinned_host(cluster, pod):
+            # The warning advises unpinning such a pod, so only its other selectors count.
+            labels[names.HOSTNAME] = hostname
+        node_labels = cluster.once(as_requirements, tuple(labels.items()))
+        if all(node_labels.incompatible(term) for term in node_affinity(pod)):
+            return False
+    if pod.claims and old.meta.labels.get(names.ZONE) != new.meta.labels.get(names.ZONE):
+        return False
+    return not keeps_apart(pod) or all(other.owner_uid != pod.owner_uid for other in pods_on_new)
+
+
+def _cheapest_sufficient_price(cluster: ClusterState, candidate: Candidate, requested: Resources) -> int:
+    """Return the price of the pool's cheapest type that holds these requests and suits the pods, at most the node's."""
     capacity_type = candidate.claim.meta.labels.get(names.CAPACITY_TYPE, "on-demand")
-    selectors = [node_affinity(pod) for pod in candidate.pods if pod.node_selector or pod.affinity_terms]
-    for price, kind in cluster.once(types_by_price, candidate.pool.name, capacity_type):
-        is_smaller = price < candidate.price and requested.fits_in(kind.allocatable)
-        if is_smaller and all(any(allows_type(wanted, kind) for wanted in terms) for terms in selectors):
+    affinities = [node_affinity(pod) for pod in candidate.pods if pod.node_selector or pod.affinity_terms]
+    for price, instance_type in cluster.once(types_by_price, candidate.pool.name, capacity_type):
+        if price >= candidate.price or not requested.fits_in(instance_type.allocatable):
+            continue
+        if all(affinity_allows_type(terms, instance_type) for terms in affinities):
             return price
     return candidate.price

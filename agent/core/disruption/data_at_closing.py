@@ -1,4 +1,10 @@
-"""Warns of the nodes that data keeps running while their pool is closed."""
+"""Warns about nodes that keep running while their NodePool is closed, because they have data.
+
+A pool with closed hours (the annotation ``joinery.sh/closed``) is meant to cost nothing during them. But Joinery never
+removes a node that has data, so the user should learn why the saving does not happen. Some data is only suspected, as
+in an emptyDir or in the memory of a cache. For that, the warning has the commands that mark it as disposable, which
+allows its loss.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -11,56 +17,88 @@ from agent.core.state.cluster import ClusterState
 from agent.core.state.cron_windows import changes
 from agent.model import names
 from agent.model.commands import mark_disposable, protect_nodes
-from agent.model.kubernetes import NodeClaim, NodePool
+from agent.model.kubernetes import NodeClaim, NodePool, Pod
 from agent.model.names import NodeName
 from agent.model.plan import Notice
 from agent.model.reasons import Reason, count
 
-_MOST_NAMED: Final = 8
+_MAX_NAMES_IN_MESSAGE: Final = 8
 
 
-def notices(cluster: ClusterState) -> Iterator[Notice]:
-    """Yield a warning for each pool in which data keeps a node that has seen a closing time.
+def data_warnings(cluster: ClusterState) -> Iterator[Notice]:
+    """Yield a warning for each pool in which data has kept a node running past a closing time.
 
-    It stays by day, or it would be sent again each night. A node that is annotated to stay gets none.
+    The warning remains while the pool is open, or it would be sent again each night.
     """
-    for pool in (pool for pool in cluster.snapshot.pools if pool.closed):
-        kept = list[tuple[NodeClaim, Hold]]()
-        for claim in cluster.snapshot.claims:
-            node = cluster.node_of(claim)
-            if claim.pool != pool.name or claim.is_leaving or node is None or kept_by(node.meta, KEEPS_NODE):
-                continue
-            if (hold := lasting_hold(cluster, node)) is not None and _has_seen_closing(cluster, pool, claim):
-                kept.append((claim, hold))
-        if kept:
-            reason = Reason("DataKeepsPoolOpen", _sentence(cluster, pool, kept))
+    for pool in cluster.snapshot.pools:
+        if not pool.closed:
+            continue  # it has no closed hours
+        blocked_nodes = _nodes_with_data(cluster, pool)
+        if blocked_nodes:
+            reason = Reason("DataKeepsPoolOpen", _message(cluster, pool, blocked_nodes))
             yield Notice("NodePool", pool.name, reason, uid=pool.meta.uid)
 
 
-def _has_seen_closing(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> bool:
-    now, zone = cluster.snapshot.now, pool.meta.annotations.get(names.TIME_ZONE, "")
-    return any(time <= now for window in pool.closed for time in changes(window, claim.meta.created_at or now, zone))
+def _nodes_with_data(cluster: ClusterState, pool: NodePool) -> list[tuple[NodeClaim, Hold]]:
+    """Return the pool's NodeClaims that have data and have outlived a closing time, each with its blocker."""
+    blocked_nodes: list[tuple[NodeClaim, Hold]] = []
+    for claim in cluster.snapshot.claims:
+        node = cluster.node_of(claim)
+        if claim.pool != pool.name or claim.is_leaving or node is None:
+            continue
+        if kept_by(node.meta, KEEPS_NODE):
+            continue  # the user keeps it on purpose, with an annotation such as do-not-disrupt
+        blocker = lasting_hold(cluster, node)
+        if blocker is not None and _has_outlived_closing(cluster, pool, claim):
+            blocked_nodes.append((claim, blocker))
+    return blocked_nodes
 
 
-def _sentence(cluster: ClusterState, pool: NodePool, kept: Sequence[tuple[NodeClaim, Hold]]) -> str:
-    """Return what the nodes cost, whose data keeps them, and the commands that give it up."""
-    prices = [price_of(cluster, claim) for claim, _ in kept]
-    cost = f", at ${sum(prices) / 1e9:.4f}/h" if all(prices) else ""
-    clauses = [f"NodePool {pool.name} keeps {count(len(kept), 'node')} while it is closed{cost}"]
-    there = (pod for claim, _ in kept for pod in cluster.pods_on.get(NodeName(claim.node_name or ""), ()))
-    guessed = [pod for pod in there if has_guessed_data(cluster, pod)]
-    pods = {cluster.marks.owner_of(pod): pod for pod in guessed}
-    if pods:
-        named = sorted(pods)[:_MOST_NAMED]
-        more = f" and {len(pods) - len(named)} more" if len(pods) > len(named) else ""
-        whole = mark_disposable("nodepool", pool.name, destroys="their memory and files, at their next move")
-        clauses += (
-            f"{', '.join(map(str, named))}{more} may hold data that a move would lose",
-            f"to give that up: {give_up_commands(cluster, (pods[owner] for owner in named))}",
-            f"or, for all pods of the pool: {whole}",
-        )
-    told = {f"Pod {pod.key}" for pod in guessed}
-    others = [(claim, hold) for claim, hold in kept if hold.blocker not in told]
-    clauses += (f"node {claim.node_name} stays, because {hold.message}" for claim, hold in others[:1])
-    nodes = [str(claim.node_name) for claim, _ in kept[:_MOST_NAMED]]
-    return f"{'; '.join(clauses)}. To end only this warning: {protect_nodes(*nodes)}"
+def _has_outlived_closing(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> bool:
+    """Return whether one of the pool's closed windows has begun or ended since the NodeClaim was created."""
+    now = cluster.snapshot.now
+    time_zone = pool.meta.annotations.get(names.TIME_ZONE, "")
+    for window in pool.closed:
+        if any(time <= now for time in changes(window, claim.meta.created_at or now, time_zone)):
+            return True
+    return False
+
+
+def _message(cluster: ClusterState, pool: NodePool, blocked_nodes: Sequence[tuple[NodeClaim, Hold]]) -> str:
+    """Return a message with the cost of the nodes, the owners of the data, and the commands that allow its loss."""
+    claims = [claim for claim, _ in blocked_nodes]
+    prices = [price_of(cluster, claim) for claim in claims]
+    cost = f", at ${sum(prices) / 1e9:.4f}/h" if all(prices) else ""  # an unknown price is 0
+    parts = [f"NodePool {pool.name} keeps {count(len(claims), 'node')} while it is closed{cost}"]
+
+    suspected_pods: list[Pod] = []
+    for claim in claims:
+        pods = cluster.pods_on.get(NodeName(claim.node_name or ""), ())
+        suspected_pods += [pod for pod in pods if has_guessed_data(cluster, pod)]
+    if suspected_pods:
+        parts += _describe_suspected_data(cluster, pool, suspected_pods)
+
+    # Of the other blockers, such as a local PersistentVolume, only the first is shown.
+    already_described = {f"Pod {pod.key}" for pod in suspected_pods}
+    for claim, blocker in blocked_nodes:
+        if blocker.blocker not in already_described:
+            parts.append(f"node {claim.node_name} stays, because {blocker.message}")
+            break
+
+    node_names = [str(claim.node_name) for claim in claims[:_MAX_NAMES_IN_MESSAGE]]
+    return f"{'; '.join(parts)}. To end only this warning: {protect_nodes(*node_names)}"
+
+
+def _describe_suspected_data(cluster: ClusterState, pool: NodePool, pods: Sequence[Pod]) -> list[str]:
+    """Return message fragments that name the pods' workloads, and the commands that mark them as disposable."""
+    pod_by_workload = {cluster.marks.owner_of(pod): pod for pod in pods}
+    shown = sorted(pod_by_workload)[:_MAX_NAMES_IN_MESSAGE]
+    omitted = len(pod_by_workload) - len(shown)
+    more = f" and {omitted} more" if omitted else ""
+    workload_commands = give_up_commands(cluster, (pod_by_workload[workload] for workload in shown))
+    pool_command = mark_disposable("nodepool", pool.name, destroys="their memory and files, at their next move")
+    return [
+        f"{', '.join(map(str, shown))}{more} may hold data that a move would lose",
+        f"to give that up: {workload_commands}",
+        f"or, for all pods of the pool: {pool_command}",
+    ]

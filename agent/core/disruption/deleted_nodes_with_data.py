@@ -1,8 +1,12 @@
-"""Drains a deleted Node that its data keeps, except for the pods with that data, and keeps new pods off it.
+"""Handles a node whose NodeClaim is deleted, but which is not terminated because it has data.
 
-kube-scheduler does not look at a Node's deletionTimestamp, but cloud controllers and kube-proxy's health check take
-such a node out of load balancers: https://github.com/kubernetes/enhancements/issues/3836. So pods that stayed would
-lose their traffic, and new ones would bring data that the end of the deletion destroys.
+If only the NodeClaim is deleted, the node simply stays in service. If a user has deleted the Node object too, it
+cannot: kube-scheduler ignores a Node's deletionTimestamp, but cloud controllers and kube-proxy's health check take
+such a node out of load balancers (https://github.com/kubernetes/enhancements/issues/3836). So its pods would lose
+their traffic, and new pods would bring data that is destroyed when the deletion completes.
+
+Such a node is therefore cordoned and partly drained: only the pods with data remain. It is uncordoned briefly when one
+of those restarts and needs its disks. Any other pod that arrives meanwhile is evicted afterwards.
 """
 
 from typing import Final
@@ -28,81 +32,98 @@ from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.names import PodKey
 from agent.model.reasons import Reason
 
-_KEPT: Final = "NodeKept"
+_REASON_CODE: Final = "NodeKept"
 
 
-def staying_pods(cluster: ClusterState, claim: NodeClaim, node: Node) -> frozenset[PodKey] | None:
-    """Return the pods that stay on a kept node while the others leave, or None if no pod is to leave it."""
-    machine = cluster.machine_of(claim)
-    if node.meta.deleted_at is None or node.ready != "True" or machine is None or machine.state != "running":
+def pods_exempt_from_drain(cluster: ClusterState, claim: NodeClaim, node: Node) -> frozenset[PodKey] | None:
+    """Return the pods that remain on a node with data while the others are evicted. None if no pod is evicted."""
+    instance = cluster.machine_of(claim)
+    is_working = node.ready == "True" and instance is not None and instance.state == "running"
+    if node.meta.deleted_at is None or not is_working:
         return None
     pods = cluster.pods_on.get(node.name, ())
-    staying = frozenset(pod.key for pod in pods if _stays(cluster, node, pod))
-    return staying if len(staying) < len(pods) else None
+    exempt = frozenset(pod.key for pod in pods if _is_exempt(cluster, node, pod))
+    return exempt if len(exempt) < len(pods) else None
 
 
-def _stays(cluster: ClusterState, node: Node, pod: Pod) -> bool:
+def _is_exempt(cluster: ClusterState, node: Node, pod: Pod) -> bool:
+    """Return whether evicting the pod would be pointless, or would lose work or data."""
     if pod.goes_with_node or pod.is_finished or must_finish(cluster.snapshot, pod):
         return True
-    if has_lasting_folder(pod, cluster.marks) or has_data_to_lose(cluster, pod) or why_not_evicted(cluster, pod):
+    if has_lasting_folder(pod, cluster.marks) or has_data_to_lose(cluster, pod):
         return True
-    return any(data.is_claimed_by(pod) for data in cluster.local_volumes.get(node.name, ()))
+    if why_not_evicted(cluster, pod):
+        return True  # an eviction would run it twice on a shared volume
+    return any(volume.is_claimed_by(pod) for volume in cluster.local_volumes.get(node.name, ()))
 
 
 def next_step(cluster: ClusterState, drains: Drains, claim: NodeClaim, node: Node) -> Step:
-    """Return the next step of a node that its data keeps. It is open, unless a person has deleted the Node itself.
-
-    Such a node is open only while a pod with data on its disks restarts. Whatever else comes then is moved afterwards.
-    """
-    reason = Reason(_KEPT, f"node {node.name} is not drained, because data keeps it")
-    if claim.condition("Drained") is not None and not is_resting(claim):
-        return resting_step(claim, reason, _KEPT)
+    """Return this cycle's actions and cordon request for a node with data whose NodeClaim is deleted."""
+    reason = Reason(_REASON_CODE, f"node {node.name} is not drained, because data keeps it")
+    drain_has_begun = claim.condition("Drained") is not None
+    if drain_has_begun and not is_resting(claim):
+        return resting_step(claim, reason, _REASON_CODE)  # pause the ordinary drain first
     if node.meta.deleted_at is None:
         return Step(wish=open_because(reason))
-    if (returning := _restarting_pod(cluster, node)) is not None and not is_cordoned_by_other(node, claim):
-        reason = Reason(_KEPT, f"node {node.name} is deleted, but pod {returning.key} needs its data")
+
+    restarting_pod = _pod_needing_node(cluster, node)
+    # Joinery never lifts somebody else's cordon.
+    if restarting_pod is not None and not is_cordoned_by_other(node, claim):
+        reason = Reason(_REASON_CODE, f"node {node.name} is deleted, but pod {restarting_pod.key} needs its data")
         return Step(wish=open_because(reason))
+
     drain = drains.by_node.get(node.name)
-    reason = Reason(_KEPT, f"node {node.name} is deleted, and keeps only its pods with data")
-    wish = Wish(Openness.EXCLUDED if _stays_out(cluster, node, drain) else Openness.CLOSED, reason)
-    if drain is None or not is_met(cluster, node, wish):
-        return Step(wish=wish)
+    reason = Reason(_REASON_CODE, f"node {node.name} is deleted, and keeps only its pods with data")
+    # CLOSED is a cordon. EXCLUDED also takes the node out of its load balancers.
+    cordon = Wish(Openness.EXCLUDED if _may_leave_load_balancers(cluster, node, drain) else Openness.CLOSED, reason)
+    if drain is None or not is_met(cluster, node, cordon):
+        return Step(wish=cordon)
     step = drains.step(drain) or Step()
-    return Step(step.actions, next_at=step.next_at)  # the warning about its data is the node's only one
+    # The drain's notices are dropped, so that the warning about the node's data is its only one.
+    return Step(step.actions, next_at=step.next_at)
 
 
-def _stays_out(cluster: ClusterState, node: Node, drain: Drain | None) -> bool:
-    """Return whether the node has left its load balancers, or may because no pod that stays needs their requests."""
-    if drain is None or load_balancer_draining.is_excluded(node):
-        return load_balancer_draining.is_excluded(node)
-    staying = (pod for pod in cluster.pods_on[node.name] if is_active(pod) and pod not in drain.waiting)
-    needs_traffic = any(is_served_by_node(cluster, pod) for pod in staying if not pod.goes_with_node)
-    return not needs_traffic and load_balancer_draining.stays_out(cluster, drain)
+def _may_leave_load_balancers(cluster: ClusterState, node: Node, drain: Drain | None) -> bool:
+    """Return whether the node is already out of its load balancers, or no remaining pod needs their traffic."""
+    if load_balancer_draining.is_excluded(node):
+        return True
+    if drain is None:
+        return False
+    for pod in cluster.pods_on[node.name]:
+        remains = is_active(pod) and pod not in drain.waiting
+        if remains and not pod.goes_with_node and is_served_by_node(cluster, pod):
+            return False
+    return load_balancer_draining.stays_out(cluster, drain)
 
 
-def _restarting_pod(cluster: ClusterState, node: Node) -> Pod | None:
-    """Return a pod for which the node must be open, because it or its successor needs the node's disks; or None."""
-    there = cluster.pods_on.get(node.name, ())
-    # Nothing makes a pod wait for its hostPath, so the node opens as soon as the one before it is ending.
-    for pod in there:
-        is_ending = pod.meta.deleted_at is not None and is_waited_for(pod, cluster.snapshot.now)
-        if is_ending and pod.restart_policy == "Always" and _has_unplaced_data(cluster, node, pod):
+def _pod_needing_node(cluster: ClusterState, node: Node) -> Pod | None:
+    """Return a restarting pod that needs the data on the node's disks, so that the node must be uncordoned; or None."""
+    pods_on_node = cluster.pods_on.get(node.name, ())
+    # Nothing makes a replacement pod wait for a hostPath: it would start elsewhere. So the node is uncordoned as soon
+    # as the old pod is terminating.
+    for pod in pods_on_node:
+        is_terminating = pod.meta.deleted_at is not None and is_waited_for(pod, cluster.snapshot.now)
+        if is_terminating and pod.restart_policy == "Always" and _has_data_unknown_to_scheduler(cluster, node, pod):
             return pod
+
     volumes = cluster.local_volumes.get(node.name, ())
-    running = {pod.owner_uid for pod in there if is_active(pod)}
-    taints = [taint for taint in node.undisrupted_taints if taint.key != UNSCHEDULABLE.key]
-    for pod in filter(is_active, cluster.unbound):
-        # A further replica of a workload has left no files here.
-        may_have_files = pod.owner_uid not in running or bool(pinned_host(cluster, pod))
-        has_data = any(data.is_claimed_by(pod) or (may_have_files and data.is_folder_of(pod)) for data in volumes)
-        if has_data and not pod.goes_with_node and fits(cluster, pod, node, taints):
+    running_owners = {pod.owner_uid for pod in pods_on_node if is_active(pod)}
+    taints_if_uncordoned = [taint for taint in node.undisrupted_taints if taint.key != UNSCHEDULABLE.key]
+    for pod in cluster.unbound:
+        if not is_active(pod) or pod.goes_with_node:
+            continue
+        # If its workload still runs here, the pending pod is an additional replica, which has left no files here.
+        may_have_files = pod.owner_uid not in running_owners or bool(pinned_host(cluster, pod))
+        has_data = any(v.is_claimed_by(pod) or (may_have_files and v.is_folder_of(pod)) for v in volumes)
+        if has_data and fits(cluster, pod, node, taints_if_uncordoned):
             return pod
     return None
 
 
-def _has_unplaced_data(cluster: ClusterState, node: Node, pod: Pod) -> bool:
-    """Return whether the pod has data on the node's disks, of which kube-scheduler knows nothing."""
+def _has_data_unknown_to_scheduler(cluster: ClusterState, node: Node, pod: Pod) -> bool:
+    """Return whether the pod has data on the node's disks that does not bind its replacement to this node."""
+    if has_lasting_folder(pod, cluster.marks):
+        return True
+    # A volume has a `claim_key` only if its users can run nowhere else.
     volumes = cluster.local_volumes.get(node.name, ())
-    return has_lasting_folder(pod, cluster.marks) or any(
-        one.is_claimed_by(pod) and not one.claim_key for one in volumes
-    )
+    return any(volume.is_claimed_by(pod) and not volume.claim_key for volume in volumes)

@@ -1,16 +1,22 @@
-"""Lets empty nodes stay empty, and leave their load balancers while consolidateAfter runs out.
+"""Steers new pods away from nodes that should stay empty, with a soft (PreferNoSchedule) taint: the *idle* taint.
 
-kube-scheduler prefers the emptiest node, so each new pod would keep a node that is about to go, or take headroom that
-is then bought again. It would also send evicted pods to nodes that are replaced next. The taint is soft: the node still
-takes a pod for which no other has room.
+kube-scheduler prefers the emptiest node, which works against Joinery in three cases:
+
+* An empty node waits out its consolidateAfter. Each new pod would land there, and keep it running.
+* A node provides headroom (spare capacity that the user has asked for). Pods would take it, and it would be launched
+  again.
+* A drifted or expiring node waits for its turn. Pods that are evicted elsewhere would land there, and move twice.
+
+The taint is soft, so such a node still takes a pod that fits nowhere else. An empty node is also taken out of its load
+balancers shortly before its consolidateAfter ends, so that its removal need not wait for them.
 """
 
 from datetime import timedelta
 
 from agent.core.disruption.methods.drift import Drifted
-from agent.core.disruption.methods.emptiness import Empty, going_empty
+from agent.core.disruption.methods.emptiness import Empty, empty_nodes_to_be_removed
 from agent.core.disruption.methods.expiration import Expired, expires_soon
-from agent.core.disruption.plan_builder import Planning, moving_pods
+from agent.core.disruption.plan_builder import Planning, pods_yet_to_move
 from agent.core.disruption_blockers.blocking_rules import TIMING, holds
 from agent.core.disruption_blockers.candidates import as_candidate
 from agent.core.draining.load_balancer_draining import is_target, why_last_target
@@ -23,77 +29,99 @@ from agent.model.actions import SetIdle
 from agent.model.reasons import Reason
 
 
-def idle_actions(planning: Planning) -> tuple[SetIdle, ...]:
-    """Return the actions that mark nodes as idle, and those that take the marks off nodes that are needed again."""
-    cluster = planning.cluster
-    is_paused = cluster.snapshot.configmap.paused
-    # An empty node may be meant for a successor that is not created yet.
-    awaits_pod = cluster.once(savings_wait_until) is not None
-    empty = {str(c.node.name) for c in going_empty(planning) if not is_paused and (c.node.is_idle or not awaits_pod)}
-    idle = empty | _spare_nodes(planning) | _outdated_nodes(planning)
-    excluded = _excluded_nodes(planning, empty)
-    actions = list[SetIdle]()
+def idle_taint_actions(plan: Planning) -> tuple[SetIdle, ...]:
+    """Return an action for each node whose idle taint or exclusion from load balancers has to change."""
+    cluster = plan.cluster
+    empty_nodes = _empty_nodes(plan)
+    idle_nodes = empty_nodes | _headroom_nodes(plan) | _outdated_nodes(plan)
+    excluded_nodes = _nodes_to_exclude_from_load_balancers(plan, empty_nodes)
+
+    actions: list[SetIdle] = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        if node is None or claim.is_leaving or claim.name in planning.gone or claim.name in cluster.snapshot.busy:
+        if node is None or claim.is_leaving or claim.name in plan.disrupted or claim.name in cluster.snapshot.busy:
             continue
-        is_idle = node.name in idle
-        is_excluded = node.name in excluded
-        was_excluded = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS) == names.IDLE
-        if is_idle != node.is_idle or is_excluded != was_excluded:
-            state = "takes pods only if no other node has room" if is_idle else "is needed again"
+        should_be_idle = node.name in idle_nodes
+        should_be_excluded = node.name in excluded_nodes
+        # The label's value shows that this module has set it, and not a user or a drain.
+        is_excluded = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS) == names.IDLE
+        if should_be_idle != node.is_idle or should_be_excluded != is_excluded:
+            state = "takes pods only if no other node has room" if should_be_idle else "is needed again"
             reason = Reason("StatusChanged", f"node {node.name} {state}")
-            actions.append(SetIdle(reason, target(claim.meta), target(node.meta), is_idle, is_excluded))
+            actions.append(SetIdle(reason, target(claim.meta), target(node.meta), should_be_idle, should_be_excluded))
     return tuple(actions)
 
 
-def _spare_nodes(planning: Planning) -> set[str]:
-    """Return the names of the nodes that keep headroom, and either have no pod or could get an evicted one."""
-    moving = moving_pods(planning.cluster)
-    are_pods_moving = bool(moving or planning.actions)
-    awaited = {pod.key for pod in pods_to_make_room_for(planning.cluster)}
-    spare = (c for c in planning.candidates if c.headroom and moving.isdisjoint(promised_pods(c.claim)))
-    return {c.node.name for c in spare if (are_pods_moving or not c.pods) and awaited.isdisjoint(c.headroom)}
-
-
-def _outdated_nodes(planning: Planning) -> set[str]:
-    """Return, while pods move, the names of the drifted and expiring nodes that only wait for their turn."""
-    cluster = planning.cluster
-    if not (planning.actions or moving_pods(cluster)):
+def _empty_nodes(plan: Planning) -> set[str]:
+    """Return the names of the empty nodes that will be removed soon."""
+    if plan.cluster.snapshot.configmap.paused:
         return set()
-    outdated = set[str]()
+    nodes = empty_nodes_to_be_removed(plan)
+    if plan.cluster.once(savings_wait_until) is not None:
+        # An evicted pod's replacement is not created yet, and may need an empty node. So no further node is tainted.
+        nodes = [c for c in nodes if c.node.is_idle]
+    return {c.node.name for c in nodes}
+
+
+def _headroom_nodes(plan: Planning) -> set[str]:
+    """Return the names of the nodes that provide headroom, and either are empty or could attract an evicted pod."""
+    moving = pods_yet_to_move(plan.cluster)
+    are_pods_moving = bool(moving or plan.actions)
+    # The capacity for a pod that runs out of memory elsewhere counts as headroom, but that pod must be able to use it.
+    out_of_memory_pods = {pod.key for pod in pods_to_make_room_for(plan.cluster)}
+    node_names: set[str] = set()
+    for candidate in plan.candidates:
+        if not candidate.headroom:
+            continue
+        was_launched_for_moving_pod = not moving.isdisjoint(promised_pods(candidate.claim))
+        if was_launched_for_moving_pod or not out_of_memory_pods.isdisjoint(candidate.headroom):
+            continue
+        if are_pods_moving or not candidate.pods:
+            node_names.add(candidate.node.name)
+    return node_names
+
+
+def _outdated_nodes(plan: Planning) -> set[str]:
+    """Return the names of the drifted and expiring nodes that only wait for their turn. Empty unless pods move."""
+    cluster = plan.cluster
+    if not plan.actions and not pods_yet_to_move(cluster):
+        return set()
+    node_names: set[str] = set()
+    # `plan.candidates` would not do, because it lacks the nodes that are about to receive pods.
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         pool = cluster.pool_of(claim)
         if node is None or pool is None or not claim.is_true("Initialized"):
             continue
-        # The plan's candidates lack the nodes that are to get pods.
         candidate = as_candidate(cluster, claim, node, pool)
         if expires_soon(cluster, candidate):
             reason = Expired.reason
-        elif Drifted().why(cluster, candidate) and planning.budgets.size(candidate.pool, Drifted.reason):
+        elif Drifted().why(cluster, candidate) and plan.budgets.size(pool, Drifted.reason) > 0:
             reason = Drifted.reason
         else:
             continue
-        if all(hold.kind in TIMING for hold in holds(cluster, candidate, reason)):
-            outdated.add(candidate.node.name)
-    return outdated
+        # `TIMING` blockers only delay a disruption. With any other, the node stays, and may as well be used.
+        if all(blocker.kind in TIMING for blocker in holds(cluster, candidate, reason)):
+            node_names.add(node.name)
+    return node_names
 
 
-def _excluded_nodes(planning: Planning, empty: set[str]) -> set[str]:
-    """Return the names of the ``empty`` nodes that may go within loadBalancerSeconds, but no last target."""
-    cluster = planning.cluster
+def _nodes_to_exclude_from_load_balancers(plan: Planning, empty_nodes: set[str]) -> set[str]:
+    """Return those ``empty_nodes`` that may be removed within loadBalancerSeconds, but never the last target."""
+    cluster = plan.cluster
     now = cluster.snapshot.now
     lead_time = timedelta(seconds=cluster.snapshot.settings.load_balancer_seconds)
-    leaving = set(planning.gone)
-    for candidate in planning.candidates:
-        if candidate.node.name not in empty or not is_target(cluster, candidate.claim, candidate.node):
+    departing_targets = set(plan.disrupted)
+    for candidate in plan.candidates:
+        if candidate.node.name not in empty_nodes or not is_target(cluster, candidate.claim, candidate.node):
             continue
-        ends = [hold.until for hold in holds(cluster, candidate, Empty.reason)]
-        if None in ends or why_last_target(cluster, candidate.node, leaving):
+        blocker_ends = [blocker.until for blocker in holds(cluster, candidate, Empty.reason)]
+        is_blocked_indefinitely = None in blocker_ends
+        if is_blocked_indefinitely or why_last_target(cluster, candidate.node, departing_targets):
             continue
-        since = max(filter(None, ends), default=now) - lead_time
-        planning.times.append(since)
-        if since <= now:
-            leaving.add(candidate.node.name)
-    return leaving & empty
+        removable_at = max((end for end in blocker_ends if end is not None), default=now)
+        exclude_at = removable_at - lead_time
+        plan.recheck_times.append(exclude_at)
+        if exclude_at <= now:
+            departing_targets.add(candidate.node.name)
+    return departing_targets & empty_nodes

@@ -1,9 +1,14 @@
-"""Chooses the nodes that get the taint of ``dedicated_job_nodes``, which keeps servers off the nodes of Jobs.
+"""Chooses the nodes that run only Jobs and should be tainted, so that no long-running pod lands on them.
 
-While the daemon is down, nothing lifts the taint. `kubectl taint nodes --all joinery.sh/finishing-` does.
+A large node for CI runners should be removed when its Jobs end. But kube-scheduler prefers the emptiest node, and may
+put a single-replica workload there, such as a database. Consolidation does not evict a single replica, so the large
+node would stay for good. The taint ``joinery.sh/finishing`` prevents that, while further Jobs can still use the node
+(see ``dedicated_job_nodes``). ``waiting_for_jobs`` turns this module's choice into actions.
+
+While the daemon is down, nothing removes the taint. `kubectl taint nodes --all joinery.sh/finishing-` does.
 """
 
-from agent.core.disruption.methods.emptiness import always_kept
+from agent.core.disruption.methods.emptiness import why_never_consolidated
 from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption_blockers.blocking_rules import HoldKind, held_by_annotation, held_by_volume
 from agent.core.disruption_blockers.candidates import Candidate
@@ -18,87 +23,94 @@ from agent.model.kubernetes import Pod
 from agent.model.names import INSTANCE_TYPE, ZONE, ClaimName
 
 
-def nodes_for_jobs(planning: Planning) -> set[ClaimName]:
-    """Return the nodes that run only Jobs, and on which a single replica could land.
+def nodes_to_reserve_for_jobs(plan: Planning) -> set[ClaimName]:
+    """Return the NodeClaims that should have the taint: they run only Jobs, and a single replica could land there."""
+    cluster = plan.cluster
+    receiving_pods = {placement.node for placement in plan.result.placements}
+    unschedulable_pods = _unschedulable_pods(plan)
+    # Nodes of the same pool, zone and instance type suit the same pods, so one check serves for all of them.
+    attracts_single_replica: dict[tuple[str | None, ...], bool] = {}
 
-    A node stays open for the pods that this plan places there, and for those that can get no other node.
-    """
-    cluster = planning.cluster
-    receiving = {placement.node for placement in planning.result.placements}
-    placeless = _pods_without_place(planning)
-    is_shared = dict[tuple[str | None, ...], bool]()
-    found = set[ClaimName]()
-    for candidate in planning.candidates:
-        if candidate.node.name in receiving or not _goes_after_its_jobs(cluster, candidate):
+    claim_names: set[ClaimName] = set()
+    for candidate in plan.candidates:
+        node = candidate.node
+        if node.name in receiving_pods or not _is_removed_after_its_jobs(cluster, candidate):
             continue
-        if _only_fills_volumes(candidate):
+        if _only_prepares_volumes(candidate):
             continue
-        labels = candidate.node.meta.labels
-        alike = (candidate.pool.name, labels.get(ZONE), labels.get(INSTANCE_TYPE))
-        if alike not in is_shared:
-            is_shared[alike] = _suits_an_only_replica(cluster, candidate)
-        # A taint that is set stays: a single replica is not seen while it restarts, just when it could land here.
-        if not (is_shared[alike] or is_for_jobs(candidate.node)) or _lacks_a_daemon(cluster, candidate):
+
+        node_kind = (candidate.pool.name, node.meta.labels.get(ZONE), node.meta.labels.get(INSTANCE_TYPE))
+        if node_kind not in attracts_single_replica:
+            attracts_single_replica[node_kind] = _suits_a_single_replica(cluster, candidate)
+        # An existing taint stays: a single replica is invisible while it restarts, just when it could land here.
+        needs_taint = attracts_single_replica[node_kind] or is_for_jobs(node)
+        if not needs_taint or _lacks_daemonset_pod(cluster, candidate):
             continue
-        if not any(_could_run(cluster, pod, candidate) for pod in placeless):
-            found.add(candidate.claim.name)
-    return found
+        if any(_could_run(cluster, pod, candidate) for pod in unschedulable_pods):
+            continue  # this node may be the pod's only chance
+        claim_names.add(candidate.claim.name)
+    return claim_names
 
 
-def _goes_after_its_jobs(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether all pods of the node run to an end, or have ended, and nothing would keep it afterwards."""
+def _is_removed_after_its_jobs(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether all of the node's pods run to completion, and nothing would block its removal afterwards."""
     if any(pod.restart_policy == "Always" for pod in candidate.pods):
         return False
     if not candidate.pods and not is_for_jobs(candidate.node):
-        return False  # it may have been bought for a server
-    if always_kept(candidate) or candidate.pool.consolidate_after_seconds is None:
+        return False  # it may have been launched for a long-running pod
+    if why_never_consolidated(candidate) or candidate.pool.consolidate_after_seconds is None:
         return False
     if may_never_end(candidate.pods, cluster.snapshot.now):
         return False
-    return not (held_by_annotation(cluster, candidate) or held_by_volume(cluster, candidate))
+    return held_by_annotation(cluster, candidate) is None and held_by_volume(cluster, candidate) is None
 
 
-def _only_fills_volumes(candidate: Candidate) -> bool:
-    """Return whether the node has pods, and each belongs to a Job and has a volume that outlasts it.
+def _only_prepares_volumes(candidate: Candidate) -> bool:
+    """Return whether the node has pods, and each belongs to a Job and has a PVC that outlasts it.
 
-    An operator prepares a database's volume in that way. The server follows, and should get the same node.
+    An operator prepares a database's volume in that way. The database's pod follows, and should get the same node.
     """
     return bool(candidate.pods) and all(pod.owner_kind == "Job" and has_lasting_claim(pod) for pod in candidate.pods)
 
 
-def _suits_an_only_replica(cluster: ClusterState, candidate: Candidate) -> bool:
-    """Return whether the next deploy of a single replica could put it on the node. Other servers keep no node."""
-    return any(suits(cluster, pod, candidate.node, candidate.claim.taints) for pod in cluster.once(_only_replicas))
+def _suits_a_single_replica(cluster: ClusterState, candidate: Candidate) -> bool:
+    """Return whether the next rollout of a single-replica workload could put its pod on the node."""
+    return any(suits(cluster, pod, candidate.node, candidate.claim.taints) for pod in cluster.once(_single_replicas))
 
 
-def _only_replicas(cluster: ClusterState) -> list[Pod]:
-    one_for_each_owner = {pod.owner_uid: pod for pod in cluster.bound if pod.ready}
-    return [pod for pod in one_for_each_owner.values() if is_only_replica(cluster, pod)]
+def _single_replicas(cluster: ClusterState) -> list[Pod]:
+    """Return a ready pod of each single-replica workload. Other workloads do not block consolidation."""
+    pod_by_owner = {pod.owner_uid: pod for pod in cluster.bound if pod.ready}
+    return [pod for pod in pod_by_owner.values() if is_only_replica(cluster, pod)]
 
 
-def _lacks_a_daemon(cluster: ClusterState, candidate: Candidate) -> bool:
+def _lacks_daemonset_pod(cluster: ClusterState, candidate: Candidate) -> bool:
     """Return whether a DaemonSet should have a pod on the node and has none. The taint could keep that pod out."""
     node = candidate.node
-    present = {pod.owner_uid for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
-    absent = (daemonset for daemonset in cluster.snapshot.daemonsets if daemonset.meta.uid not in present)
+    present_uids = {pod.owner_uid for pod in cluster.pods_on.get(node.name, ()) if pod.is_daemon}
+    absent = (daemonset for daemonset in cluster.snapshot.daemonsets if daemonset.meta.uid not in present_uids)
     return any(suits(cluster, daemonset.template, node, candidate.claim.taints) for daemonset in absent)
 
 
-def _pods_without_place(planning: Planning) -> list[Pod]:
-    """Return a pod of each workload that gets no node, or whose node has to go and cannot for lack of another."""
-    refused = {refusal.pod for refusal in planning.result.refusals}
-    pods = [pod for pod in planning.pods if pod.key in refused]
-    stuck = set[str]()
-    for entry in planning.blocked:
+def _unschedulable_pods(plan: Planning) -> list[Pod]:
+    """Return one pod of each workload that gets no node, or whose node cannot be replaced for lack of capacity."""
+    failed_keys = {failure.pod for failure in plan.result.refusals}
+    pods = [pod for pod in plan.pods if pod.key in failed_keys]
+
+    stuck_nodes: set[str] = set()
+    for entry in plan.blocked:
+        # Consolidation is optional, so its pods do not count.
         if entry.kind == HoldKind.NO_PLACE and not policy_of(entry.reason).is_saving:
-            stuck.add(entry.node)
-    for candidate in planning.candidates:
-        if candidate.node.name in stuck:
+            stuck_nodes.add(entry.node)
+    for candidate in plan.candidates:
+        if candidate.node.name in stuck_nodes:
             pods += candidate.pods
-    return list({pod.owner_uid or pod.key: pod for pod in pods}.values())
+
+    pod_by_workload = {pod.owner_uid or pod.key: pod for pod in pods}
+    return list(pod_by_workload.values())
 
 
 def _could_run(cluster: ClusterState, pod: Pod, candidate: Candidate) -> bool:
-    """Return whether the pod could run on the node, if need be once Jobs have ended or been preempted."""
+    """Return whether the pod could run on the untainted node, if necessary once Jobs have ended or been preempted."""
     node = candidate.node
     return pod.requests.fits_in(node.allocatable) and suits(cluster, pod, node, candidate.claim.taints)

@@ -1,64 +1,85 @@
-"""Keeps measured memory from leaving a pod pending, or from holding up a replacement or a repair.
+"""Prevents measured memory use from leaving a pod pending, or from blocking a replacement or a repair.
 
-A pod may use more than the largest allowed node has, or than a limit leaves. It then counts for as much of its use as
-gets it a place, and at least for its request. Consolidation and `joinery replace` get no such relief: their pods
-can stay.
+Joinery sizes nodes for the memory that pods use, if that is more than they request. The difference is a pod's *excess*.
+But a pod may use more than the largest allowed node has, or than a limit leaves, and would then get no node at all.
+In that case the whole decision is repeated with a smaller share of the excess, down to the plain requests. The largest
+share that schedules as many pods as the plain requests do is used.
+
+Consolidation and `joinery replace` get no such fallback, because their pods can stay where they are.
 """
 
 from collections.abc import Callable
 from typing import Final
 
 from agent.core.disruption.disrupt import Disruption
-from agent.core.disruption.simulation import SCARCE
+from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
 from agent.core.memory_usage.effective_requests import with_less_used_memory
 from agent.core.provisioning.provisioner import Provisioned
 from agent.core.state.cluster import ClusterState
 from agent.model.names import PodKey
 from agent.model.reasons import Refusal
 
-Decided = tuple[Provisioned, Disruption]
-SHARES: Final = (0.75, 0.5, 0.25)
-"""The shares of a pod's excess that are tried. Going straight to its request could buy the smallest node."""
-_SCARCE: Final = SCARCE - {"LaunchRate"}
-"""The codes of refusals that a smaller pod might not get. The launch rate only delays."""
+Decision = tuple[Provisioned, Disruption]
+_EXCESS_SHARES: Final = (0.75, 0.5, 0.25)
+"""The shares of a pod's excess that are tried. Going straight to its request could launch a far too small node."""
+_SIZE_DEPENDENT_CODES: Final = CAPACITY_SHORTAGE_CODES - {"LaunchRate"}
+"""The scheduling failures that a smaller pod might avoid. The launch rate only delays a pod."""
 
 
-def with_places_for_all(cluster: ClusterState, decide: Callable[[ClusterState], Decided]) -> Decided:
-    """Return what ``decide`` makes of the cluster, with less use counted if that gets more pods a place."""
-    by_use = decide(cluster)
-    placeless = _placeless_pods(cluster, by_use)
-    if not placeless:
-        return by_use
-    # The pod that is left over may keep to its request, while its neighbours take the replacement.
-    homes = {pod.node_name for pod in cluster.bound if pod.key in placeless}
-    lowered = placeless | {pod.key for pod in cluster.bound if pod.node_name in homes}
-    if not any(pod.excess_bytes and (pod.is_daemon or pod.key in lowered) for pod in cluster.snapshot.pods):
-        return by_use
+def with_places_for_all(cluster: ClusterState, decide: Callable[[ClusterState], Decision]) -> Decision:
+    """Return ``decide(cluster)``, or its result with less excess counted if that gets more pods a node."""
+    with_full_excess = decide(cluster)
+    unschedulable = _unschedulable_pods(cluster, with_full_excess)
+    if not unschedulable:
+        return with_full_excess
 
-    def counting(share: float) -> Decided:
-        return decide(cluster.reindexed(with_less_used_memory(cluster.snapshot, lowered, share)))
+    # The unschedulable pod may have no excess itself, while that of its neighbors fills the replacement node.
+    affected_nodes = {pod.node_name for pod in cluster.bound if pod.key in unschedulable}
+    pods_to_shrink = unschedulable | {pod.key for pod in cluster.bound if pod.node_name in affected_nodes}
+    # DaemonSet pods run on every new node, so they are always shrunk too.
+    can_shrink = any(pod.excess_bytes and (pod.is_daemon or pod.key in pods_to_shrink) for pod in cluster.snapshot.pods)
+    if not can_shrink:
+        return with_full_excess
 
-    by_request = counting(0)
-    fewest = len(_placeless_pods(cluster, by_request))
-    if fewest >= len(placeless):
-        return by_use
-    return next((one for one in map(counting, SHARES) if len(_placeless_pods(cluster, one)) <= fewest), by_request)
+    def decide_with_share(share: float) -> Decision:
+        return decide(cluster.reindexed(with_less_used_memory(cluster.snapshot, pods_to_shrink, share)))
 
-
-def _placeless_pods(cluster: ClusterState, decided: Decided) -> set[PodKey]:
-    """Return the pods that need a node and get none, perhaps because of their size."""
-    provisioned, disruption = decided
-    placeless = set(disruption.homeless)
-    if provisioned.result.refusals:
-        nodes = {pod.key: pod.node_name for pod in provisioned.pods}
-        must_go = {node.name for way, node in cluster.departures() if way.claim and not way.policy.is_saving}
-        for refusal in provisioned.result.refusals:
-            node = nodes.get(refusal.pod)
-            if node in must_go or (node is None and _may_be_for_size(refusal)):
-                placeless.add(refusal.pod)
-    return placeless
+    without_excess = decide_with_share(0)
+    fewest_unschedulable = len(_unschedulable_pods(cluster, without_excess))
+    if fewest_unschedulable >= len(unschedulable):
+        return with_full_excess  # the excess is not the cause
+    for share in _EXCESS_SHARES:
+        decision = decide_with_share(share)
+        if len(_unschedulable_pods(cluster, decision)) <= fewest_unschedulable:
+            return decision
+    return without_excess
 
 
-def _may_be_for_size(refusal: Refusal) -> bool:
-    meant = (why for _, why in refusal.reasons if why.mismatch not in {"labels", "taints"})
-    return any(why.mismatch == "types" or why.code in _SCARCE for why in meant)
+def _unschedulable_pods(cluster: ClusterState, decision: Decision) -> set[PodKey]:
+    """Return the pods that must have a new node and get none, perhaps because of their size."""
+    provisioning, disruption = decision
+    pod_keys = set(disruption.homeless)
+    if not provisioning.result.refusals:
+        return pod_keys
+
+    node_by_pod = {pod.key: pod.node_name for pod in provisioning.pods}
+    # A node without a NodeClaim is drained by `joinery replace`. Like a consolidated one, it can stay.
+    nodes_to_vacate = {
+        node.name for removal, node in cluster.departures() if removal.claim and not removal.policy.is_saving
+    }
+    for failure in provisioning.result.refusals:
+        node_name = node_by_pod.get(failure.pod)
+        is_pending = node_name is None
+        if node_name in nodes_to_vacate or (is_pending and _may_be_caused_by_size(failure)):
+            pod_keys.add(failure.pod)
+    return pod_keys
+
+
+def _may_be_caused_by_size(failure: Refusal) -> bool:
+    """Return whether a pool whose labels and taints suit the pod has no fitting instance type, or lacks capacity."""
+    for _, reason in failure.reasons:
+        if reason.mismatch in {"labels", "taints"}:
+            continue
+        if reason.mismatch == "types" or reason.code in _SIZE_DEPENDENT_CODES:
+            return True
+    return False

@@ -1,4 +1,11 @@
-"""The disruption plan under construction. Each reason is decided as if the earlier decisions were carried out."""
+"""Collects the disruptions of one cycle, so that each method decides as if the earlier decisions were carried out.
+
+Without that, two methods could count on the same free capacity, or one could move pods to a node that another removes.
+So all methods share one ``Planning`` object. A method calls ``simulate`` to see where the pods of some nodes would run,
+then ``disrupt`` to commit to that result, or ``record_blocker`` to report why a node has to wait.
+
+Sets of names here mix Node names and NodeClaim names, because a NodeClaim has no Node until its instance has joined.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -21,7 +28,7 @@ from agent.core.scheduling.unrepeatable_work import never_started
 from agent.core.state.cluster import ClusterState, StateNode, target
 from agent.core.state.leaving_nodes import Departure, Urgency, policy_of
 from agent.core.verification.pod_moves import check_moves
-from agent.model.actions import DisruptNode
+from agent.model.actions import DisruptNode, Launch
 from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, NodeName, PodKey
 from agent.model.reasons import Blocked, Reason, ReasonCode, duration
@@ -36,32 +43,50 @@ class Planning:
         candidates: Sequence[Candidate],
         pods: Iterable[Pod],
         result: SchedulingResult,
-        events: Mapping[str, datetime],
+        pod_event_times: Mapping[str, datetime],
     ) -> None:
-        """Start a plan without disruptions. ``result`` is the scheduler's placement of the pending ``pods``."""
+        """Start a plan without disruptions.
+
+        Args:
+            cluster: The current state.
+            candidates: The nodes that may be considered for disruption.
+            pods: The pods that provisioning has just scheduled.
+            result: Where it placed them.
+            pod_event_times: When a pod arrived on a node or left it, by NodeClaim name; only this cycle's events.
+        """
         self.cluster = cluster
         self.candidates = candidates
         self.pods = tuple(pods)
+        """The pods that this plan schedules. ``disrupt`` adds those of the disrupted nodes."""
         self.result = result
+        """The placements and launches for ``pods``."""
         self.budgets = BudgetUse(cluster)
         self.actions: list[DisruptNode] = []
+        self.disrupted: set[str] = set()
+        """The names of the nodes and NodeClaims that this plan disrupts."""
         self.blocked: list[Blocked] = []
-        self.unconsolidatable: tuple[Blocked, ...] = ()
-        self.consolidatable: tuple[ClaimName, ...] = ()
-        self.closed = frozenset[str]()
-        """The names of the nodes and claims to which consolidation moves no pods."""
-        self.finishing: tuple[ClaimName, ...] = ()
-        """Nodes that consolidation would remove once their work has finished."""
-        self.times: list[datetime] = list(filter(None, [cluster.once(savings_wait_until)]))
+        """The nodes that a method would disrupt, each with what prevents it."""
+        self.unschedulable_pods: set[PodKey] = set()
+        """The pods that fit nowhere in some simulation. Consolidation's simulations do not count."""
+        self.recheck_times: list[datetime] = []
         """The times at which the decision may change just because time has passed."""
-        self.homeless = set[PodKey]()
-        """The pods that would have no place, and whose node is to go for another reason than consolidation."""
-        self.gone = set[str]()
-        """Names of the nodes and claims that this plan disrupts."""
-        self.kept_for_gangs = kept_for_gangs(cluster, self.pods)
-        """The holds on unused nodes that wait for the other nodes of a gang, by claim name."""
-        self._promised = _promised(cluster, result) | _nominated_nodes(cluster)
-        self._events = events
+        if consolidation_resumes_at := cluster.once(savings_wait_until):
+            self.recheck_times.append(consolidation_resumes_at)
+
+        # The consolidation method fills in these four.
+        self.consolidatable: tuple[ClaimName, ...] = ()
+        """The nodes that the consolidation search may consider."""
+        self.unconsolidatable: tuple[Blocked, ...] = ()
+        """The nodes whose consolidation is not worthwhile, each with the explanation."""
+        self.excluded_targets: frozenset[str] = frozenset()
+        """The names of the nodes and NodeClaims that consolidation must not move pods to."""
+        self.finishing: tuple[ClaimName, ...] = ()
+        """The nodes that consolidation would remove once their Jobs and other run-once pods have finished."""
+
+        self.gang_blockers = kept_for_gangs(cluster, self.pods)
+        """A blocker, by NodeClaim name, for each unused node whose gang (PodGroup) still waits for its other nodes."""
+        self._reserved = _reserved_replacements(cluster, result) | _nominated_nodes(cluster)
+        self._pod_event_times = pod_event_times
 
     def simulate(
         self,
@@ -69,256 +94,327 @@ class Planning:
         reason: ReasonCode,
         *,
         launch: bool = True,
-        closed: Collection[str] = (),
-        braked: bool = True,
-        into_promised: bool = False,
+        avoid: Collection[str] = (),
+        apply_limits: bool = True,
+        use_reserved: bool = False,
     ) -> Simulation:
-        """Simulate the removal of these nodes. Return where their pods would go, and which nodes would be launched.
+        """Simulate the removal of these nodes. Return where their pods would run, and which nodes would be launched.
+
+        The only change to the plan is that pods which fit nowhere are added to ``unschedulable_pods``.
 
         Args:
             candidates: The nodes to remove.
             reason: Why they are removed.
             launch: Whether new nodes may be launched.
-            closed: Names of nodes that must not receive pods.
-            braked: Whether maxNodes, maxPricePerHour and launchesPerMinute apply.
-            into_promised: Whether the pods may go to nodes that are reserved for other pods.
+            avoid: The names of nodes that must not receive pods.
+            apply_limits: Whether the settings maxNodes, maxPricePerHour and launchesPerMinute apply.
+            use_reserved: Whether the pods may move to nodes that are reserved for other pods.
         """
         if not candidates:
-            return Simulation(Replacement(self.result, ()))
+            return self._empty_simulation()
+        removed = set(self.disrupted)
+        for candidate in candidates:
+            removed.update((candidate.claim.name, candidate.node.name))
         inputs = scheduling_input(
             self.cluster,
             self.with_pods_of(candidates),
-            without={*self.gone, *(name for c in candidates for name in (c.claim.name, c.node.name))},
-            closed={*closed, *(() if into_promised else self._promised)},
+            without=removed,
+            closed=set(avoid) if use_reserved else {*avoid, *self._reserved},
             launch=launch and may_launch(self.cluster.snapshot),
         )
-        simulation = simulate(self.cluster, inputs, self.result, candidates, reason, braked=braked)
+        simulation = simulate(self.cluster, inputs, self.result, candidates, reason, apply_limits=apply_limits)
         if inputs.launch and not policy_of(reason).is_saving:
-            self.homeless |= simulation.homeless
+            self.unschedulable_pods |= simulation.homeless
         return simulation
+
+    def _empty_simulation(self) -> Simulation:
+        """Return a simulation in which no pod moves and nothing is launched."""
+        return Simulation(Replacement(self.result, ()))
 
     def with_pods_of(self, candidates: Iterable[Candidate]) -> tuple[Pod, ...]:
         """Return the pods scheduled so far in this plan, together with the pods of these nodes."""
-        known = {pod.key: pod for pod in self.pods}
-        return tuple((known | {pod.key: pod for c in candidates for pod in c.pods}).values())
+        pods_by_key = {pod.key: pod for pod in self.pods}
+        for candidate in candidates:
+            for pod in candidate.pods:
+                pods_by_key[pod.key] = pod
+        return tuple(pods_by_key.values())
 
-    def awaiting(self) -> set[ClaimName]:
-        """Return the claims that were launched for a pod which has yet to move, and is not planned for another node.
-
-        Such a plan does not count while a moving pod is ending, because its successor's room may still look free.
-        Nor does a plan for an idle node or for that of the pod's other replicas, both of which kube-scheduler avoids.
-        """
-        moving = moving_pods(self.cluster)
-        if not moving:
-            return set()
-        avoided = {node.name for node in self.cluster.snapshot.nodes if node.is_idle}
-        planned = {
-            placement.pod: placement.node for placement in self.result.placements if placement.node not in avoided
-        }
-        for pod in self.cluster.snapshot.pods:
-            if pod.key not in moving:
-                continue
-            if pod.meta.deleted_at is not None:
-                planned = {}
-                break
-            if pod.key in planned and planned[pod.key] in replicas_of(self.cluster, pod.owner_uid).per_node:
-                del planned[pod.key]
-        found = set[ClaimName]()
-        for claim in self.cluster.snapshot.claims:
-            if any(key in moving and planned.get(key) in {None, claim.node_name} for key in promised_pods(claim)):
-                found.add(claim.name)
-        return found
-
-    def hold(self, node: str, hold: Hold, reason: ReasonCode) -> None:
-        """Record that ``hold`` blocks the node's disruption for this reason.
-
-        If the hold ends at a known time, that time is added to ``times``.
-        """
-        self.blocked.append(hold.of(node, reason))
-        if hold.until is not None:
-            self.times.append(hold.until)
+    def record_blocker(self, node_name: str, blocker: Hold, reason: ReasonCode) -> None:
+        """Record what blocks the node's disruption for this reason, and request a cycle for when that ends."""
+        self.blocked.append(blocker.of(node_name, reason))
+        if blocker.until is not None:
+            self.recheck_times.append(blocker.until)
 
     def disrupt(
         self,
         candidates: Sequence[Candidate],
         reason: ReasonCode,
-        sentences: Mapping[ClaimName, str],
+        messages: Mapping[ClaimName, str],
         simulation: Simulation | None = None,
         *,
-        at_once: bool = False,
+        immediately: bool = False,
     ) -> None:
-        """Add an action to the plan that disrupts each of these nodes, and add the replacements from ``simulation``.
+        """Add the disruption of these nodes to the plan, with their replacements. The caller updates ``budgets``.
 
-        ``sentences`` explains each disruption, by claim name. Normally a node is drained only when its replacements are
-        ready. The nodes of one gang wait until the replacements of all of them are ready.
-
-        With ``at_once``, the nodes are drained immediately, and the new places of their pods are not verified.
+        Args:
+            candidates: The nodes to disrupt.
+            reason: Why they are disrupted.
+            messages: The explanation for each node, by NodeClaim name.
+            simulation: The result of ``simulate`` for these nodes. None if nothing is scheduled or launched for them.
+            immediately: Drain the nodes now, and do not verify the new placements. Otherwise a node is drained only
+                when its replacements are ready.
 
         Raises:
-            PlanInvalid: A pod of these nodes would not fit in its new place.
+            PlanInvalid: A pod of these nodes would not fit on its new node.
         """
-        simulation = simulation or Simulation(Replacement(self.result, ()))
+        if simulation is None:
+            simulation = self._empty_simulation()
         launches = simulation.replacement.launches
         result = simulation.replacement.result
-        if not at_once:
+        if not immediately:
             check_moves(self.cluster, {c.node.name for c in candidates}, result, simulation.homeless)
-        places = {placement.pod: placement for placement in result.placements}
-        starting: dict[str | None, ClaimName] = {
-            claim.node_name: claim.name
-            for claim in self.cluster.snapshot.claims
-            if claim.node_name is not None and not self.cluster.can_replace(claim)
-        }
-        by_id = {launch.id: launch for launch in launches}
-        price = sum(c.price for c in candidates) or 1
-        bought = sum(launch.price_nano_usd for launch in launches)
-        # A static pool replaces each of its nodes, whatever is on it.
-        static = [launch for launch in launches if self.cluster.pool[launch.draft.pool].replicas is not None]
-        # A pod that this plan had sent to one of these nodes needs its replacement as much as one that runs there.
-        expected = defaultdict[str | None, list[PodKey]](list)
-        for placement in self.result.placements:
-            expected[placement.node].append(placement.pod)
-        actions = dict[ClaimName, DisruptNode]()
+
+        matcher = _ReplacementMatcher(self.cluster, self.result, simulation.replacement)
+        old_price = sum(c.price for c in candidates) or 1  # an unknown price is 0, and this is a divisor
+        new_price = sum(launch.price_nano_usd for launch in launches)
+        actions: dict[ClaimName, DisruptNode] = {}
         for candidate in candidates:
-            keys = (*(pod.key for pod in candidate.pods), *expected[candidate.node.name])
-            moved = [places[key] for key in keys if key in places]
-            replacements = {p.launch for p in moved if p.launch in by_id and p.launch is not None}
-            same = next((launch for launch in static if launch.draft.pool == candidate.pool.name), None)
-            if same is not None:
-                static.remove(same)
-                replacements.add(same.id)
-            # The drain waits for every node that is to take its pods and is not ready, whoever bought it.
-            coming = {ClaimName(p.claim) for p in moved if p.claim is not None}
-            coming |= {by_id[number].draft.name for number in replacements}
-            coming |= {starting[p.node] for p in moved if p.node in starting}
-            self.gone |= {candidate.claim.name, candidate.node.name}
-            losses = _work_clause(self.cluster, candidate, reason) + _data_clause(self.cluster, candidate)
+            launch_ids, awaited_claims = matcher.assign(candidate)
+            self.disrupted |= {candidate.claim.name, candidate.node.name}
+            losses = _describe_work(self.cluster, candidate, reason) + _describe_lost_data(self.cluster, candidate)
+            share_of_new_price = new_price * candidate.price // old_price
             actions[candidate.claim.name] = DisruptNode(
-                reason=Reason(reason, sentences[candidate.claim.name] + losses),
+                reason=Reason(reason, messages[candidate.claim.name] + losses),
                 claim=target(candidate.claim.meta),
                 node=target(candidate.node.meta),
                 pool=candidate.pool.name,
-                savings_nano_usd=candidate.price - bought * candidate.price // price,
-                replacements=tuple(sorted(replacements)),
-                waits_for=() if at_once else tuple(sorted(coming)),
-                expendable=needing_no_node(self.cluster, candidate.node.name),
+                savings_nano_usd=candidate.price - share_of_new_price,
+                replacements=tuple(sorted(launch_ids)),
+                waits_for=() if immediately else tuple(sorted(awaited_claims)),
+                expendable=pods_needing_no_node(self.cluster, candidate.node.name),
                 deadline=drain_deadline(self.cluster, candidate, reason),
             )
-        if not at_once:
+        if not immediately:
+            # A gang restarts as a whole, so none of its nodes is drained before all replacements are ready.
             for group in sharing_gangs(candidates):
-                actions |= _waiting_for_all({c.claim.name: actions[c.claim.name] for c in group})
+                actions |= _with_shared_replacements({c.claim.name: actions[c.claim.name] for c in group})
+
         self.actions += actions.values()
         self.pods = self.with_pods_of(candidates)
         self.result = msgspec.structs.replace(result, refusals=(*result.refusals, *simulation.refusals))
 
-    def promised(self) -> frozenset[str]:
-        """Return the names of the nodes and claims whose room is meant for pods that have not come yet."""
-        starting = (claim for claim in self.cluster.snapshot.claims if not claim.is_true("Initialized"))
-        real = {pod.key for pod in self.pods if pod.placeholder_for is None}
-        taken = (placement.node for placement in self.result.placements if placement.pod in real)
-        named = (name for claim in starting for name in (claim.name, claim.node_name))
-        return self._promised.union(filter(None, (*taken, *named)))
+    def claims_awaiting_pods(self) -> set[ClaimName]:
+        """Return the NodeClaims that were launched for a pod which has yet to move, and may still move there.
 
-    def no_destinations(self) -> frozenset[str]:
-        """Return the names of the nodes and claims that consolidation must not move pods to.
-
-        These are nodes that are not ready yet, are reserved for other pods, or are still within their consolidateAfter.
-        The end of each such wait is added to ``self.times``, so that a cycle runs then.
+        Their nodes look empty, but must not be removed.
         """
-        closed = set(self._promised)
+        moving = pods_yet_to_move(self.cluster)
+        if not moving:
+            return set()
+        planned_node = self._reliable_placements(moving)
+        awaiting: set[ClaimName] = set()
+        for claim in self.cluster.snapshot.claims:
+            if any(key in moving and planned_node.get(key) in {None, claim.node_name} for key in promised_pods(claim)):
+                awaiting.add(claim.name)
+        return awaiting
+
+    def _reliable_placements(self, moving: Collection[PodKey]) -> dict[PodKey, str | None]:
+        """Return each pod's planned node, except where kube-scheduler may well decide otherwise."""
+        # kube-scheduler avoids nodes with the idle taint, and nodes that run other replicas of the pod.
+        idle_nodes = {node.name for node in self.cluster.snapshot.nodes if node.is_idle}
+        planned_node = {p.pod: p.node for p in self.result.placements if p.node not in idle_nodes}
+        for pod in self.cluster.snapshot.pods:
+            if pod.key not in moving:
+                continue
+            if pod.meta.deleted_at is not None:
+                return {}  # the capacity that its replacement pod needs may still look free
+            if pod.key in planned_node and planned_node[pod.key] in replicas_of(self.cluster, pod.owner_uid).per_node:
+                del planned_node[pod.key]
+        return planned_node
+
+    def nodes_expecting_pods(self) -> frozenset[str]:
+        """Return the names of the nodes and NodeClaims whose free capacity is meant for pods that have not arrived."""
+        expecting: set[str | None] = set()
+        real_pods = {pod.key for pod in self.pods if pod.placeholder_for is None}
+        for placement in self.result.placements:
+            if placement.pod in real_pods:
+                expecting.add(placement.node)
+        for claim in self.cluster.snapshot.claims:
+            if not claim.is_true("Initialized"):
+                expecting.update((claim.name, claim.node_name))
+        return self._reserved.union(name for name in expecting if name)
+
+    def find_unavailable_targets(self) -> frozenset[str]:
+        """Return the names of the nodes and NodeClaims that cannot take pods from consolidation at the moment.
+
+        These are not ready yet, are reserved for other pods, or are still within their consolidateAfter. A cycle is
+        requested for the end of each consolidateAfter.
+        """
+        unavailable = set(self._reserved)
         for claim in self.cluster.snapshot.claims:
             node = self.cluster.node_of(claim)
             pool = self.cluster.pool_of(claim)
-            if node is None or not claim.is_true("Initialized") or node.ready != "True":
-                closed |= {claim.name, node.name if node is not None else claim.name}
-            elif claim.name in self.kept_for_gangs:
-                closed.add(node.name)
-            elif pool is not None and pool.consolidate_after_seconds and (since := idle_since(claim, self._events)):
-                ends = since + timedelta(seconds=pool.consolidate_after_seconds)
-                if ends > self.cluster.snapshot.now:
-                    closed.add(node.name)
-                    self.times.append(ends)
-        return frozenset(closed)
+            if node is None:
+                unavailable.add(claim.name)
+            elif not claim.is_true("Initialized") or node.ready != "True":
+                unavailable |= {claim.name, node.name}
+            elif claim.name in self.gang_blockers:
+                unavailable.add(node.name)
+            elif pool is not None and pool.consolidate_after_seconds:
+                last_pod_event = idle_since(claim, self._pod_event_times)
+                if last_pod_event is None:
+                    continue
+                available_at = last_pod_event + timedelta(seconds=pool.consolidate_after_seconds)
+                if available_at > self.cluster.snapshot.now:
+                    unavailable.add(node.name)
+                    self.recheck_times.append(available_at)
+        return frozenset(unavailable)
 
 
-def _waiting_for_all(actions: Mapping[ClaimName, DisruptNode]) -> dict[ClaimName, DisruptNode]:
+class _ReplacementMatcher:
+    """Works out which new nodes replace which old node, after several nodes were simulated together."""
+
+    def __init__(self, cluster: ClusterState, before: SchedulingResult, replacement: Replacement) -> None:
+        launches = replacement.launches
+        self._launch_by_id = {launch.id: launch for launch in launches}
+        self._placement_by_pod = {placement.pod: placement for placement in replacement.result.placements}
+        self._starting_claim_by_node: dict[str | None, ClaimName] = {
+            claim.node_name: claim.name
+            for claim in cluster.snapshot.claims
+            if claim.node_name is not None and not cluster.can_replace(claim)
+        }
+        self._unassigned_static_launches: list[Launch] = [
+            launch for launch in launches if cluster.pool[launch.draft.pool].replicas is not None
+        ]
+        self._incoming_pods_by_node: defaultdict[str | None, list[PodKey]] = defaultdict(list)
+        for placement in before.placements:
+            self._incoming_pods_by_node[placement.node].append(placement.pod)
+
+    def assign(self, candidate: Candidate) -> tuple[set[int], set[ClaimName]]:
+        """Return the IDs of the launches that replace the node, and the NodeClaims that its drain must wait for.
+
+        Call it once for each node, because it uses up the launches of static pools.
+        """
+        # A pod that the plan had sent to this node needs the replacement as much as one that runs there.
+        pod_keys = [pod.key for pod in candidate.pods] + self._incoming_pods_by_node[candidate.node.name]
+        placements = [self._placement_by_pod[key] for key in pod_keys if key in self._placement_by_pod]
+        launch_ids = {p.launch for p in placements if p.launch is not None and p.launch in self._launch_by_id}
+
+        # A static pool (one with spec.replicas) replaces each of its nodes, whatever runs on it.
+        for launch in self._unassigned_static_launches:
+            if launch.draft.pool == candidate.pool.name:
+                self._unassigned_static_launches.remove(launch)
+                launch_ids.add(launch.id)
+                break
+
+        # The drain waits for every target node that is not ready, even if that was launched for other pods.
+        awaited_claims = {self._launch_by_id[launch_id].draft.name for launch_id in launch_ids}
+        for placement in placements:
+            if placement.claim is not None:
+                awaited_claims.add(ClaimName(placement.claim))
+            if placement.node in self._starting_claim_by_node:
+                awaited_claims.add(self._starting_claim_by_node[placement.node])
+        return launch_ids, awaited_claims
+
+
+def _with_shared_replacements(actions: Mapping[ClaimName, DisruptNode]) -> dict[ClaimName, DisruptNode]:
     """Return copies of the disruptions in which each node waits for the replacements of all of them."""
-    launches = tuple(sorted({number for action in actions.values() for number in action.replacements}))
-    claims = tuple(sorted({name for action in actions.values() for name in action.waits_for}))
+    launch_ids: set[int] = set()
+    awaited_claims: set[ClaimName] = set()
+    for action in actions.values():
+        launch_ids.update(action.replacements)
+        awaited_claims.update(action.waits_for)
+    replacements = tuple(sorted(launch_ids))
+    waits_for = tuple(sorted(awaited_claims))
     return {
-        name: msgspec.structs.replace(action, replacements=launches, waits_for=claims)
+        name: msgspec.structs.replace(action, replacements=replacements, waits_for=waits_for)
         for name, action in actions.items()
     }
 
 
-def _data_clause(cluster: ClusterState, candidate: Candidate) -> str:
-    """Return a clause for the disruption's message that names a volume on the node's disks, or "" if it has none."""
+def _describe_lost_data(cluster: ClusterState, candidate: Candidate) -> str:
+    """Return a suffix for the disruption's message that names a volume on the node's disks, or "" if it has none."""
     volumes = cluster.local_volumes.get(candidate.node.name, ())
-    if (first := min(volumes, key=lambda volume: volume.is_disposable, default=None)) is None:
+    if not volumes:
         return ""
-    data = "disposable data" if first.is_disposable else "data"
-    return f"; the {data} of {first.holder} is lost with it"
+    # A volume that no user has marked as disposable is the greater loss.
+    volume = min(volumes, key=lambda volume: volume.is_disposable)
+    data = "disposable data" if volume.is_disposable else "data"
+    return f"; the {data} of {volume.holder} is lost with it"
 
 
-def _work_clause(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
-    """Return a clause for the disruption's message, saying whether the node's run-once pods may finish first.
+def _describe_work(cluster: ClusterState, candidate: Candidate, reason: ReasonCode) -> str:
+    """Return a suffix for the disruption's message that says whether the node's run-once pods may finish first.
 
     Run-once pods, such as CI jobs, lose their work when they are evicted. Returns "" if the node has none.
     """
     if not candidate.work:
-        stuck = (pod for pod in cluster.pods_on.get(candidate.node.name, ()) if never_started(cluster.snapshot, pod))
-        return next((f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})" for pod in stuck), "")
-    first = min(pod.key for pod in candidate.work)
-    seconds = candidate.claim.termination_grace_seconds
-    departure = Departure.of_claim(
+        for pod in cluster.pods_on.get(candidate.node.name, ()):
+            if never_started(cluster.snapshot, pod):
+                return f"; pod {pod.key} has never started ({pod.waiting or 'Pending'})"
+        return ""
+
+    first_pod = min(pod.key for pod in candidate.work)
+    disruption = Departure.of_claim(
         cluster.snapshot, candidate.claim, candidate.node, None, candidate.pool, candidate.work
     )
-    if departure.is_hurried or departure.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR:
-        return f"; this cannot wait for work that cannot be repeated, such as pod {first}"
-    limit = f", for at most {duration(seconds)} (terminationGracePeriod)" if seconds is not None else ""
-    return f"; work that cannot be repeated, such as pod {first}, may finish first{limit}"
+    cannot_wait = disruption.is_hurried or disruption.is_reclaimed or policy_of(reason).urgency is Urgency.REPAIR
+    if cannot_wait:
+        return f"; this cannot wait for work that cannot be repeated, such as pod {first_pod}"
+    grace_seconds = candidate.claim.termination_grace_seconds
+    limit = f", for at most {duration(grace_seconds)} (terminationGracePeriod)" if grace_seconds is not None else ""
+    return f"; work that cannot be repeated, such as pod {first_pod}, may finish first{limit}"
 
 
-def needing_no_node(cluster: ClusterState, node: NodeName) -> tuple[PodKey, ...]:
-    """Return the node pods and the expendable pods on the node. They need no other node."""
-    there = cluster.pods_on.get(node, ())
-    return tuple(pod.key for pod in there if pod.belongs_to_node or is_expendable(cluster.snapshot, pod))
+def pods_needing_no_node(cluster: ClusterState, node_name: NodeName) -> tuple[PodKey, ...]:
+    """Return the pods that an operator runs only for this node, and the expendable ones (such as low priority)."""
+    pods = cluster.pods_on.get(node_name, ())
+    return tuple(pod.key for pod in pods if pod.belongs_to_node or is_expendable(cluster.snapshot, pod))
 
 
-def moving_pods(cluster: ClusterState) -> frozenset[PodKey]:
-    """Return the pods that have yet to move from nodes that are leaving or being replaced.
+def pods_yet_to_move(cluster: ClusterState) -> frozenset[PodKey]:
+    """Return the pods that still have to move off nodes whose disruption began in an earlier cycle.
 
-    A node that was launched for these pods must not be removed as empty, because they are about to move there. A pod
-    that has been terminating for ``LONG`` no longer counts, unless its successor is known to wait for its end.
+    A pod that has been terminating for ``LONG`` is stuck and no longer counts, unless its controller creates the
+    replacement pod only once it is gone.
     """
     now = cluster.snapshot.now
-    there = (pod for _, node in cluster.departures() for pod in cluster.pods_on.get(node.name, ()))
-    moving = (pod for pod in there if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - LONG)
-    return frozenset(pod.key for pod in (*moving, *ending_without_successor(cluster)))
+    keys: set[PodKey] = set()
+    for _, node in cluster.departures():
+        for pod in cluster.pods_on.get(node.name, ()):
+            if is_reschedulable(pod) or deletion_requested_at(pod, now) > now - LONG:
+                keys.add(pod.key)
+    keys.update(pod.key for pod in ending_without_successor(cluster))
+    return frozenset(keys)
 
 
 def _nominated_nodes(cluster: ClusterState) -> frozenset[str]:
-    """Return the names of nodes on which kube-scheduler is making room for a pod by preemption.
+    """Return the names of the nodes on which kube-scheduler is preempting pods for a pending one.
 
-    The plan does not place such a pod, so the room that it needs would look free.
+    The plan does not place that pending pod, so the capacity that it needs would look free.
     """
-    coming = preempting(cluster.snapshot, cluster.unbound)
-    return frozenset(pod.nominated_node for pod in cluster.unbound if pod.nominated_node and pod.key in coming)
+    preemptors = preempting(cluster.snapshot, cluster.unbound)
+    return frozenset(pod.nominated_node for pod in cluster.unbound if pod.nominated_node and pod.key in preemptors)
 
 
-def _promised(cluster: ClusterState, before: SchedulingResult) -> frozenset[str]:
-    """Return the names of the nodes and claims that are reserved as replacements for leaving nodes.
+def _reserved_replacements(cluster: ClusterState, scheduled: SchedulingResult) -> frozenset[str]:
+    """Return the names of the nodes and NodeClaims that were launched to replace nodes that are being disrupted.
 
-    Such a node looks empty until the pods arrive, so other pods must be kept from using its room. Replacements that
-    have not joined yet and get pods in ``before`` are left out, because their room already counts as used.
+    Such a node looks empty until the pods arrive, so other pods must not use its capacity. Replacements that have not
+    joined yet and get pods in ``scheduled`` are left out, because their capacity already counts as used.
     """
-    moving = set(moving_pods(cluster))
+    moving = set(pods_yet_to_move(cluster))
     for claim in cluster.snapshot.claims:
+        # The action in progress on a busy NodeClaim may be its disruption, which the cluster does not show yet.
         if claim.name in cluster.snapshot.busy and (node := cluster.node_of(claim)) is not None:
             moving |= {pod.key for pod in cluster.pods_on.get(node.name, ())}
-    receiving = {placement.claim for placement in before.placements}
-    reserved = set[str]()
+    if not moving:
+        return frozenset()
+
+    claims_with_placements = {placement.claim for placement in scheduled.placements}
+    reserved: set[str] = set()
     for claim in cluster.snapshot.claims:
-        if not moving or claim.name in receiving or claim.is_leaving:
+        if claim.name in claims_with_placements or claim.is_leaving:
             continue
         if not moving.isdisjoint(promised_pods(claim)):
             reserved |= StateNode(cluster.node_of(claim), claim).names

@@ -1,6 +1,9 @@
-"""Remembers the offerings for which EC2 sent a rebalance recommendation, so that new nodes avoid them.
+"""Keeps new nodes off the spot offerings for which EC2 has sent a rebalance recommendation.
 
-The risk lasts longer than most processes, so it is stored in the cluster with the other holds.
+Such a recommendation says that an interruption has become more likely, so a new node of the same offering would share
+the risk. It is therefore treated like an insufficient-capacity error, which launches already avoid. Those errors live
+only in the process (``snapshot.memory``). The risk lasts longer than most processes, so recommendations are also saved
+in Joinery's ConfigMap: ``at_risk`` says what to save, and ``with_risky_offerings`` loads it again.
 """
 
 from typing import Final
@@ -11,20 +14,18 @@ from agent.model.ec2 import CapacityError
 from agent.model.plan import Snapshot
 
 REBALANCE: Final = "RebalanceRecommendation"
-"""The code of a capacity error that comes from such a recommendation, in place of an error code of EC2."""
+"""The ``CapacityError.code`` of a recommendation. Other capacity errors have an EC2 error code there."""
 
 
 def with_risky_offerings(snapshot: Snapshot) -> Snapshot:
-    """Return a copy of the snapshot in which stored rebalance recommendations count as capacity errors.
-
-    New nodes then avoid these offerings.
-    """
-    errors = dict.fromkeys((*snapshot.memory.capacity_errors, *snapshot.configmap.stored.at_risk))
-    memory = msgspec.structs.replace(snapshot.memory, capacity_errors=tuple(errors))
-    return msgspec.structs.replace(snapshot, memory=memory)
+    """Return a copy of the snapshot whose capacity errors include the recommendations saved in the ConfigMap."""
+    all_errors = (*snapshot.memory.capacity_errors, *snapshot.configmap.stored.at_risk)
+    unique_errors = tuple(dict.fromkeys(all_errors))
+    process_state = msgspec.structs.replace(snapshot.memory, capacity_errors=unique_errors)
+    return msgspec.structs.replace(snapshot, memory=process_state)
 
 
 def at_risk(snapshot: Snapshot) -> tuple[CapacityError, ...]:
-    """Return the rebalance recommendations that have not expired, to be stored for later processes."""
+    """Return the rebalance recommendations that have not expired, to be saved in the ConfigMap."""
     errors = snapshot.memory.capacity_errors
     return tuple(error for error in errors if error.code == REBALANCE and error.until > snapshot.now)

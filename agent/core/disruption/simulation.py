@@ -1,4 +1,15 @@
-"""Simulates removing nodes: where their pods would go, what would be launched, and which pods would have no place."""
+"""Simulates the removal of nodes: where their pods would run, what would be launched, and which nodes are stuck.
+
+A node may only be disrupted if its pods can run elsewhere. To find out, ``simulate`` runs the real scheduler on those
+pods, in a cluster without the nodes, on top of what the plan has already decided. A node is *stuck* if
+
+* one of its pods would be unschedulable, or has no controller to recreate it,
+* its pods would take the capacity that is planned for another pod,
+* its static NodePool (one with ``spec.replicas``) cannot launch a replacement, or
+* its drain could never finish, for example because it is a load balancer's last target.
+
+The caller decides what a stuck node means: drift waits, but a spot interruption cannot.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -28,250 +39,303 @@ from agent.model.kubernetes import Pod
 from agent.model.names import ClaimName, PodKey
 from agent.model.reasons import Reason, ReasonCode, Refusal
 
-UNBRAKED: Final = {"max_nodes": 1 << 30, "max_price_nano_usd": None, "launches_per_minute": 1 << 30}
-"""Settings that lift all launch limits. They are used to find out whether a pod has any place at all."""
-SCARCE: Final[frozenset[ReasonCode]] = frozenset(
+CAPACITY_SHORTAGE_CODES: Final[frozenset[ReasonCode]] = frozenset(
     {"InsufficientCapacity", "LimitExceeded", "ReservationsFull", "MaxNodes", "MaxPricePerHour", "LaunchRate"}
 )
-"""Refusal codes that are given only for pools that would otherwise suit the pod."""
-_UNREADY: Final[frozenset[ReasonCode]] = frozenset(
+"""The scheduler's failure codes for a pool that suits the pod, but cannot launch another node now."""
+_POOL_UNAVAILABLE_CODES: Final[frozenset[ReasonCode]] = frozenset(
     {"NodeClassNotReady", "NodePoolNotReady", "NodeOverlayNotReady", "ProtectedMode", "Closed"}
 )
-"""Refusal codes that are given for any pool, whether it would suit the pod or not."""
-
-
-NAMED: Final = 3
-"""At most this many nodes are named in a sentence."""
+"""The scheduler's failure codes for a pool that launches nothing now. They do not say whether it suits the pod."""
+_UNLIMITED: Final = 1 << 30
+_MAX_NODES_IN_MESSAGE: Final = 3
 
 
 class Stuck(msgspec.Struct, frozen=True):
-    """Why a node cannot be removed: a pod, or a replica of its static pool, would have no place."""
+    """Why the simulation found that a node cannot be removed."""
 
-    hold: Hold
-    passes: bool
-    """Whether the obstacle may be temporary, and end when more nodes can be launched."""
+    blocker: Hold
+    may_be_temporary: bool
+    """Whether this may end once more nodes can be launched."""
     is_final: bool = False
-    """Whether no new node would help: the pod is tied to this node, or nothing would create it again."""
+    """Whether no new node would ever help: a pod can run only on this node, or nothing would recreate it."""
 
 
 class Simulation(msgspec.Struct, frozen=True):
     """The simulated result of removing some nodes."""
 
     replacement: Replacement
+    """The new launches, and the plan's scheduling result with the moved pods."""
     stuck: dict[ClaimName, Stuck] = {}
+    """The nodes that cannot be removed, by NodeClaim name."""
     refusals: tuple[Refusal, ...] = ()
-    """Why pods would have no place: pods of the removed nodes, and other pods whose planned place they would take."""
+    """Why pods would be unschedulable: those of the removed nodes, and other pods that they would displace."""
     homeless: frozenset[PodKey] = frozenset()
-    """All pods of the removed nodes that have no place, including pods that wait because launches are suspended."""
+    """All pods of the removed nodes that get no node, including those that wait because launches are suspended."""
+
+    def first_blocker(self) -> Hold:
+        """Return the blocker of the first stuck node. Call this only if a node is stuck."""
+        return next(iter(self.stuck.values())).blocker
 
 
 def simulate(
     cluster: ClusterState,
     inputs: SchedulingInput,
     before: SchedulingResult,
-    going: Sequence[Candidate],
-    code: ReasonCode,
+    nodes: Sequence[Candidate],
+    reason: ReasonCode,
     *,
-    braked: bool = True,
+    apply_limits: bool = True,
 ) -> Simulation:
-    """Schedule the pods of the ``going`` nodes elsewhere; return the replacement and the nodes that cannot be removed.
+    """Schedule the pods of the ``nodes`` elsewhere. Return the replacement, and the nodes that cannot be removed.
 
     Args:
         cluster: The current state.
         inputs: The scheduler's input, without these nodes and with all pods of this plan.
-        before: The scheduling result so far.
-        going: The nodes to remove.
-        code: Why they are removed.
-        braked: Whether the settings' limits on nodes, price and launch rate apply.
+        before: The plan's scheduling result so far.
+        nodes: The nodes to remove.
+        reason: Why they are removed.
+        apply_limits: Whether the settings maxNodes, maxPricePerHour and launchesPerMinute apply.
     """
-    settings = inputs.settings if braked else replace(inputs.settings, **UNBRAKED)
-    policy = policy_of(code)
-    if policy.is_saving:  # its replacements lower the price, so maxPricePerHour must not stand in their way
+    settings = inputs.settings
+    if not apply_limits:
+        settings = replace(settings, max_nodes=_UNLIMITED, max_price_nano_usd=None, launches_per_minute=_UNLIMITED)
+    is_consolidation = policy_of(reason).is_saving
+    if is_consolidation:  # its replacements lower the price, so maxPricePerHour must not stand in their way
         settings = replace(settings, max_price_nano_usd=None)
     inputs = replace(inputs, decided=before, settings=settings)
-    if not any(candidate.pods for candidate in going):
-        return _simulate(cluster, inputs, going, code)
-    if policy.is_saving:
-        return _simulate(cluster, with_assumed_memory(inputs), going, code)
-    if policy.urgency < Urgency.REPAIR and not policy.is_ordered:
-        # Drift takes the same care as consolidation where it can, but it is not held up by that.
-        careful = with_assumed_memory(replace(inputs, pods=kept_apart(cluster, going, inputs.pods)))
-        simulation = _simulate(cluster, careful, going, code)
-        if not (simulation.refusals or simulation.homeless):
+
+    if not any(candidate.pods for candidate in nodes):
+        return _simulate(cluster, inputs, nodes, reason)
+    if is_consolidation:
+        # Pods without a memory request get an assumed one, so that they do not all seem to fit on one small node.
+        return _simulate(cluster, with_assumed_memory(inputs), nodes, reason)
+    if _can_be_postponed(reason):
+        # Like consolidation, drift assumes that memory and keeps replicas apart, but only if all pods then fit.
+        cautious_inputs = with_assumed_memory(replace(inputs, pods=kept_apart(cluster, nodes, inputs.pods)))
+        simulation = _simulate(cluster, cautious_inputs, nodes, reason)
+        if not simulation.refusals and not simulation.homeless:
             return simulation
-    return _simulate(cluster, inputs, going, code)
+    return _simulate(cluster, inputs, nodes, reason)
+
+
+def _can_be_postponed(reason: ReasonCode) -> bool:
+    """Return whether the node still works and no user has ordered its removal, as with drift and expiration."""
+    policy = policy_of(reason)
+    return policy.urgency < Urgency.REPAIR and not policy.is_ordered
 
 
 def _simulate(
-    cluster: ClusterState, inputs: SchedulingInput, going: Sequence[Candidate], code: ReasonCode
+    cluster: ClusterState, inputs: SchedulingInput, nodes: Sequence[Candidate], reason: ReasonCode
 ) -> Simulation:
-    """Schedule the pods of the ``going`` nodes as ``inputs`` describes them, beside what that has already decided."""
-    before, settings = inputs.decided, inputs.settings
-    homes = {pod.key: c for c in going for pod in c.pods if needs_place(cluster, pod)}
-    homes |= {key: c for c in going for key in c.headroom}
+    """Run the scheduler on the pods of the ``nodes``, on top of ``inputs.decided``, and find the stuck nodes."""
+    before = inputs.decided
+    old_node_of = _old_node_by_pod(cluster, nodes)
 
     # Static pools replace their nodes whatever runs there, so those launches come first, and pods can use them.
-    static, notices = missing_replicas(inputs)
-    moving = {placement.pod for placement in before.placements} | homes.keys()
-    pods = tuple(pod for pod in inputs.pods if pod.key in moving)
-    after = schedule(replace(inputs, pods=pods, decided=replace(before, launches=(*before.launches, *static))))
-    replacement = _replacement(cluster, before, after, Reason(code, _replacement_text([c.node.name for c in going])))
+    static_launches, static_notices = missing_replicas(inputs)
+    decided = replace(before, launches=(*before.launches, *static_launches))
+    keys_to_schedule = {placement.pod for placement in before.placements} | old_node_of.keys()
+    pods = tuple(pod for pod in inputs.pods if pod.key in keys_to_schedule)
+    after = schedule(replace(inputs, pods=pods, decided=decided))
+    launch_reason = Reason(reason, _launch_message([c.node.name for c in nodes]))
+    replacement = _extract_replacement(cluster, before, after, launch_reason)
 
-    without_place = {refusal.pod: refusal for refusal in after.refusals} | dict.fromkeys(after.waiting)
-    homeless = [pod for pod in pods if pod.key in homes and pod.key in without_place]
-    refused = {pod.key: _refusal_for_pod(pod, without_place[pod.key], homes[pod.key]) for pod in homeless}
-    tied = {pod.key for pod in homeless if why_tied_to_node(pod, homes[pod.key].node.name)}
-    robbed = [refusal for refusal in after.refusals if refusal.pod not in homes]
+    failures, pinned_pods = _failures_of_moved_pods(pods, old_node_of, after)
+    displaced = [failure for failure in after.refusals if failure.pod not in old_node_of]
 
-    # Each node keeps its first obstacle. Tied pods follow the other pods, since a forced disruption overrides them.
-    stuck = _stuck_static_nodes(going, static, {notice.name: notice.reason.message for notice in notices})
-    for key in sorted(refused, key=lambda key: key in tied):
-        home = homes[key]
-        if key in home.headroom and _is_bought_afterwards(cluster, refused[key], code):
+    # Each node reports only its first obstacle. A forceful disruption overrides the final ones, such as a pinned pod,
+    # so these come after the obstacles that it has to wait for.
+    static_errors = {notice.name: notice.reason.message for notice in static_notices}
+    stuck = _stuck_static_nodes(nodes, static_launches, static_errors)
+    for key in sorted(failures, key=lambda key: key in pinned_pods):
+        old_node = old_node_of[key]
+        if key in old_node.headroom and _can_restore_headroom_later(cluster, failures[key], reason):
             continue
-        stuck.setdefault(home.claim.name, replace(_stuck_by_pod(home, key, refused[key]), is_final=key in tied))
-    for candidate, obstacle in _stuck_by_losses(going, robbed):
+        obstacle = _stuck_by_pod(old_node, key, failures[key])
+        stuck.setdefault(old_node.claim.name, replace(obstacle, is_final=key in pinned_pods))
+    for candidate, obstacle in _stuck_by_displaced_or_bare_pods(nodes, displaced):
         stuck.setdefault(candidate.claim.name, obstacle)
-    if policy_of(code).urgency < Urgency.REPAIR and not policy_of(code).is_ordered:
-        for candidate, hold in _endless_drains(cluster, going, before, replacement.launches):
-            stuck.setdefault(candidate.claim.name, Stuck(hold, passes=True))
+    if _can_be_postponed(reason):
+        for candidate, blocker in _endless_drains(cluster, nodes, before, replacement.launches):
+            stuck.setdefault(candidate.claim.name, Stuck(blocker, may_be_temporary=True))
 
-    uses_whole_rate = 0 < len(replacement.launches) == settings.launches_per_minute
-    if stuck and uses_whole_rate and _may_be_replaced_in_steps(going, code):
-        # No later minute allows more launches. Provisioning buys the rest, and each pod waits for its place.
-        unpaced = replace(settings, launches_per_minute=UNBRAKED["launches_per_minute"])
-        stuck = _simulate(cluster, replace(inputs, settings=unpaced), going, code).stuck
-    return Simulation(replacement, stuck, (*robbed, *filter(None, refused.values())), frozenset(refused))
+    uses_whole_launch_rate = 0 < len(replacement.launches) == inputs.settings.launches_per_minute
+    if stuck and uses_whole_launch_rate and _may_be_replaced_in_steps(nodes, reason):
+        # Waiting would not help, because no later minute allows more launches. So the rate does not count as an
+        # obstacle: provisioning launches the remaining nodes, and the drain evicts each pod once it has a node.
+        settings = replace(inputs.settings, launches_per_minute=_UNLIMITED)
+        stuck = _simulate(cluster, replace(inputs, settings=settings), nodes, reason).stuck
 
-
-def _replacement(cluster: ClusterState, before: SchedulingResult, after: SchedulingResult, why: Reason) -> Replacement:
-    """Return the launches that ``after`` adds to ``before``, with their reason, and the plan's result with them."""
-    earlier = after.launches[: len(before.launches)]
-    new = list[Launch]()
-    for launch in after.launches[len(earlier) :]:
-        written = as_written(launch, cluster.pool[launch.draft.pool])
-        new.append(replace(written, reason=why))
-    # The simulation left out the pending pods that have no place, so their refusals are carried over.
-    result = replace(after, launches=(*earlier, *new), refusals=before.refusals, waiting=before.waiting)
-    return Replacement(result, tuple(new))
+    explained_failures = [failure for failure in failures.values() if failure is not None]
+    return Simulation(replacement, stuck, (*displaced, *explained_failures), frozenset(failures))
 
 
-def _stuck_by_losses(going: Sequence[Candidate], robbed: Sequence[Refusal]) -> Iterator[tuple[Candidate, Stuck]]:
-    """Yield the nodes whose removal would cost the ``robbed`` pods their planned place, or end a bare pod."""
-    for candidate in going:
-        if robbed:
-            sentence = f"its pods would take the place that is kept for pod {robbed[0].pod}"
-            yield candidate, Stuck(Hold(f"Pod {robbed[0].pod}", sentence, kind=HoldKind.NO_PLACE), passes=True)
-        elif pod := first_lost_pod(candidate.pods):
-            sentence = f"its pod {pod.key} is lost: it has no controller that would create it anew"
-            hold = Hold(f"Pod {pod.key}", sentence, kind=HoldKind.NO_CONTROLLER)
-            yield candidate, Stuck(hold, passes=False, is_final=True)
+def _old_node_by_pod(cluster: ClusterState, nodes: Sequence[Candidate]) -> dict[PodKey, Candidate]:
+    """Return the present node of each pod that needs a new one. Placeholder pods for headroom (spare capacity) do."""
+    old_node_of: dict[PodKey, Candidate] = {}
+    for candidate in nodes:
+        for pod in candidate.pods:
+            if needs_place(cluster, pod):
+                old_node_of[pod.key] = candidate
+    for candidate in nodes:
+        for key in candidate.headroom:
+            old_node_of[key] = candidate
+    return old_node_of
 
 
-def _endless_drains(
-    cluster: ClusterState, going: Sequence[Candidate], before: SchedulingResult, new: Sequence[Launch]
-) -> Iterator[tuple[Candidate, Hold]]:
-    """Yield the nodes whose drain would wait for ever, for another target or for room, in spite of the ``new`` ones."""
-    leaving = {candidate.node.name for candidate in going}
-    has_new_target = any(cluster.target_groups_of(launch.draft.claim(cluster.snapshot.now)) for launch in new)
-    rivals = _pods_at_limits(cluster, before, {launch.draft.pool for launch in new})
-    for candidate in going:
-        if not has_new_target and (hold := held_as_last_target(cluster, candidate, leaving)):
-            yield candidate, hold
-            continue
-        # The replacement does not exist yet, so the old node's size stands in for it.
-        rival = next((pod for pod in rivals if pod.requests.fits_in(candidate.node.allocatable)), None)
-        if rival is not None and any(is_replica(cluster, pod) for pod in candidate.pods):
-            sentence = f"pod {rival.key} waits at the pool's limit, and would take the room on its replacement"
-            yield candidate, Hold(f"Pod {rival.key}", sentence, kind=HoldKind.NO_REPLACEMENT)
+def _failures_of_moved_pods(
+    pods: Iterable[Pod], old_node_of: Mapping[PodKey, Candidate], after: SchedulingResult
+) -> tuple[dict[PodKey, Refusal | None], set[PodKey]]:
+    """Return why each pod of the removed nodes got no node, and which of these pods are pinned to their old node.
 
-
-def _pods_at_limits(cluster: ClusterState, scheduled: SchedulingResult, pools: Collection[str]) -> list[Pod]:
-    """Return the pending pods that one of the pools refuses only for its limits. Gangs need more than one node."""
-    refused = set[PodKey]()
-    for refusal in scheduled.refusals:
-        if any(pool in pools and why.code == "LimitExceeded" for pool, why in refusal.reasons):
-            refused.add(refusal.pod)
-    return [pod for pod in cluster.unbound if pod.key in refused and not pod.gang]
-
-
-def _may_be_replaced_in_steps(going: Sequence[Candidate], code: ReasonCode) -> bool:
-    """Return whether a single node may go before all its replacements are launched. Not in consolidation or a gang."""
-    return len(going) == 1 and not going[0].gangs and not policy_of(code).is_saving
-
-
-def _is_bought_afterwards(cluster: ClusterState, refusal: Refusal | None, code: ReasonCode) -> bool:
-    """Return whether headroom can wait until the node is gone, because the node counts against what refuses it.
-
-    In consolidation it need not. A reservation's place is given up only with terminateFirst, since others may take it.
+    A failure of None means that the pod was not decided, because launches are suspended for now.
     """
-    if refusal is None or policy_of(code).is_saving:
-        return False
-    codes = {why.code for _, why in refusal.reasons}
-    if "ReservationsFull" in codes and cluster.snapshot.settings.terminate_first:
-        return True
-    return not codes.isdisjoint({*CAPS, "LimitExceeded"})
+    scheduler_failures = {failure.pod: failure for failure in after.refusals} | dict.fromkeys(after.waiting)
+    failures: dict[PodKey, Refusal | None] = {}
+    pinned_pods: set[PodKey] = set()
+    for pod in pods:
+        if pod.key not in old_node_of or pod.key not in scheduler_failures:
+            continue
+        if why_pinned := why_tied_to_node(pod, old_node_of[pod.key].node.name):
+            pinned_pods.add(pod.key)
+            no_pool = ""
+            failures[pod.key] = Refusal(pod.key, ((no_pool, Reason("FailedScheduling", why_pinned)),))
+        else:
+            failures[pod.key] = scheduler_failures[pod.key]
+    return failures, pinned_pods
 
 
-def held_as_last_target(cluster: ClusterState, candidate: Candidate, going: Collection[str]) -> Hold | None:
-    """Return a hold if a target group needs the node once those named in ``going`` are gone, else None."""
-    pods_move = any(is_served_by_node(cluster, pod) for pod in candidate.pods)
-    why = why_last_target(cluster, candidate.node, going, pods_move=pods_move)
-    return Hold(f"Node {candidate.node.name}", why, kind=HoldKind.NO_REPLACEMENT) if why else None
+def _extract_replacement(
+    cluster: ClusterState, before: SchedulingResult, after: SchedulingResult, launch_reason: Reason
+) -> Replacement:
+    """Return the launches that ``after`` adds to ``before``, and the plan's scheduling result with them."""
+    earlier_launches = after.launches[: len(before.launches)]
+    new_launches: list[Launch] = []
+    for launch in after.launches[len(earlier_launches) :]:
+        final_launch = as_written(launch, cluster.pool[launch.draft.pool])
+        new_launches.append(replace(final_launch, reason=launch_reason))
+    # The simulation left out the pending pods that got no node, so their failures are carried over.
+    result = replace(
+        after, launches=(*earlier_launches, *new_launches), refusals=before.refusals, waiting=before.waiting
+    )
+    return Replacement(result, tuple(new_launches))
 
 
-def _replacement_text(nodes: Sequence[str]) -> str:
-    """Return the reason text for a launch that replaces these nodes."""
-    if len(nodes) == 1:
-        return f"replaces node {nodes[0]}"
-    more = f" and {len(nodes) - NAMED} more" if len(nodes) > NAMED else ""
-    return f"replaces {len(nodes)} nodes: {', '.join(nodes[:NAMED])}{more}"
+def _launch_message(node_names: Sequence[str]) -> str:
+    """Return the message that explains a launch which replaces these nodes."""
+    if len(node_names) == 1:
+        return f"replaces node {node_names[0]}"
+    omitted = len(node_names) - _MAX_NODES_IN_MESSAGE
+    more = f" and {omitted} more" if omitted > 0 else ""
+    return f"replaces {len(node_names)} nodes: {', '.join(node_names[:_MAX_NODES_IN_MESSAGE])}{more}"
 
 
 def _stuck_static_nodes(
-    going: Iterable[Candidate], static: Iterable[Launch], notices: Mapping[str, str]
+    nodes: Iterable[Candidate], static_launches: Iterable[Launch], errors_by_pool: Mapping[str, str]
 ) -> dict[ClaimName, Stuck]:
-    """Return an obstacle, by claim name, for each ``going`` node of a static pool that would get no replacement.
-
-    ``static`` are the planned replacements. ``notices`` explains, by pool name, why a pool cannot launch more.
-    """
-    bought = Counter(launch.draft.pool for launch in static)
+    """Return an obstacle, by NodeClaim name, for each node of a static pool that would get no replacement."""
+    launches_left = Counter(launch.draft.pool for launch in static_launches)
     stuck = {}
-    for candidate in going:
-        if candidate.pool.replicas is None:
+    for candidate in nodes:
+        pool = candidate.pool
+        if pool.replicas is None:
             continue
-        bought[candidate.pool.name] -= 1
-        if bought[candidate.pool.name] < 0:
-            name = f"NodePool {candidate.pool.name}"
-            why = notices.get(candidate.pool.name, f"{name} cannot have another node at the moment")
-            stuck[candidate.claim.name] = Stuck(
-                Hold(name, f"nothing can replace it: {why}", kind=HoldKind.NO_REPLACEMENT), passes=True
-            )
+        launches_left[pool.name] -= 1
+        if launches_left[pool.name] < 0:
+            subject = f"NodePool {pool.name}"
+            error = errors_by_pool.get(pool.name, f"{subject} cannot have another node at the moment")
+            blocker = Hold(subject, f"nothing can replace it: {error}", kind=HoldKind.NO_REPLACEMENT)
+            stuck[candidate.claim.name] = Stuck(blocker, may_be_temporary=True)
     return stuck
 
 
-def _refusal_for_pod(pod: Pod, refusal: Refusal | None, home: Candidate) -> Refusal | None:
-    """Return why the pod has no place other than its node ``home``.
+def _stuck_by_pod(old_node: Candidate, pod: PodKey, failure: Refusal | None) -> Stuck:
+    """Return the obstacle for a node whose pod gets no other node. ``failure`` is None if launches are suspended."""
+    if failure is None:
+        message = f"its pod {pod} needs a new node first, and none is bought at the moment"
+        return Stuck(Hold(f"Pod {pod}", message, kind=HoldKind.NO_PLACE), may_be_temporary=True)
 
-    That is ``refusal``, unless the pod is tied to its node. None means undecided: launches are suspended for now.
+    reason_by_pool = dict(failure.reasons)
+    own_pool_reason = reason_by_pool.get(old_node.pool.name)
+    _, first_reason = failure.reasons[0]
+    shown_reason = own_pool_reason or first_reason
+    message = f"its pod {pod} has no place afterwards: {shown_reason.message}"
+
+    lacks_capacity = any(reason.code in CAPACITY_SHORTAGE_CODES for reason in reason_by_pool.values())
+    # Of the unavailable pools, only the pod's own is known to suit it.
+    is_own_pool_unavailable = own_pool_reason is not None and own_pool_reason.code in _POOL_UNAVAILABLE_CODES
+    blocker = Hold(f"Pod {pod}", message, kind=HoldKind.NO_PLACE)
+    return Stuck(blocker, may_be_temporary=lacks_capacity or is_own_pool_unavailable)
+
+
+def _stuck_by_displaced_or_bare_pods(
+    nodes: Sequence[Candidate], displaced: Sequence[Refusal]
+) -> Iterator[tuple[Candidate, Stuck]]:
+    """Yield all nodes if their pods displace another planned pod, and otherwise those with a pod without controller."""
+    for candidate in nodes:
+        if displaced:
+            message = f"its pods would take the place that is kept for pod {displaced[0].pod}"
+            blocker = Hold(f"Pod {displaced[0].pod}", message, kind=HoldKind.NO_PLACE)
+            yield candidate, Stuck(blocker, may_be_temporary=True)
+        elif pod := first_lost_pod(candidate.pods):
+            message = f"its pod {pod.key} is lost: it has no controller that would create it anew"
+            blocker = Hold(f"Pod {pod.key}", message, kind=HoldKind.NO_CONTROLLER)
+            yield candidate, Stuck(blocker, may_be_temporary=False, is_final=True)
+
+
+def _endless_drains(
+    cluster: ClusterState, nodes: Sequence[Candidate], before: SchedulingResult, launches: Sequence[Launch]
+) -> Iterator[tuple[Candidate, Hold]]:
+    """Yield the nodes whose drain would never finish, in spite of the new ``launches``.
+
+    Such a drain would wait for another healthy load balancer target, or for capacity that a pending pod takes first.
     """
-    tied = why_tied_to_node(pod, home.node.name)
-    return Refusal(pod.key, (("", Reason("FailedScheduling", tied)),)) if tied else refusal
+    node_names = {candidate.node.name for candidate in nodes}
+    adds_target = any(cluster.target_groups_of(launch.draft.claim(cluster.snapshot.now)) for launch in launches)
+    pending_pods = _pods_waiting_at_limits(cluster, before, {launch.draft.pool for launch in launches})
+    for candidate in nodes:
+        if not adds_target and (blocker := last_target_blocker(cluster, candidate, node_names)):
+            yield candidate, blocker
+            continue
+        # The replacement does not exist yet, so the old node's size stands in for it.
+        competitor = next((pod for pod in pending_pods if pod.requests.fits_in(candidate.node.allocatable)), None)
+        if competitor is not None and any(is_replica(cluster, pod) for pod in candidate.pods):
+            message = f"pod {competitor.key} waits at the pool's limit, and would take the room on its replacement"
+            yield candidate, Hold(f"Pod {competitor.key}", message, kind=HoldKind.NO_REPLACEMENT)
 
 
-def _stuck_by_pod(home: Candidate, pod: PodKey, refusal: Refusal | None) -> Stuck:
-    """Return why the node ``home`` cannot be removed, when ``pod`` has no place on any other node.
+def _pods_waiting_at_limits(cluster: ClusterState, scheduled: SchedulingResult, pools: Collection[str]) -> list[Pod]:
+    """Return the pending pods that one of the pools would launch a node for, if it were not at its limits."""
+    keys: set[PodKey] = set()
+    for failure in scheduled.refusals:
+        if any(pool in pools and reason.code == "LimitExceeded" for pool, reason in failure.reasons):
+            keys.add(failure.pod)
+    # The pods of a gang (PodGroup) start only together, so they need more than a single replacement node.
+    return [pod for pod in cluster.unbound if pod.key in keys and not pod.gang]
 
-    ``refusal`` is the scheduler's explanation, or None if launches are suspended for now.
+
+def last_target_blocker(cluster: ClusterState, candidate: Candidate, also_removed: Collection[str]) -> Hold | None:
+    """Return a blocker if the node is a target group's last healthy target without the nodes ``also_removed``."""
+    serves_own_pods = any(is_served_by_node(cluster, pod) for pod in candidate.pods)
+    message = why_last_target(cluster, candidate.node, also_removed, pods_move=serves_own_pods)
+    return Hold(f"Node {candidate.node.name}", message, kind=HoldKind.NO_REPLACEMENT) if message else None
+
+
+def _may_be_replaced_in_steps(nodes: Sequence[Candidate], reason: ReasonCode) -> bool:
+    """Return whether the disruption may begin before all of its replacements are launched."""
+    return len(nodes) == 1 and not nodes[0].gangs and not policy_of(reason).is_saving
+
+
+def _can_restore_headroom_later(cluster: ClusterState, failure: Refusal | None, reason: ReasonCode) -> bool:
+    """Return whether the node's headroom is only blocked by a limit that the node itself counts against.
+
+    The headroom can then be launched once the node is gone. Consolidation is optional, so it never accepts that gap.
     """
-    if refusal is None:
-        sentence = f"its pod {pod} needs a new node first, and none is bought at the moment"
-        return Stuck(Hold(f"Pod {pod}", sentence, kind=HoldKind.NO_PLACE), passes=True)
-    reasons = dict(refusal.reasons)
-    of_pool = reasons.get(home.pool.name)
-    is_full = any(reason.code in SCARCE for reason in reasons.values())
-    message = (of_pool or refusal.reasons[0][1]).message
-    passes = is_full or (of_pool is not None and of_pool.code in _UNREADY)
-    return Stuck(
-        Hold(f"Pod {pod}", f"its pod {pod} has no place afterwards: {message}", kind=HoldKind.NO_PLACE), passes
-    )
+    if failure is None or policy_of(reason).is_saving:
+        return False
+    codes = {pool_reason.code for _, pool_reason in failure.reasons}
+    # Another instance may take a freed slot of a capacity reservation, so only terminateFirst accepts that risk.
+    if "ReservationsFull" in codes and cluster.snapshot.settings.terminate_first:
+        return True
+    return not codes.isdisjoint({*CAPS, "LimitExceeded"})

@@ -1,7 +1,12 @@
 """Terminates a node before its replacement is launched, if the replacement needs the node's own slot.
 
-That is the case in a full capacity reservation and in a static pool at its limit. The node's pods are pending
-meanwhile, so only one node of a pool is replaced this way at a time, and never to save money.
+Normally the replacement comes first. That is impossible in a full capacity reservation, and in a static NodePool (one
+with ``spec.replicas``) that is at its node limit. A drifted node would stay there forever. So this method runs after
+drift, expiration and repair, looks at the nodes that they could not replace, and checks by simulation whether freeing
+the node's slot would help. If so, it deletes the node, and a later cycle launches the replacement.
+
+The node's pods are pending meanwhile. So only one node of a pool is replaced this way at a time, and never for
+consolidation. The setting terminateFirst turns this off.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,9 +36,9 @@ from agent.model.kubernetes import NodePool
 from agent.model.names import ClassName, PoolName
 from agent.model.reasons import Reason, count
 
-TRIES: Final = 3
+_MAX_TRIES_PER_POOL: Final = 3
 """At most this many nodes of a pool are simulated in one cycle. What blocks these usually blocks all."""
-RECOUNTED_AFTER: Final = timedelta(minutes=5)
+_RESERVATION_COUNT_LAG: Final = timedelta(minutes=5)
 """For this long after a node is replaced, EC2 may still count the old node against its capacity reservation."""
 
 
@@ -44,6 +49,7 @@ class TerminateFirst(Method):
     """
 
     reason = "TerminateFirst"
+    # The base class derives these two from the table of reasons, in which this method has no row.
     is_voluntary = True
     heeds_pause = True
 
@@ -55,182 +61,203 @@ class TerminateFirst(Method):
         """Return None: this is a way of disrupting nodes, not a reason of its own."""
         del cluster, candidate
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
         """Plan the deletion of nodes whose replacement can only be launched after they are gone.
 
         At most one node of each pool is deleted. Does nothing if the feature is off or launches are suspended.
         """
         del candidates
-        cluster = planning.cluster
+        cluster = plan.cluster
         if not cluster.snapshot.settings.terminate_first or not may_launch(cluster.snapshot):
             return
-        tries = dict.fromkeys(cluster.pool, TRIES)
+
+        tries_left = dict.fromkeys(cluster.pool, _MAX_TRIES_PER_POOL)
         for method in self._methods:
-            for candidate in _blocked_nodes(planning, method):
-                place = _scarce_slot(cluster, candidate)
-                if place is None or not tries[candidate.pool.name] or not _may_go(planning, candidate, method):
+            for candidate in _blocked_nodes(plan, method):
+                pool_name = candidate.pool.name
+                limit = _describe_limit(cluster, candidate)
+                if limit is None or tries_left[pool_name] == 0 or _has_other_blocker(plan, candidate, method):
                     continue
-                tries[candidate.pool.name] -= 1
-                if not (_is_settled(planning, candidate, method) and _needs_own_place(planning, candidate, method)):
+                tries_left[pool_name] -= 1
+                if not _has_pool_recovered(plan, candidate, method) or not _needs_own_slot(plan, candidate, method):
                     continue
-                if obstacle := _why_not_emptied(planning, candidate, method):
-                    _keep(planning, candidate, method, f"{place}, and it cannot go first: {obstacle}")
+                if drain_obstacle := _why_drain_would_hang(plan, candidate, method):
+                    _reword_blocker(plan, candidate, method, f"{limit}, and it cannot go first: {drain_obstacle}")
                     continue
-                tries[candidate.pool.name] = 0
-                why = f"{method.why(cluster, candidate)}; it goes before its replacement is launched, because {place}"
-                _terminate(planning, candidate, Reason(method.reason, why))
+
+                tries_left[pool_name] = 0
+                cause = method.why(cluster, candidate)
+                message = f"{cause}; it goes before its replacement is launched, because {limit}"
+                _terminate(plan, candidate, Reason(method.reason, message))
 
 
-def _blocked_nodes(planning: Planning, method: Method) -> list[Candidate]:
+def _blocked_nodes(plan: Planning, method: Method) -> list[Candidate]:
     """Return the nodes that the method wanted to replace and could not."""
-    held = {entry.node for entry in planning.blocked if entry.reason == method.reason} - planning.gone
-    every = [c for c in planning.candidates if c.node.name in held]
+    blocked_names = {entry.node for entry in plan.blocked if entry.reason == method.reason} - plan.disrupted
+    blocked = [c for c in plan.candidates if c.node.name in blocked_names]
     if not isinstance(method, Unhealthy):
-        return every
-    braked = pools_too_unhealthy(planning.cluster)
-    return [c for c in due_for_repair(planning.cluster, every) if c.pool.name not in braked]
+        return blocked
+    # Repair's circuit breaker applies here too.
+    unrepairable_pools = pools_too_unhealthy(plan.cluster)
+    return [c for c in due_for_repair(plan.cluster, blocked) if c.pool.name not in unrepairable_pools]
 
 
-def _scarce_slot(cluster: ClusterState, candidate: Candidate) -> str | None:
+def _describe_limit(cluster: ClusterState, candidate: Candidate) -> str | None:
     """Return a phrase naming the limit that may block the node's replacement, or None if there is no such limit.
 
-    Normally that is a static pool's node limit or a full capacity reservation. If the node is not ready, and either
-    due for repair or not ready for long, it can also be maxNodes or maxPricePerHour.
+    Normally that is a static pool's node limit or a full capacity reservation. For a dead node, it can also be the
+    setting maxNodes or maxPricePerHour.
     """
-    if slot := scarce_slot(candidate.claim, candidate.pool):
-        return slot
-    # Such a node's pods serve nobody, so they lose nothing by waiting. After a brief outage they would serve again.
+    if limit := scarce_slot(candidate.claim, candidate.pool):
+        return limit
+
+    # A dead node's pods serve nobody, so they lose nothing by being pending. After a brief outage they would recover.
+    snapshot = cluster.snapshot
     node = candidate.node
-    if node_health.is_long_unready(node, cluster.snapshot.now) or (
-        node.ready != "True" and node.name in cluster.unhealthy
-    ):
-        is_full = len(cluster.snapshot.claims) >= cluster.snapshot.settings.max_nodes
-        if is_full or cluster.snapshot.settings.max_price_nano_usd is not None:
-            return f"{'maxNodes' if is_full else 'maxPricePerHour'} allows no further node"
-    return None
+    is_unready_and_due_for_repair = node.ready != "True" and node.name in cluster.unhealthy
+    is_dead = node_health.is_long_unready(node, snapshot.now) or is_unready_and_due_for_repair
+    if not is_dead:
+        return None
+    is_at_max_nodes = len(snapshot.claims) >= snapshot.settings.max_nodes
+    if not is_at_max_nodes and snapshot.settings.max_price_nano_usd is None:
+        return None
+    setting = "maxNodes" if is_at_max_nodes else "maxPricePerHour"
+    return f"{setting} allows no further node"
 
 
-def _reservation(candidate: Candidate) -> str | None:
-    labels = candidate.claim.meta.labels
-    return labels.get(names.RESERVATION) if labels.get(names.CAPACITY_TYPE) == "reserved" else None
-
-
-def _may_go(planning: Planning, candidate: Candidate, method: Method) -> bool:
-    """Return whether the lack of a replacement is the only obstacle to disrupting the node."""
-    cluster = planning.cluster
+def _has_other_blocker(plan: Planning, candidate: Candidate, method: Method) -> bool:
+    """Return whether anything besides the lack of a replacement blocks the node's disruption."""
+    cluster = plan.cluster
     if stranded_pod(cluster, candidate.pods, candidate.node.name) is not None:
-        return False
-    # Going one node at a time would restart a gang once for each node. A gang with an unhealthy node is broken anyway.
+        return True
+    # A gang (PodGroup) would restart once for each of its nodes. But a gang with an unhealthy node is broken anyway.
     if not isinstance(method, Unhealthy) and held_by_gang(cluster, candidate) is not None:
-        return False
+        return True
     if method.hold(cluster, candidate) is not None:
-        return False
-    return not method.is_voluntary or planning.budgets.hold(candidate.pool, method.reason) is None
+        return True
+    return method.is_voluntary and plan.budgets.hold(candidate.pool, method.reason) is not None
 
 
-def _why_not_emptied(planning: Planning, candidate: Candidate, method: Method) -> str:
-    """Return why the node's drain would have to wait while its evicted pods are pending, or "" if it would not.
+def _has_pool_recovered(plan: Planning, candidate: Candidate, method: Method) -> bool:
+    """Return whether the node's pool has recovered from its last replacement, so that this node may be next.
 
-    Pods without another place cannot become ready before the node is gone, so each budget must let all of them go at
-    once. A repair waits for nothing.
+    No node of the pool may be starting or terminating. For a repair, that is enough. Otherwise the pool must also not
+    be short of nodes, and its capacity reservation must be known to be full.
     """
-    cluster = planning.cluster
-    if isinstance(method, Unhealthy):
-        return ""
-    if hold := held_by_other_pods(cluster, candidate) or held_by_work(cluster, candidate):
-        return hold.message
-    homeless = planning.simulate([candidate], method.reason, into_promised=not method.is_voluntary).homeless
-    if overspent := overspent_budget(cluster, (pod for pod in candidate.pods if pod.key in homeless)):
-        budget, away = overspent
-        return f"PodDisruptionBudget {budget.key} does not let {count(len(away), 'pod')} be away at once"
-    return ""
-
-
-def _keep(planning: Planning, candidate: Candidate, method: Method, why: str) -> None:
-    """Report ``why`` as the reason for which the node stays."""
-    advice = "make room for a second node, with limits.nodes or in the reservation"
-    for position, entry in enumerate(planning.blocked):
-        if entry.node == candidate.node.name and entry.reason == method.reason:
-            planning.blocked[position] = msgspec.structs.replace(entry, message=f"{why}; {advice}")
-
-
-def _is_settled(planning: Planning, candidate: Candidate, method: Method) -> bool:
-    """Return whether the node's pool has recovered from its last replacement, so that this node may go next.
-
-    No node of the pool may be starting or leaving. For a repair, that is enough. Otherwise the pool must also not be
-    short of nodes, and its reservation must be known to be full.
-    """
-    snapshot = planning.cluster.snapshot
+    cluster = plan.cluster
     pool = candidate.pool
-    own = (c for c in snapshot.claims if c.pool == pool.name)
-    claims = [c for c in own if not holds_up_no_other(planning.cluster, c, of_repairs=candidate.node.ready != "True")]
-    if any(c.is_leaving or c.name in snapshot.busy or c.name in planning.gone for c in claims):
+    is_unready = candidate.node.ready != "True"
+    pool_claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name]
+    # A drain that only waits, for example for a long Job, must not hold up the whole pool.
+    claims = [claim for claim in pool_claims if not holds_up_no_other(cluster, claim, of_repairs=is_unready)]
+
+    if any(claim.is_leaving or claim.name in cluster.snapshot.busy or claim.name in plan.disrupted for claim in claims):
         return False
-    if any(launch.draft.pool == pool.name for launch in planning.result.launches):
+    if any(launch.draft.pool == pool.name for launch in plan.result.launches):
         return False
     if not all(claim.is_true("Initialized") for claim in claims):
         return False
     if isinstance(method, Unhealthy):
         return True
-    if _is_short(planning, pool, len(claims)):
+    if _is_short_of_nodes(plan, pool, len(claims)):
         return False
-    return _reservation(candidate) is None or not _may_have_room(planning.cluster, pool.name)
+    return _reservation_id(candidate) is None or not _may_have_unreported_slot(cluster, pool.name)
 
 
-def _is_short(planning: Planning, pool: NodePool, nodes: int) -> bool:
-    """Return whether the pool is short of nodes: it lacks replicas, or pods wait because its reservations are full."""
-    reasons = (dict(refusal.reasons).get(pool.name) for refusal in planning.result.refusals)
-    return nodes < (pool.replicas or 0) or any(r is not None and r.code == "ReservationsFull" for r in reasons)
+def _is_short_of_nodes(plan: Planning, pool: NodePool, node_count: int) -> bool:
+    """Return whether the pool has fewer nodes than its replicas, or pods wait because its reservations are full."""
+    if node_count < (pool.replicas or 0):
+        return True
+    for failure in plan.result.refusals:
+        reason = dict(failure.reasons).get(pool.name)
+        if reason is not None and reason.code == "ReservationsFull":
+            return True
+    return False
 
 
-def _may_have_room(cluster: ClusterState, pool: PoolName) -> bool:
+def _may_have_unreported_slot(cluster: ClusterState, pool_name: PoolName) -> bool:
     """Return whether the pool's capacity reservation may have a free slot that EC2 does not report yet.
 
     That is assumed for a few minutes after a node of the pool was replaced.
     """
     snapshot = cluster.snapshot
-    if not any(machine.pool == pool and not machine.alive for machine in cluster.machine.values()):
+    instances = cluster.machine.values()
+    if not any(instance.pool == pool_name and not instance.alive for instance in instances):
         return False
-    started = (claim.changed_at("Initialized") for claim in snapshot.claims if claim.pool == pool)
-    return any(time is not None and snapshot.now - time < RECOUNTED_AFTER for time in started)
+    initialized_times = (claim.changed_at("Initialized") for claim in snapshot.claims if claim.pool == pool_name)
+    return any(time is not None and snapshot.now - time < _RESERVATION_COUNT_LAG for time in initialized_times)
 
 
-def _needs_own_place(planning: Planning, candidate: Candidate, method: Method) -> bool:
-    """Return whether the node's replacement can be launched only after the node itself is gone."""
-    if not planning.simulate([candidate], method.reason, into_promised=not method.is_voluntary).stuck:
+def _reservation_id(candidate: Candidate) -> str | None:
+    """Return the ID of the capacity reservation that the node runs in, or None."""
+    labels = candidate.claim.meta.labels
+    return labels.get(names.RESERVATION) if labels.get(names.CAPACITY_TYPE) == "reserved" else None
+
+
+def _needs_own_slot(plan: Planning, candidate: Candidate, method: Method) -> bool:
+    """Return whether the node cannot be replaced while it exists, but could be once it is gone."""
+    if not plan.simulate([candidate], method.reason, use_reserved=not method.is_voluntary).stuck:
         return False
-    own = {candidate.claim.name, candidate.node.name}
-    inputs = scheduling_input(planning.cluster, planning.with_pods_of([candidate]), without={*planning.gone, *own})
-    afterwards = msgspec.structs.replace(
+
+    own_names = {candidate.claim.name, candidate.node.name}
+    inputs = scheduling_input(plan.cluster, plan.with_pods_of([candidate]), without={*plan.disrupted, *own_names})
+    # In these inputs, the node still counts against its limits and its reservation.
+    inputs_after_termination = msgspec.structs.replace(
         inputs,
-        nodes=tuple(node for node in inputs.nodes if own.isdisjoint(node.names)),
-        instance_types=_with_free_place(inputs.instance_types, _reservation(candidate)),
+        nodes=tuple(node for node in inputs.nodes if own_names.isdisjoint(node.names)),
+        instance_types=_with_freed_slot(inputs.instance_types, _reservation_id(candidate)),
     )
-    return not simulate(planning.cluster, afterwards, planning.result, [candidate], method.reason).stuck
+    return not simulate(plan.cluster, inputs_after_termination, plan.result, [candidate], method.reason).stuck
 
 
-def _with_free_place(
-    types: Mapping[ClassName, tuple[InstanceType, ...]], reservation: str | None
+def _with_freed_slot(
+    types_by_class: Mapping[ClassName, tuple[InstanceType, ...]], reservation_id: str | None
 ) -> dict[ClassName, tuple[InstanceType, ...]]:
-    """Return the instance types with one more free place in the reservation."""
-    if not reservation:
-        return dict(types)
+    """Return the instance types with one more free slot in this capacity reservation, if one is given."""
+    if not reservation_id:
+        return dict(types_by_class)
 
-    def freed(kind: InstanceType) -> InstanceType:
-        offerings = list(kind.offerings)
-        for position, offering in enumerate(kind.offerings):
-            if offering.reservation == reservation and offering.reservation_capacity is not None:
-                places = offering.reservation_capacity + 1
-                offerings[position] = msgspec.structs.replace(offering, reservation_capacity=places)
-        return msgspec.structs.replace(kind, offerings=tuple(offerings))
+    def add_slot(instance_type: InstanceType) -> InstanceType:
+        offerings = list(instance_type.offerings)
+        for index, offering in enumerate(instance_type.offerings):
+            if offering.reservation == reservation_id and offering.reservation_capacity is not None:
+                free_slots = offering.reservation_capacity + 1
+                offerings[index] = msgspec.structs.replace(offering, reservation_capacity=free_slots)
+        return msgspec.structs.replace(instance_type, offerings=tuple(offerings))
 
-    return {name: Catalogue.of(kinds).edited(map(freed, kinds)) for name, kinds in types.items()}
+    return {name: Catalogue.of(types).edited(map(add_slot, types)) for name, types in types_by_class.items()}
 
 
-def _terminate(planning: Planning, candidate: Candidate, reason: Reason) -> None:
+def _why_drain_would_hang(plan: Planning, candidate: Candidate, method: Method) -> str:
+    """Return why the node's drain would have to wait while its evicted pods are pending, or "" if it would not."""
+    cluster = plan.cluster
+    if isinstance(method, Unhealthy):
+        return ""  # pods and PodDisruptionBudgets cannot stop a repair's drain
+    if blocker := held_by_other_pods(cluster, candidate) or held_by_work(cluster, candidate):
+        return blocker.message
+
+    # Pods without another node cannot become ready before this one is gone. So each PodDisruptionBudget must allow
+    # all of them to be down at once.
+    simulation = plan.simulate([candidate], method.reason, use_reserved=not method.is_voluntary)
+    pending_pods = (pod for pod in candidate.pods if pod.key in simulation.homeless)
+    if violation := overspent_budget(cluster, pending_pods):
+        pdb, unavailable_pods = violation
+        return f"PodDisruptionBudget {pdb.key} does not let {count(len(unavailable_pods), 'pod')} be away at once"
+    return ""
+
+
+def _reword_blocker(plan: Planning, candidate: Candidate, method: Method, message: str) -> None:
+    """Replace the message that the method has recorded for the blocked node, and add what the user can do."""
+    advice = "make room for a second node, with limits.nodes or in the reservation"
+    for index, entry in enumerate(plan.blocked):
+        if entry.node == candidate.node.name and entry.reason == method.reason:
+            plan.blocked[index] = msgspec.structs.replace(entry, message=f"{message}; {advice}")
+
+
+def _terminate(plan: Planning, candidate: Candidate, reason: Reason) -> None:
     """Add the node's deletion to the plan. A later plan launches its replacement, like any missing node."""
     claim = candidate.claim
     node = candidate.node
-    planning.actions.append(DisruptNode(reason, target(claim.meta), target(node.meta), candidate.pool.name))
-    planning.gone |= {claim.name, node.name}
-    planning.budgets.take(candidate.pool)
+    plan.actions.append(DisruptNode(reason, target(claim.meta), target(node.meta), candidate.pool.name))
+    plan.disrupted |= {claim.name, node.name}
+    plan.budgets.take(candidate.pool)

@@ -1,13 +1,18 @@
-"""Taints nodes that will be disrupted once their pods have finished, to keep new pods off these nodes.
+"""Taints nodes that will be disrupted once their Jobs have finished, so that no new pods land on them.
 
-Nothing is evicted or launched in the meantime. So if the reason for the disruption ends, the taint is simply removed.
+Some pods, such as CI runners, lose their work when they are evicted, so a disruption waits for them. If new ones kept
+arriving, it would wait forever. So the node gets the taint ``joinery.sh/finishing``, with the disruption's reason as
+its value. Nothing is evicted or launched in the meantime. If the reason ends, the taint is simply removed.
+
+The same taint, with a special value, also keeps long-running pods off nodes that run only Jobs. ``job_node_taints``
+chooses those nodes, and this module writes both kinds.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
-from agent.core.disruption.job_node_taints import nodes_for_jobs
+from agent.core.disruption.job_node_taints import nodes_to_reserve_for_jobs
 from agent.core.disruption.methods.closed_hours import Closed
 from agent.core.disruption.methods.drift import Drifted
 from agent.core.disruption.methods.emptiness import Empty
@@ -17,7 +22,7 @@ from agent.core.disruption.methods.method import Method
 from agent.core.disruption.methods.static_scale_down import Static
 from agent.core.disruption.methods.underutilization import Underutilized
 from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption.simulation import SCARCE
+from agent.core.disruption.simulation import CAPACITY_SHORTAGE_CODES
 from agent.core.disruption_blockers.blocking_rules import (
     OF_THE_POOL,
     HoldKind,
@@ -37,7 +42,7 @@ from agent.model.kubernetes import Node, Pod
 from agent.model.names import ClaimName, PoolName
 from agent.model.reasons import Blocked, Reason, ReasonCode
 
-WAITING: Final[tuple[Method, ...]] = (
+_WAITING_METHODS: Final[tuple[Method, ...]] = (
     Rebalance(),
     Expired(),
     Closed(),
@@ -47,161 +52,185 @@ WAITING: Final[tuple[Method, ...]] = (
     Empty(),
     Underutilized(),
 )
-"""The reasons for which a node gets or keeps the taint, in order of precedence."""
+"""The methods for which a node gets or keeps the taint. The first that applies supplies the taint's value."""
+_REMOVE_TAINT: Final = ""
+"""The value of a ``SetFinishing`` action that removes the taint."""
 
 
-def finishing_actions(planning: Planning) -> tuple[SetFinishing, ...]:
-    """Return the actions that set or remove the finishing taint.
+class _FinishingNode(NamedTuple):
+    """A node that should have the taint, and the reason for its coming disruption."""
 
-    The taint keeps new pods off a node that will be disrupted once its pods have finished, and servers off a node
-    that runs only Jobs. Also updates ``planning.blocked`` to say which pods each tainted node waits for.
+    candidate: Candidate
+    reason: ReasonCode
+
+
+def finishing_taint_actions(plan: Planning) -> tuple[SetFinishing, ...]:
+    """Return the actions that set or remove the taint. While Joinery is paused, all such taints are removed.
+
+    Also rewrites ``plan.blocked`` to say which pods each tainted node waits for.
     """
-    cluster = planning.cluster
-    wanted = {} if cluster.snapshot.configmap.paused else _nodes_to_taint(planning)
-    _report_work(planning, wanted.values())
-    for_jobs = set() if cluster.snapshot.configmap.paused else nodes_for_jobs(planning)
+    cluster = plan.cluster
+    is_paused = cluster.snapshot.configmap.paused
+    finishing = {} if is_paused else _nodes_to_taint(plan)
+    _report_awaited_pods(plan, finishing.values())
+    reserved_for_jobs = set() if is_paused else nodes_to_reserve_for_jobs(plan)
+
     actions = []
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        if node is None or claim.is_leaving or claim.name in planning.gone or claim.name in cluster.snapshot.busy:
+        if node is None or claim.is_leaving or claim.name in plan.disrupted or claim.name in cluster.snapshot.busy:
             continue
-        if claim.name in wanted:
-            candidate, code = wanted[claim.name]
-            if candidate.unfinished and not _is_tainted_for(node, code):
-                reason = Reason(code, f"node {node.name} takes no new pods, and {when_finished(candidate.unfinished)}")
-                actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), code))
-        elif claim.name in for_jobs:
-            if not is_for_jobs(node):
-                reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
-                actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), names.FOR_JOBS))
+        if claim.name in finishing:
+            candidate, value = finishing[claim.name]
+            if not candidate.unfinished or _is_tainted_for(node, value):
+                continue
+            reason = Reason(value, f"node {node.name} takes no new pods, and {when_finished(candidate.unfinished)}")
+        elif claim.name in reserved_for_jobs:
+            if is_for_jobs(node):
+                continue
+            value = names.FOR_JOBS
+            reason = Reason("StatusChanged", f"node {node.name} runs only Jobs, so servers are kept off it")
         elif is_for_jobs(node):
+            value = _REMOVE_TAINT
             reason = Reason("StatusChanged", f"node {node.name} takes new pods again")
-            actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), ""))
         elif finishing_reason(node):
+            value = _REMOVE_TAINT
             reason = Reason("DisruptionBlocked", f"node {node.name} stays for now, and takes new pods again")
-            actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), ""))
+        else:
+            continue
+        actions.append(SetFinishing(reason, target(claim.meta), target(node.meta), value))
     return tuple(actions)
 
 
-def _is_tainted_for(node: Node, code: ReasonCode) -> bool:
-    """Return whether the node has the finishing taint with this reason, and the taint's time where that is needed."""
-    # Earlier releases set the taint without its time.
-    lacks_time = not policy_of(code).is_saving and names.FINISHING_SINCE not in node.meta.annotations
-    return finishing_reason(node) == code and not lacks_time
+def _is_tainted_for(node: Node, reason: ReasonCode) -> bool:
+    """Return whether the node has the taint with this reason, and the annotation with its time where that is needed."""
+    # Earlier releases set the taint without the annotation.
+    lacks_time = not policy_of(reason).is_saving and names.FINISHING_SINCE not in node.meta.annotations
+    return finishing_reason(node) == reason and not lacks_time
 
 
-def _report_work(planning: Planning, tainted: Iterable[tuple[Candidate, ReasonCode]]) -> None:
-    """Replace the plan's entries about each tainted node that has work by a single one, which names that work."""
-    with_deadline = dict[str, Blocked]()
-    for entry in planning.blocked:
-        if entry.kind == HoldKind.WORK and entry.until is not None:
-            with_deadline.setdefault(entry.node, entry)
-    working = dict[str, Blocked]()
-    for candidate, code in tainted:
-        if candidate.unfinished:
-            working[candidate.node.name] = _blocked_by_work(candidate, code, with_deadline.get(candidate.node.name))
-    reasons = {method.reason for method in WAITING}
-    others = [entry for entry in planning.blocked if entry.node not in working or entry.reason not in reasons]
-    planning.blocked = [*working.values(), *others]
-    planning.unconsolidatable = tuple(entry for entry in planning.unconsolidatable if entry.node not in working)
-
-
-def _nodes_to_taint(planning: Planning) -> dict[ClaimName, tuple[Candidate, ReasonCode]]:
-    """Return the nodes that should take no new pods, because they will be disrupted once their pods finish.
-
-    The result maps each claim name to the node and its disruption reason.
-    """
-    short = _pods_without_capacity(planning)
-    kept = set[tuple[str, ReasonCode]]()
-    for entry in (*planning.blocked, *planning.unconsolidatable):
+def _nodes_to_taint(plan: Planning) -> dict[ClaimName, _FinishingNode]:
+    """Return the nodes that will be disrupted once their pods finish, by NodeClaim name."""
+    pending_by_pool = _pods_pending_for_capacity(plan)
+    ruled_out: set[tuple[str, ReasonCode]] = set()
+    for entry in (*plan.blocked, *plan.unconsolidatable):
+        # The blocker has no end time, and concerns the node itself rather than its turn in the pool.
         if entry.until is None and entry.kind not in OF_THE_POOL:
-            kept.add((entry.node, entry.reason))
-    wanted = dict[ClaimName, tuple[Candidate, ReasonCode]]()
-    tainted = Counter[tuple[PoolName, ReasonCode]]()
-    # Nodes that have the taint come first, so that it does not wander from node to node.
-    for candidate in sorted(_working_or_tainted_nodes(planning), key=lambda candidate: not candidate.is_finishing):
+            ruled_out.add((entry.node, entry.reason))
+
+    finishing: dict[ClaimName, _FinishingNode] = {}
+    tainted_counts: Counter[tuple[PoolName, ReasonCode]] = Counter()
+    # Nodes that already have the taint come first, so that it does not wander from node to node.
+    for candidate in sorted(_nodes_to_consider(plan), key=lambda c: not c.is_finishing):
         pool = candidate.pool
-        pending = short.get(pool.name, ())
-        for method in WAITING:
-            # All nodes of a pool drift at once, so only as many are tainted for that as may go at a time.
-            used = tainted[pool.name, method.reason] if method.reason == Drifted.reason else 0
-            if method.is_voluntary and planning.budgets.size(pool, method.reason) <= used:
+        pending_pods = pending_by_pool.get(pool.name, ())
+        for method in _WAITING_METHODS:
+            # All nodes of a pool drift at once, so only as many are tainted for that as may be disrupted at a time.
+            budget_used = tainted_counts[pool.name, method.reason] if method.reason == Drifted.reason else 0
+            if method.is_voluntary and plan.budgets.size(pool, method.reason) <= budget_used:
                 continue
-            if pending and (policy_of(method.reason).is_saving or _could_take_any(planning, candidate, pending)):
-                continue  # the pool can buy nothing for its pending pods, so they need this node
-            if _is_disrupted_later(planning, method, candidate, kept):
-                wanted[candidate.claim.name] = candidate, method.reason
-                tainted[pool.name, method.reason] += 1
+            # If the pool cannot launch nodes for its pending pods, they need this node's capacity.
+            if pending_pods and (policy_of(method.reason).is_saving or _could_take_any(plan, candidate, pending_pods)):
+                continue
+            if _is_disrupted_later(plan, method, candidate, ruled_out):
+                finishing[candidate.claim.name] = _FinishingNode(candidate, method.reason)
+                tainted_counts[pool.name, method.reason] += 1
                 break
-    return wanted
+    return finishing
 
 
-def _pods_without_capacity(planning: Planning) -> dict[str, list[Pod]]:
-    """Return, for each pool that cannot buy more, the pods that wait for it. A static pool never buys for pods."""
-    static = {pool.name for pool in planning.cluster.snapshot.pools if pool.replicas is not None}
-    pods = {pod.key: pod for pod in planning.pods if pod.node_name is None and pod.placeholder_for is None}
-    short = defaultdict[str, list[Pod]](list)
-    for refusal in planning.result.refusals:
-        for pool, reason in refusal.reasons:
-            if (reason.code in SCARCE or pool in static) and refusal.pod in pods:
-                short[pool].append(pods[refusal.pod])
-    return short
+def _pods_pending_for_capacity(plan: Planning) -> dict[str, list[Pod]]:
+    """Return the pending pods that each pool cannot launch a node for, because it lacks capacity or is static."""
+    static_pools = {pool.name for pool in plan.cluster.snapshot.pools if pool.replicas is not None}
+    pending_by_key = {pod.key: pod for pod in plan.pods if pod.node_name is None and pod.placeholder_for is None}
+    pending_by_pool: defaultdict[str, list[Pod]] = defaultdict(list)
+    for failure in plan.result.refusals:
+        if failure.pod not in pending_by_key:
+            continue
+        for pool_name, reason in failure.reasons:
+            if reason.code in CAPACITY_SHORTAGE_CODES or pool_name in static_pools:
+                pending_by_pool[pool_name].append(pending_by_key[failure.pod])
+    return pending_by_pool
 
 
-def _could_take_any(planning: Planning, candidate: Candidate, pods: Iterable[Pod]) -> bool:
-    """Return whether one of the pods would fit on the node, if that had no finishing taint."""
-    # The pool's taints are asked, so that this one does not come and go with the node's passing taints.
-    return any(fits(planning.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
+def _could_take_any(plan: Planning, candidate: Candidate, pods: Iterable[Pod]) -> bool:
+    """Return whether one of the pods would fit on the node without the finishing taint."""
+    # Only the NodeClaim's own taints count, so that the finishing taint does not flap with the node's temporary ones.
+    return any(fits(plan.cluster, pod, candidate.node, candidate.claim.taints) for pod in pods)
 
 
-def _working_or_tainted_nodes(planning: Planning) -> Iterator[Candidate]:
-    """Yield the nodes that have pods which must finish, and the nodes that have the finishing taint.
-
-    Skips a node if this plan disrupts it, or if such a pod has run for so long that it may never end. That node is
-    paid for anyway, so it takes new pods, unless a deadline is going to end it.
-    """
-    for candidate in planning.candidates:
-        is_endless = may_never_end(candidate.unfinished, planning.cluster.snapshot.now) and not _has_deadline(
-            planning, candidate
-        )
-        if (
-            (candidate.unfinished or candidate.is_finishing)
-            and candidate.claim.name not in planning.gone
-            and not is_endless
-        ):
-            yield candidate
+def _nodes_to_consider(plan: Planning) -> Iterator[Candidate]:
+    """Yield the nodes that have pods which must finish or already have the taint, unless this plan disrupts them."""
+    for candidate in plan.candidates:
+        has_work_or_taint = bool(candidate.unfinished) or candidate.is_finishing
+        if not has_work_or_taint or candidate.claim.name in plan.disrupted:
+            continue
+        # A node whose Job has run for days may never be removed. It is paid for anyway, so it should take new pods.
+        if may_never_end(candidate.unfinished, plan.cluster.snapshot.now) and not _has_deadline(plan, candidate):
+            continue
+        yield candidate
 
 
-def _has_deadline(planning: Planning, candidate: Candidate) -> bool:
-    cluster = planning.cluster
-    return any(
-        hold_deadline(cluster, candidate, method.reason) and method.why(cluster, candidate) for method in WAITING
-    )
+def _has_deadline(plan: Planning, candidate: Candidate) -> bool:
+    """Return whether terminationGracePeriod or EC2's maintenance will end the wait for the node's pods."""
+    for method in _WAITING_METHODS:
+        if hold_deadline(plan.cluster, candidate, method.reason) and method.why(plan.cluster, candidate):
+            return True
+    return False
 
 
 def _is_disrupted_later(
-    planning: Planning, method: Method, candidate: Candidate, kept: Collection[tuple[str, ReasonCode]]
+    plan: Planning, method: Method, candidate: Candidate, ruled_out: Collection[tuple[str, ReasonCode]]
 ) -> bool:
-    """Return whether ``method`` is going to disrupt this node once its pods have finished or a budget allows it.
+    """Return whether the method is going to disrupt this node once its pods have finished or a budget allows it.
 
-    ``kept`` lists the (node name, reason) pairs for which this plan has ruled out a disruption.
+    ``ruled_out`` has the (node name, reason) pairs that this plan has found blocked with no end in sight.
     """
-    if not method.why(planning.cluster, candidate):
+    cluster = plan.cluster
+    if not method.why(cluster, candidate):
         return False
-    is_unchanged = candidate.is_finishing and (candidate.node.name, method.reason) not in kept
-    found = holds(planning.cluster, candidate, method.reason)
-    hold = next(
-        (hold for hold in found if not opens_when_asked(planning.cluster, candidate, hold, method.reason)), None
-    )
-    if hold is not None and hold.kind is HoldKind.WORK:
-        return not policy_of(method.reason).is_saving or candidate.claim.name in planning.finishing or is_unchanged
-    return is_unchanged and (hold is None or hold.passes or hold.kind is HoldKind.REPLICAS)
+    may_keep_taint = candidate.is_finishing and (candidate.node.name, method.reason) not in ruled_out
+
+    # A PodDisruptionBudget that an operator lifts after a cordon does not count as a blocker here.
+    all_blockers = holds(cluster, candidate, method.reason)
+    blocker = next((b for b in all_blockers if not opens_when_asked(cluster, candidate, b, method.reason)), None)
+    if blocker is not None and blocker.kind is HoldKind.WORK:
+        if not policy_of(method.reason).is_saving:
+            return True
+        # Only the consolidation search knows whether the node is worth removing, and it does not run in every cycle.
+        return candidate.claim.name in plan.finishing or may_keep_taint
+
+    # No pod has to finish first. An existing taint stays while the node only waits for its turn.
+    only_waits = blocker is None or blocker.passes or blocker.kind is HoldKind.REPLICAS
+    return may_keep_taint and only_waits
 
 
-def _blocked_by_work(candidate: Candidate, reason: ReasonCode, ending: Blocked | None) -> Blocked:
-    """Return why a tainted node stays. ``ending`` is the node's entry with the earliest deadline, if any has one."""
-    sentence = f"it {when_finished(candidate.unfinished)}; until then it takes no new pods"
-    until = ending.until if ending is not None else None
-    if ending is not None:
-        sentence += f"; {policy_of(ending.reason).deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
-    return Blocked(candidate.node.name, reason, f"Pod {candidate.unfinished[0].key}", sentence, until, HoldKind.WORK)
+def _report_awaited_pods(plan: Planning, finishing: Iterable[_FinishingNode]) -> None:
+    """Replace the plan's entries about each tainted node by a single one, which names the pods that it waits for."""
+    # `plan.blocked` is sorted so that the earliest deadline comes first.
+    deadline_entries: dict[str, Blocked] = {}
+    for entry in plan.blocked:
+        if entry.kind == HoldKind.WORK and entry.until is not None:
+            deadline_entries.setdefault(entry.node, entry)
+
+    new_entries: dict[str, Blocked] = {}
+    for candidate, reason in finishing:
+        if candidate.unfinished:
+            name = candidate.node.name
+            new_entries[name] = _waiting_entry(candidate, reason, deadline_entries.get(name))
+
+    waiting_reasons = {method.reason for method in _WAITING_METHODS}
+    unchanged = [e for e in plan.blocked if e.node not in new_entries or e.reason not in waiting_reasons]
+    plan.blocked = [*new_entries.values(), *unchanged]
+    plan.unconsolidatable = tuple(entry for entry in plan.unconsolidatable if entry.node not in new_entries)
+
+
+def _waiting_entry(candidate: Candidate, reason: ReasonCode, deadline_entry: Blocked | None) -> Blocked:
+    """Return the plan's entry for a tainted node. ``deadline_entry`` says when the wait ends, if it has a deadline."""
+    message = f"it {when_finished(candidate.unfinished)}; until then it takes no new pods"
+    until = None
+    if deadline_entry is not None:
+        until = deadline_entry.until
+        deadline_name = policy_of(deadline_entry.reason).deadline_name
+        message += f"; {deadline_name} lets its drain begin at {until:%Y-%m-%d %H:%M} UTC"
+    return Blocked(candidate.node.name, reason, f"Pod {candidate.unfinished[0].key}", message, until, HoldKind.WORK)

@@ -1,6 +1,10 @@
-"""Puts off the warning of a halted move while the unready pod may need another pod that waits for a closed pool.
+"""Postpones the warning about a halted move if a closed NodePool may be the cause.
 
-Such is an application that has moved to a fixed worker at closing time, while its database waits for the morning.
+A move is *halted* when a pod was evicted and its replacement does not become ready. That normally needs the user's
+attention. But a pool can be closed at night (the annotation ``joinery.sh/closed``), and its pods are then pending.
+Suppose that an application has moved to a node outside the pool at closing time, while its database waits for the
+morning. The application is unready, yet nothing is wrong. So the timeout for the warning starts only when the pool has
+opened and the pods that waited for it have started.
 """
 
 from collections.abc import Iterator
@@ -18,33 +22,47 @@ from agent.model.kubernetes import Pod
 from agent.model.plan import Notice
 
 
-def halt_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Notice]]:
-    """Yield the warning of each halted move, with the time at which it is due. That may be the next morning."""
-    for due, notice in halted_moves(cluster):
-        pod = cluster.once(_unready_pods).get(notice.uid)
-        mornings = _mornings(cluster, pod) if pod is not None else ()
-        yield max([due, *(morning + patience(cluster) for morning in mornings)]), notice
+def halted_move_warnings(cluster: ClusterState) -> Iterator[tuple[datetime, Notice]]:
+    """Yield the time at which each halted move's warning is due, with the warning. That may be the next morning."""
+    for due_at, warning in halted_moves(cluster):
+        due_times = [due_at]
+        pod = cluster.once(_pods_possibly_waiting_for_others).get(warning.uid)
+        if pod is not None:
+            due_times += [time + patience(cluster) for time in _recovery_times(cluster, pod)]
+        yield max(due_times), warning
 
 
-def _unready_pods(cluster: ClusterState) -> dict[str, Pod]:
-    """Return the unready pods that may only lack another pod, by UID. A missing image is a fault at any hour."""
+def _pods_possibly_waiting_for_others(cluster: ClusterState) -> dict[str, Pod]:
+    """Return the unready pods by UID, except those with an error such as a missing image, which no pool explains."""
     return {pod.meta.uid: pod for pod in cluster.bound if not pod.ready and not has_start_error(pod)}
 
 
-def _mornings(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
-    """Yield the end of the night for each pool that may run the pod, and was closed when the pod turned unready."""
-    since = pod.ready_since or pod.meta.created_at or cluster.snapshot.now
+def _recovery_times(cluster: ClusterState, pod: Pod) -> Iterator[datetime]:
+    """Yield when each pool is back in service, for the pools that suit the pod and were closed as it turned unready."""
+    now = cluster.snapshot.now
+    unready_since = pod.ready_since or pod.meta.created_at or now
     for pool in cluster.snapshot.pools:
-        opens = next_buying_time(pool, min(since, cluster.snapshot.now))
-        is_night = opens is not None and opens - since <= LONG_WEEKEND and may_run_in(pod, pool)
-        if opens and is_night and (morning := cluster.once(_end_of_waiting, pool.name, opens)):
-            yield morning
+        opens_at = next_buying_time(pool, min(unready_since, now))
+        # A pool can also be closed for good, which must not suppress the warning.
+        if opens_at is None or opens_at - unready_since > LONG_WEEKEND or not may_run_in(pod, pool):
+            continue
+        if recovered_at := cluster.once(_last_start_of_waiting_pods, pool.name, opens_at):
+            yield recovered_at
 
 
-def _end_of_waiting(cluster: ClusterState, pool_name: str, opens: datetime) -> datetime | None:
-    """Return when the last pod that waited for the pool's opening started, at least ``opens``. None: no pod waited."""
+def _last_start_of_waiting_pods(cluster: ClusterState, pool_name: str, opens_at: datetime) -> datetime | None:
+    """Return when the last pod that waited for the pool's opening started, or None if no pod waited.
+
+    A pod that has not started yet counts as starting at ``opens_at``.
+    """
     now = cluster.snapshot.now
     pool = next(pool for pool in cluster.snapshot.pools if pool.name == pool_name)
-    older = (pod for pod in cluster.snapshot.pods if is_active(pod) and (pod.meta.created_at or opens) < opens)
-    waited = (pod for pod in older if pod.started_at is None or opens <= pod.started_at <= now)
-    return max((pod.started_at or opens for pod in waited if may_run_in(pod, pool)), default=None)
+    start_times: list[datetime] = []
+    for pod in cluster.snapshot.pods:
+        created_before_opening = pod.meta.created_at is not None and pod.meta.created_at < opens_at
+        if not created_before_opening or not is_active(pod):
+            continue
+        has_waited = pod.started_at is None or opens_at <= pod.started_at <= now
+        if has_waited and may_run_in(pod, pool):
+            start_times.append(pod.started_at or opens_at)
+    return max(start_times, default=None)

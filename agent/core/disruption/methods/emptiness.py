@@ -1,4 +1,12 @@
-"""Disrupts empty nodes. DaemonSet pods, mirror pods and finished pods need no other node, so they do not count."""
+"""Removes nodes that have been empty for their pool's consolidateAfter.
+
+DaemonSet pods, mirror pods and finished pods need no other node, so a node with only such pods counts as empty. An
+empty node is not removed if it was launched for pods that have yet to arrive, if it provides headroom (spare capacity
+that the user has asked for), if its NodePool is static (has ``spec.replicas``), or if it is a load balancer's last
+target.
+
+Unlike the default in ``Method``, this needs no simulation, because no pod has to move.
+"""
 
 from collections.abc import Collection, Sequence
 from datetime import timedelta
@@ -6,142 +14,147 @@ from typing import Final
 
 from agent.core.disruption.methods.method import Method
 from agent.core.disruption.plan_builder import Planning
-from agent.core.disruption.simulation import held_as_last_target
-from agent.core.disruption_blockers.blocking_rules import HoldKind, holds
+from agent.core.disruption.simulation import last_target_blocker
+from agent.core.disruption_blockers.blocking_rules import Hold, HoldKind, holds
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.draining.pod_destinations import CAPS
 from agent.core.scheduling.pod_classification import is_active
 from agent.core.state.cluster import ClusterState
 from agent.model.reasons import duration
 
-EMPTY_POLICIES: Final = frozenset({"WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"})
-IDLE_AT_CAP: Final = timedelta(minutes=10)
-"""The longest consolidateAfter while pods wait at a cap. Going at once might not help them, and cost others a boot."""
-FRESH: Final = timedelta(seconds=10)
+_POLICIES_THAT_REMOVE_EMPTY_NODES: Final = frozenset({"WhenEmpty", "WhenEmptyOrUnderutilized", "Balanced"})
+_MAX_WAIT_AT_LIMIT: Final = timedelta(minutes=10)
+"""The longest consolidateAfter while pods are pending because of a limit that the empty node counts against.
+
+It is not zero, because the removal may not help those pods, and other pods would then have to wait for a new node.
+"""
+_FIRST_SCHEDULING_ATTEMPT_WITHIN: Final = timedelta(seconds=10)
 """How long kube-scheduler may take before it first tries to place a new pod."""
 
 
 class Empty(Method):
-    """Disrupts empty nodes, as many in one plan as the budgets allow."""
+    """Disrupts empty nodes, as many in one plan as the disruption budgets allow."""
 
     reason = "Empty"
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence about how long the node has been empty.
+        """Return a message about how long the node has been empty.
 
-        Returns None if the node has pods or reserves headroom, or if its pool keeps empty nodes.
+        Returns None if the node has pods or provides headroom, or if its pool does not remove empty nodes.
         """
-        pool = candidate.pool
-        since = candidate.idle_since
-        if candidate.pods or always_kept(candidate) or pool.consolidation_policy not in EMPTY_POLICIES:
+        if candidate.pods or why_never_consolidated(candidate):
             return None
-        idle = (cluster.snapshot.now - since).total_seconds() if since is not None else 0
-        state = f"has been empty for {duration(idle)}" if idle >= 1 else "is empty"
+        if candidate.pool.consolidation_policy not in _POLICIES_THAT_REMOVE_EMPTY_NODES:
+            return None
+        since = candidate.idle_since
+        idle_seconds = (cluster.snapshot.now - since).total_seconds() if since is not None else 0
+        state = f"has been empty for {duration(idle_seconds)}" if idle_seconds >= 1 else "is empty"
         return f"node {candidate.node.name} {state}"
 
     def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return why the node is not removed as empty, or the empty string if there is no such reason.
-
-        The reason is a pod that would need another node, a static pool, or reserved headroom.
-        """
+        """Return why the node is not removed as empty (its pods, a static pool or headroom), or "" if none applies."""
         del cluster
         if not candidate.pods:
-            return always_kept(candidate)
-        first, *others = sorted(pod.key for pod in candidate.pods)
-        more = f" and {len(others)} more" if others else ""
-        return f"{first}{more} would need another node"
+            return why_never_consolidated(candidate)
+        first_pod, *other_pods = sorted(pod.key for pod in candidate.pods)
+        more = f" and {len(other_pods)} more" if other_pods else ""
+        return f"{first_pod}{more} would need another node"
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Disrupt the empty nodes, as many as the budgets allow.
-
-        Does nothing while a new pod could still be scheduled on any of them. Keeps nodes that were launched for pods
-        that are still on their way.
-        """
-        cluster = planning.cluster
-        sentences = self._explanations(cluster, candidates)
-        if not sentences or _has_untried_pod(cluster):
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Disrupt the empty nodes that nothing blocks, and record what blocks the others."""
+        cluster = plan.cluster
+        messages = self._messages_by_claim(cluster, candidates)
+        if not messages or _has_pod_awaiting_scheduler(cluster):
             return
-        awaiting = planning.awaiting()
-        limited = _pools_at_a_limit(planning)
-        going = list[Candidate]()
-        leaving = set(planning.gone)
+
+        awaiting_pods = plan.claims_awaiting_pods()
+        limited_pools = _pools_at_limit(plan)
+        chosen: list[Candidate] = []
+        removed_names = set(plan.disrupted)
         for candidate in candidates:
-            if candidate.claim.name not in sentences or candidate.claim.name in awaiting:
+            if candidate.claim.name not in messages or candidate.claim.name in awaiting_pods:
                 continue
-            found = holds(cluster, candidate, self.reason)
-            if _takes_needed_room(planning, candidate, limited):
-                # Waiting pods cut consolidateAfter short, unless it is Never.
-                found = (hold for hold in found if hold.kind is not HoldKind.CONSOLIDATE_AFTER or hold.until is None)
-            hold = planning.kept_for_gangs.get(candidate.claim.name) or next(found, None)
-            hold = (
-                hold
-                or held_as_last_target(cluster, candidate, leaving)
-                or planning.budgets.hold(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
+            blocker = (
+                self._own_blocker(plan, candidate, limited_pools)
+                or last_target_blocker(cluster, candidate, removed_names)
+                or plan.budgets.hold(candidate.pool, self.reason, is_ready=candidate.node.ready == "True")
             )
-            if hold is not None:
-                planning.hold(candidate.node.name, hold, self.reason)
+            if blocker is not None:
+                plan.record_blocker(candidate.node.name, blocker, self.reason)
                 continue
-            planning.budgets.take(candidate.pool)
-            going.append(candidate)
-            leaving.add(candidate.node.name)
-        if going:
-            planning.disrupt(going, self.reason, sentences)
+            plan.budgets.take(candidate.pool)
+            chosen.append(candidate)
+            removed_names.add(candidate.node.name)
+        if chosen:
+            plan.disrupt(chosen, self.reason, messages)
+
+    def _own_blocker(self, plan: Planning, candidate: Candidate, limited_pools: Collection[str]) -> Hold | None:
+        """Return the first blocker that does not depend on the other nodes that are removed, or None."""
+        is_wait_cut_short = _should_cut_wait_short(plan, candidate, limited_pools)
+        if gang_blocker := plan.gang_blockers.get(candidate.claim.name):
+            return gang_blocker
+        for blocker in holds(plan.cluster, candidate, self.reason):
+            # `consolidateAfter: Never` has no end time, and is never cut short.
+            is_finite_wait = blocker.kind is HoldKind.CONSOLIDATE_AFTER and blocker.until is not None
+            if not (is_finite_wait and is_wait_cut_short):
+                return blocker
+        return None
 
 
-def going_empty(planning: Planning) -> list[Candidate]:
-    """Return the empty nodes that will be removed soon.
-
-    These nodes only wait for their turn in the budget, or for an obstacle that ends at a known time.
-    """
-    cluster = planning.cluster
+def empty_nodes_to_be_removed(plan: Planning) -> list[Candidate]:
+    """Return the empty nodes that only wait for their turn in the budget, or for a blocker with a known end."""
+    cluster = plan.cluster
     method = Empty()
-    spoken_for = planning.gone | planning.awaiting() | planning.kept_for_gangs.keys()
-    going = list[Candidate]()
-    for candidate in planning.candidates:
-        if not method.why(cluster, candidate) or candidate.claim.name in spoken_for:
+    skipped_names = plan.disrupted | plan.claims_awaiting_pods() | plan.gang_blockers.keys()
+    nodes: list[Candidate] = []
+    for candidate in plan.candidates:
+        if not method.why(cluster, candidate) or candidate.claim.name in skipped_names:
             continue
-        hold = held_as_last_target(cluster, candidate, planning.gone) or method.hold(cluster, candidate)
-        if (hold is None or hold.passes) and planning.budgets.size(candidate.pool, method.reason) > 0:
-            going.append(candidate)
-    return going
+        blocker = last_target_blocker(cluster, candidate, plan.disrupted) or method.hold(cluster, candidate)
+        is_unblocked_soon = blocker is None or blocker.passes
+        if is_unblocked_soon and plan.budgets.size(candidate.pool, method.reason) > 0:
+            nodes.append(candidate)
+    return nodes
 
 
-def always_kept(candidate: Candidate) -> str:
-    """Return why the node is never consolidated, or the empty string if it may be.
-
-    A node is kept if its pool is static, or if it reserves headroom for future pods.
-    """
+def why_never_consolidated(candidate: Candidate) -> str:
+    """Return a message if the node's pool is static or the node provides headroom, else ""."""
     pool = candidate.pool
-    room = candidate.headroom
     if pool.replicas is not None:
         return f"NodePool {pool.name} always keeps {pool.replicas} nodes"
-    more = f" and {len(room) - 1} more" if len(room) > 1 else ""
-    return f"it keeps room for {min(room)}{more}" if room else ""
+    headroom_pods = candidate.headroom
+    if not headroom_pods:
+        return ""
+    more = f" and {len(headroom_pods) - 1} more" if len(headroom_pods) > 1 else ""
+    return f"it keeps room for {min(headroom_pods)}{more}"
 
 
-def _takes_needed_room(planning: Planning, candidate: Candidate, limited: Collection[str]) -> bool:
-    """Return whether the node has been empty for long, and is in one of the ``limited`` pools."""
-    if candidate.idle_since is None or not planning.result.refusals:
+def _should_cut_wait_short(plan: Planning, candidate: Candidate, limited_pools: Collection[str]) -> bool:
+    """Return whether the node is in one of the ``limited_pools`` and has been empty for ``_MAX_WAIT_AT_LIMIT``.
+
+    While any pod is unschedulable, also requests a cycle for the end of that time.
+    """
+    if candidate.idle_since is None or not plan.result.refusals:
         return False
-    since = candidate.idle_since + IDLE_AT_CAP
-    planning.times.append(since)
-    return since <= planning.cluster.snapshot.now and candidate.pool.name in limited
+    wait_ends_at = candidate.idle_since + _MAX_WAIT_AT_LIMIT
+    plan.recheck_times.append(wait_ends_at)
+    return wait_ends_at <= plan.cluster.snapshot.now and candidate.pool.name in limited_pools
 
 
-def _pools_at_a_limit(planning: Planning) -> set[str]:
-    """Return the names of the pools whose nodes count against a cap or limit that refuses a pod."""
-    limited = set[str]()
-    for refusal in planning.result.refusals:
-        for pool, why in refusal.reasons:
-            if why.code in CAPS:
-                return set(planning.cluster.pool)
-            if why.code == "LimitExceeded":
-                limited.add(pool)
-    return limited
+def _pools_at_limit(plan: Planning) -> set[str]:
+    """Return the names of the pools whose nodes count against a limit that leaves a pod unschedulable."""
+    pool_names: set[str] = set()
+    for failure in plan.result.refusals:
+        for pool_name, reason in failure.reasons:
+            if reason.code in CAPS:
+                return set(plan.cluster.pool)  # maxNodes and maxPricePerHour count the nodes of all pools
+            if reason.code == "LimitExceeded":
+                pool_names.add(pool_name)
+    return pool_names
 
 
-def _has_untried_pod(cluster: ClusterState) -> bool:
-    """Return whether a new pod still waits for kube-scheduler's first attempt, and so may land on any node."""
-    since = cluster.snapshot.now - FRESH
-    waiting = (pod for pod in cluster.unbound if not pod.unschedulable and is_active(pod))
-    return any(pod.meta.created_at is not None and pod.meta.created_at > since for pod in waiting)
+def _has_pod_awaiting_scheduler(cluster: ClusterState) -> bool:
+    """Return whether a new pod still waits for kube-scheduler's first attempt, and so may land on any empty node."""
+    cutoff = cluster.snapshot.now - _FIRST_SCHEDULING_ATTEMPT_WITHIN
+    untried_pods = (pod for pod in cluster.unbound if not pod.unschedulable and is_active(pod))
+    return any(pod.meta.created_at is not None and pod.meta.created_at > cutoff for pod in untried_pods)

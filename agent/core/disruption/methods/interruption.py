@@ -1,4 +1,12 @@
-"""Disrupts nodes after a notice from EC2: at once if it takes them soon or finds them dead, else like drifted ones."""
+"""Disrupts nodes because of a notice from EC2. Other modules record these notices on the NodeClaim.
+
+There are three methods, by how much time the notice leaves:
+
+* ``Maintenance``: EC2 has scheduled maintenance. The node is replaced like a drifted one, within the budgets.
+* ``Rebalance``: a spot interruption has become more likely. The replacement comes first, but budgets do not apply.
+* ``Interrupted``: EC2 is reclaiming the instance, the instance is dead, or its maintenance is about to begin. The drain
+  starts at once, while the replacement boots.
+"""
 
 from datetime import datetime
 
@@ -11,25 +19,25 @@ from agent.model import names
 
 
 class Maintenance(Method):
-    """Replaces nodes before their maintenance begins."""
+    """Replaces nodes before their scheduled maintenance begins."""
 
     reason = "Maintenance"
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence with the start of the node's maintenance, or None if none lies ahead."""
-        start = maintenance_at(candidate.claim)
-        if start is None or start <= cluster.snapshot.now:
+        """Return a message with the start of the node's maintenance, or None if none lies ahead."""
+        starts_at = maintenance_at(candidate.claim)
+        if starts_at is None or starts_at <= cluster.snapshot.now:
             return None
-        return f"EC2 has scheduled maintenance of node {candidate.node.name}, from {start:%Y-%m-%d %H:%M} UTC on"
+        return f"EC2 has scheduled maintenance of node {candidate.node.name}, from {starts_at:%Y-%m-%d %H:%M} UTC on"
 
 
 class Rebalance(Forced):
-    """Replaces spot nodes that EC2 says it may soon take back."""
+    """Replaces spot nodes for which EC2 has sent a rebalance recommendation."""
 
     reason = "Rebalance"
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence about EC2's recommendation, or None if it has made none."""
+        """Return a message about EC2's recommendation, or None if it has made none."""
         del cluster
         if names.REBALANCE not in candidate.claim.meta.annotations:
             return None
@@ -42,30 +50,37 @@ class Interrupted(Forced):
     reason = INTERRUPTED
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence about EC2's notice or failed status check, or None if the node is not interrupted."""
-        notice = candidate.claim.interruption
-        if notice is None:
-            return self._why_maintenance_is_near(cluster, candidate)
-        instance = f"the instance of node {candidate.node.name}"
-        if check := candidate.claim.meta.annotations.get(names.FAILED_CHECK):
-            return f"{instance} has failed EC2's {check} status check for two minutes"
-        machine = cluster.machine_of(candidate.claim)
-        if machine is not None and machine.state not in {"pending", "running"}:
-            cause = f" ({machine.state_reason})" if machine.state_reason else ""
-            return f"{instance} is {machine.state}{cause}"
-        if candidate.claim.meta.labels.get(names.CAPACITY_TYPE) == "on-demand":
-            return f"EC2 reported at {notice:%Y-%m-%d %H:%M:%S} UTC that {instance} stops or is due for maintenance"
-        return f"EC2 announced at {notice:%Y-%m-%d %H:%M:%S} UTC that it will reclaim node {candidate.node.name}"
+        """Return a message about EC2's notice or failed status check, or None if the node is not interrupted."""
+        claim = candidate.claim
+        notified_at = claim.interruption
+        if notified_at is None:
+            return self._why_maintenance_is_imminent(cluster, candidate)
+
+        # `claim.interruption` is only a time, so the kind of interruption has to be inferred.
+        subject = f"the instance of node {candidate.node.name}"
+        if failed_check := claim.meta.annotations.get(names.FAILED_CHECK):
+            return f"{subject} has failed EC2's {failed_check} status check for two minutes"
+        instance = cluster.machine_of(claim)
+        if instance is not None and instance.state not in {"pending", "running"}:
+            cause = f" ({instance.state_reason})" if instance.state_reason else ""
+            return f"{subject} is {instance.state}{cause}"
+        if claim.meta.labels.get(names.CAPACITY_TYPE) == "on-demand":
+            return f"EC2 reported at {notified_at:%Y-%m-%d %H:%M:%S} UTC that {subject} stops or is due for maintenance"
+        return f"EC2 announced at {notified_at:%Y-%m-%d %H:%M:%S} UTC that it will reclaim node {candidate.node.name}"
 
     def due_at(self, candidate: Candidate) -> datetime | None:
-        """Return from when on the node's maintenance waits for no budget and no replacement, or None."""
-        start = maintenance_at(candidate.claim)
-        return start - time_to_drain(candidate) if start is not None else None
+        """Return the last time to begin a drain that ends before the node's maintenance. None without maintenance."""
+        starts_at = maintenance_at(candidate.claim)
+        return starts_at - time_to_drain(candidate) if starts_at is not None else None
 
-    def _why_maintenance_is_near(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence if the node's maintenance is too near to wait for a budget or a replacement, else None."""
-        due = self.due_at(candidate)
-        if due is None or cluster.snapshot.now < due:
+    def _why_maintenance_is_imminent(self, cluster: ClusterState, candidate: Candidate) -> str | None:
+        """Return a message if the node's maintenance is too near to wait for a budget or a replacement, else None."""
+        drain_from = self.due_at(candidate)
+        if drain_from is None or cluster.snapshot.now < drain_from:
             return None
-        is_kept = any(hold.kind not in TIMING for hold in holds(cluster, candidate, Maintenance.reason))
-        return None if is_kept else Maintenance().why(cluster, candidate)
+        # This method ignores all blockers, but maintenance must not override those such as data on the node. Only
+        # blockers that merely delay a disruption (`TIMING`) give way.
+        blockers = holds(cluster, candidate, Maintenance.reason)
+        if any(blocker.kind not in TIMING for blocker in blockers):
+            return None
+        return Maintenance().why(cluster, candidate)

@@ -1,12 +1,18 @@
-"""The base classes for reasons for disruption. Both the plan and `joinery explain` use their methods.
+"""The base classes of the disruption methods, and the algorithm that most of them share.
 
-Most subclasses only define when they apply, and inherit the rest. ``disrupt.METHODS`` lists them in order.
+A method is one reason to disrupt nodes, such as drift. Most subclasses only implement ``why``, which says whether the
+reason applies to a node. The inherited ``disrupt`` then skips the nodes that are blocked, simulates the removal of the
+others, and adds those that can be replaced to the plan. `joinery explain` asks the same objects, so it agrees with the
+plan. ``disrupt.METHODS`` lists the methods in the order they run.
+
+A gang is a group of pods that can only start together (a PodGroup). Its nodes are disrupted together or not at all, so
+that it restarts only once.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.disruption.plan_builder import Planning
 from agent.core.disruption.simulation import Simulation, Stuck
@@ -29,29 +35,40 @@ from agent.core.state.leaving_nodes import Urgency, policy_of
 from agent.model.names import ClaimName
 from agent.model.reasons import ReasonCode
 
-STUCK_GANGS: Final = 8
-"""After this many gangs whose pods have no other place, no further gang is simulated in the same cycle."""
-TRIED_ALONE: Final = 3
-"""If the first nodes cannot be replaced, so many others are simulated one by one: those whose pods ask for least."""
+_MAX_FAILED_GANG_SIMULATIONS: Final = 8
+"""After this many gangs whose pods fit nowhere else, no further gang is simulated in the same cycle."""
+_MAX_SINGLE_NODE_TRIES: Final = 3
+"""If the preferred nodes cannot be replaced, this many others are simulated one by one, smallest pod requests first."""
+
+
+class _Selection(NamedTuple):
+    """The nodes that can be replaced now, and why the others cannot."""
+
+    chosen: list[Candidate]
+    simulation: Simulation
+    """The simulated removal of the chosen nodes."""
+    stuck: dict[ClaimName, Stuck]
+    """Why nodes could not be replaced in other simulations. This may include a node that was chosen in the end."""
 
 
 class Method(ABC):
     """A reason for disrupting nodes, such as drift.
 
     By default the reason is voluntary: budgets, pods and annotations can block it, and a node is drained only when its
-    replacement is ready. Nodes without pods go first, then the oldest nodes. Nodes with Job pods go last.
+    replacement is ready.
     """
 
     reason: ReasonCode
+    """The key of the method's row in ``leaving_nodes.REASONS``, which sets its urgency and its budget."""
 
     @property
     def is_voluntary(self) -> bool:
-        """Whether it uses the pool's disruption budgets. At most one voluntary reason acts in a plan."""
+        """Whether it uses the pool's disruption budgets. At most one voluntary method acts in a plan."""
         return bool(policy_of(self.reason).budget)
 
     @property
     def heeds_pause(self) -> bool:
-        """Whether it waits while Joinery is paused or EC2 cannot be read."""
+        """Whether it is skipped while Joinery is paused or EC2 cannot be read."""
         return policy_of(self.reason).urgency is not Urgency.FORCED
 
     @abstractmethod
@@ -59,244 +76,272 @@ class Method(ABC):
         """Return why the node should be disrupted, or None if this reason does not apply to it."""
 
     def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return why this reason does not apply to the node.
+        """Return why this reason does not apply to the node, for `joinery explain`.
 
-        Returns the empty string if the reason does apply, and None if there is nothing worth reporting.
+        Returns "" if the reason does apply, and None if it does not and there is nothing worth reporting.
         """
         return None if self.why(cluster, candidate) is None else ""
 
     def due_at(self, candidate: Candidate) -> datetime | None:
-        """Return when this reason will apply just because time has passed, or None."""
+        """Return when this reason will start to apply just because time has passed, or None if it has no such time."""
         del candidate
         return None
 
     def hold(self, cluster: ClusterState, candidate: Candidate) -> Hold | None:
-        """Return what keeps the node from being disrupted for this reason, or None.
+        """Return what blocks the node's disruption for this reason, or None.
 
-        Does not check disruption budgets, nor whether the pods fit elsewhere.
+        Does not check the pool's disruption budgets, nor whether the pods fit elsewhere.
         """
         return first_hold(cluster, candidate, self.reason)
 
     def excluded_targets(self, cluster: ClusterState, affected: Sequence[Candidate]) -> set[str]:
-        """Return the names of the ``affected`` nodes that get no pods from the others, even if nothing else can."""
+        """Return the names of the ``affected`` nodes that must get no pods from the others, even as a last resort."""
         del cluster, affected
         return set()
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Add to ``planning`` the disruption of each node that can go now for this reason.
-
-        If the reason applies to a node that has to stay, the obstacle is recorded in ``planning``.
-        """
-        sentences = self._explanations(planning.cluster, candidates)
-        affected = sorted((c for c in candidates if c.claim.name in sentences), key=_disruption_order)
-        holds = {c.claim.name: self.hold(planning.cluster, c) for c in affected}
-        holds |= self._disrupt_gangs(planning, affected, sentences, holds)
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Add to the plan each node that can be disrupted now for this reason, and record what blocks the others."""
+        messages = self._messages_by_claim(plan.cluster, candidates)
+        affected = sorted((c for c in candidates if c.claim.name in messages), key=_disruption_order)
+        blockers = {c.claim.name: self.hold(plan.cluster, c) for c in affected}
+        blockers |= self._disrupt_gangs(plan, affected, messages, blockers)
         for candidate in affected:
-            if (hold := holds[candidate.claim.name]) is not None:
-                planning.hold(candidate.node.name, hold, self.reason)
-        free = [c for c in affected if holds[c.claim.name] is None and c.claim.name not in planning.gone]
-        # Pods are not sent to nodes that are disrupted next, unless no node can be launched for them.
-        excluded = self.excluded_targets(planning.cluster, affected)
-        later = set[str]()
-        if len(planning.budgets.within(free, self.reason)) < len(free):
-            later = {c.node.name for c in free}
-        going, simulation, stuck = self._replaceable(planning, free, later | excluded)
-        if later and stuck and not going:
-            going, simulation, stuck = self._replaceable(planning, free, excluded)
-        planning.disrupt(going, self.reason, sentences, simulation)
-        for candidate in going:
-            planning.budgets.take(candidate.pool)
-        for candidate in free:
-            hold = (
-                stuck[candidate.claim.name].hold
-                if candidate.claim.name in stuck
-                else planning.budgets.hold(candidate.pool, self.reason)
-            )
-            if hold is not None and candidate.claim.name not in planning.gone:
-                planning.hold(candidate.node.name, hold, self.reason)
+            blocker = blockers[candidate.claim.name]
+            if blocker is not None:
+                plan.record_blocker(candidate.node.name, blocker, self.reason)
 
-    def fall_back(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Handle a failure of ``disrupt``. By default nothing is done, and the next cycle tries again."""
-        del planning, candidates
+        unblocked = [c for c in affected if blockers[c.claim.name] is None and c.claim.name not in plan.disrupted]
+        excluded = self.excluded_targets(plan.cluster, affected)
+        # If the budgets make some nodes wait, pods should not move to those: they would soon have to move again.
+        next_in_line: set[str] = set()
+        if len(plan.budgets.within(unblocked, self.reason)) < len(unblocked):
+            next_in_line = {c.node.name for c in unblocked}
+        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=next_in_line | excluded)
+        if next_in_line and stuck and not chosen:
+            # No node can be launched for the pods, so they have to use those nodes after all.
+            chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=excluded)
 
-    def _explanations(self, cluster: ClusterState, candidates: Sequence[Candidate]) -> dict[ClaimName, str]:
-        """Return, by claim name, why each node should go. Nodes that this reason does not apply to are left out."""
-        sentences = dict[ClaimName, str]()
+        plan.disrupt(chosen, self.reason, messages, simulation)
+        for candidate in chosen:
+            plan.budgets.take(candidate.pool)
+
+        for candidate in unblocked:
+            if candidate.claim.name in stuck:
+                blocker = stuck[candidate.claim.name].blocker
+            else:
+                blocker = plan.budgets.hold(candidate.pool, self.reason)
+            if blocker is not None and candidate.claim.name not in plan.disrupted:
+                plan.record_blocker(candidate.node.name, blocker, self.reason)
+
+    def fall_back(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Handle an exception in ``disrupt``. By default nothing is done, and the next cycle tries again."""
+        del plan, candidates
+
+    def _messages_by_claim(self, cluster: ClusterState, candidates: Sequence[Candidate]) -> dict[ClaimName, str]:
+        """Return the result of ``why`` for each node that this reason applies to, by NodeClaim name."""
+        messages: dict[ClaimName, str] = {}
         for candidate in candidates:
-            if why := self.why(cluster, candidate):
-                sentences[candidate.claim.name] = why
-        return sentences
+            if message := self.why(cluster, candidate):
+                messages[candidate.claim.name] = message
+        return messages
 
     def _disrupt_gangs(
         self,
-        planning: Planning,
+        plan: Planning,
         affected: Sequence[Candidate],
-        sentences: Mapping[ClaimName, str],
-        holds: Mapping[ClaimName, Hold | None],
+        messages: Mapping[ClaimName, str],
+        node_blockers: Mapping[ClaimName, Hold | None],
     ) -> dict[ClaimName, Hold]:
-        """Disrupt all ``affected`` nodes of a gang at once, or none of them.
+        """Disrupt all ``affected`` nodes of each gang at once, or none of them.
 
-        ``holds`` has the obstacles of individual nodes. Returns an obstacle, by claim name, for each node that must
-        stay because of its gang. If a gang has just one affected node and nothing blocks that node, the caller handles
-        it.
+        Returns a blocker, by NodeClaim name, for each node of a gang that cannot be disrupted. If a gang has just one
+        affected node and nothing blocks it, that node is left to the caller.
         """
-        cluster = planning.cluster
-        known = {c.node.name for c in planning.candidates}
-        stuck = 0
-        staying = dict[ClaimName, Hold]()
+        cluster = plan.cluster
+        candidate_names = {c.node.name for c in plan.candidates}
+        failed_simulations = 0
+        blockers: dict[ClaimName, Hold] = {}
         for group in sharing_gangs(affected):
-            own = next((as_group(group, hold) for c in group if (hold := holds[c.claim.name])), None)
-            hold = own or held_by_pause(cluster, group) or held_by_other_node(cluster, group, known)
-            if hold is None and len(group) > 1:
-                hold = held_by_budgets(cluster, planning.budgets, group, self.reason)
-                if hold is None and stuck >= STUCK_GANGS:
-                    hold = as_group(
-                        group, Hold(f"Node {group[0].node.name}", "other gangs were checked first", kind=HoldKind.GANG)
-                    )
-                elif hold is None:
-                    hold = self._replace_together(planning, group, sentences, {c.node.name for c in affected})
-                    stuck += hold is not None
-            if hold is not None:
-                staying |= {c.claim.name: holds[c.claim.name] or hold for c in group}
-        return staying
+            blocker = (
+                _first_member_blocker(group, node_blockers)
+                or held_by_pause(cluster, group)
+                or held_by_other_node(cluster, group, candidate_names)
+            )
+            if blocker is None and len(group) == 1:
+                continue
+            if blocker is None:
+                blocker = held_by_budgets(cluster, plan.budgets, group, self.reason)
+            if blocker is None and failed_simulations >= _MAX_FAILED_GANG_SIMULATIONS:
+                not_tried = Hold(f"Node {group[0].node.name}", "other gangs were checked first", kind=HoldKind.GANG)
+                blocker = as_group(group, not_tried)
+            if blocker is None:
+                blocker = self._disrupt_together(plan, group, messages, avoid={c.node.name for c in affected})
+                if blocker is None:
+                    continue
+                failed_simulations += 1
+            for candidate in group:
+                blockers[candidate.claim.name] = node_blockers[candidate.claim.name] or blocker
+        return blockers
 
-    def _replace_together(
-        self,
-        planning: Planning,
-        group: Sequence[Candidate],
-        sentences: Mapping[ClaimName, str],
-        closed: Collection[str],
+    def _disrupt_together(
+        self, plan: Planning, group: Sequence[Candidate], messages: Mapping[ClaimName, str], avoid: Collection[str]
     ) -> Hold | None:
-        """Disrupt all nodes of the group if all their pods fit elsewhere.
+        """Disrupt all nodes of the group if all their pods fit elsewhere, other than on the nodes named in ``avoid``.
 
-        Returns None on success, and otherwise the obstacle. No pods are moved to the nodes named in ``closed``.
+        Returns None on success, and otherwise the blocker.
         """
-        simulation = planning.simulate(group, self.reason, closed=closed)
+        simulation = plan.simulate(group, self.reason, avoid=avoid)
         if simulation.stuck:
-            return as_group(group, next(iter(simulation.stuck.values())).hold)
-        planning.disrupt(group, self.reason, sentences, simulation)
+            return as_group(group, simulation.first_blocker())
+        plan.disrupt(group, self.reason, messages, simulation)
         for candidate in group:
-            planning.budgets.take(candidate.pool)
+            plan.budgets.take(candidate.pool)
         return None
 
-    def _replaceable(
-        self, planning: Planning, free: Sequence[Candidate], closed: Collection[str] = ()
-    ) -> tuple[list[Candidate], Simulation, dict[ClaimName, Stuck]]:
-        """Choose as many of the ``free`` nodes as the budgets allow and as can be replaced.
+    def _select_replaceable(
+        self, plan: Planning, unblocked: Sequence[Candidate], avoid: Collection[str] = ()
+    ) -> _Selection:
+        """Choose as many of the ``unblocked`` nodes as the budgets allow and as can be replaced, earlier ones first.
 
-        Returns (chosen nodes, simulation of their removal, obstacles). The obstacles say, by claim name, why other
-        nodes cannot be replaced. No pods are moved to the nodes named in ``closed``.
-
-        One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen.
+        One irreplaceable node does not block the others. If a launch limit is in the way, fewer nodes are chosen. No
+        pods are moved to the nodes named in ``avoid``.
         """
-        going = planning.budgets.within(free, self.reason)
-        stuck = dict[ClaimName, Stuck]()
-        simulation = planning.simulate(going, self.reason, closed=closed)
+        chosen = plan.budgets.within(unblocked, self.reason)
+        simulation = plan.simulate(chosen, self.reason, avoid=avoid)
         if not simulation.stuck:
-            return going, simulation, stuck
-        stuck = planning.simulate(free, self.reason, braked=False).stuck
-        # A temporary obstacle may only mean that all nodes together need too much; one alone may still go.
-        possible = [c for c in free if c.claim.name not in stuck or stuck[c.claim.name].passes]
-        going = planning.budgets.within(sorted(possible, key=lambda c: c.claim.name in stuck), self.reason)
-        others = [c for c in possible if c not in going[:1] and planning.budgets.hold(c.pool, self.reason) is None]
-        alone = sorted(others, key=lambda c: c.disturbance)[:TRIED_ALONE]
-        while (simulation := planning.simulate(going, self.reason, closed=closed)).stuck:
-            # Drop the stuck nodes. If all are stuck, try half as many, and at last a few others alone.
-            going = [c for c in going if c.claim.name not in simulation.stuck] or going[: len(going) // 2]
-            if not going:
+            return _Selection(chosen, simulation, {})
+
+        # One simulation of all nodes without the launch limits shows which of them cannot be replaced at all. A node
+        # that is only temporarily stuck is still tried, but last: perhaps only all nodes together need too much.
+        stuck = plan.simulate(unblocked, self.reason, apply_limits=False).stuck
+        viable = [c for c in unblocked if c.claim.name not in stuck or stuck[c.claim.name].may_be_temporary]
+        chosen = plan.budgets.within(sorted(viable, key=lambda c: c.claim.name in stuck), self.reason)
+        # The first chosen node is left out, because the halving below ends with it.
+        alternatives = [c for c in viable if c not in chosen[:1] and plan.budgets.hold(c.pool, self.reason) is None]
+        single_tries = sorted(alternatives, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]
+
+        # Drop the stuck nodes. If all are stuck, try half as many, and finally a few others one by one. The loop ends
+        # at the latest when no node is left, because nothing is stuck in an empty simulation.
+        simulation = plan.simulate(chosen, self.reason, avoid=avoid)
+        while simulation.stuck:
+            not_stuck = [c for c in chosen if c.claim.name not in simulation.stuck]
+            chosen = not_stuck or chosen[: len(chosen) // 2]
+            if not chosen:
                 stuck |= simulation.stuck
-                going = alone[:1]
-                alone = alone[1:]
-        if going:
-            return going, simulation, stuck
-        for candidate in others:
-            sentence = "other nodes were checked first, and none of them can be replaced"
-            hold = Hold(f"NodePool {candidate.pool.name}", sentence, kind=HoldKind.NO_REPLACEMENT)
-            stuck.setdefault(candidate.claim.name, Stuck(hold, passes=True))
-        return going, simulation, stuck
+                chosen = [single_tries.pop(0)] if single_tries else []
+            simulation = plan.simulate(chosen, self.reason, avoid=avoid)
+
+        if not chosen:
+            for candidate in alternatives:
+                message = "other nodes were checked first, and none of them can be replaced"
+                blocker = Hold(f"NodePool {candidate.pool.name}", message, kind=HoldKind.NO_REPLACEMENT)
+                stuck.setdefault(candidate.claim.name, Stuck(blocker, may_be_temporary=True))
+        return _Selection(chosen, simulation, stuck)
 
 
 class Forced(Method):
-    """A reason that disrupts nodes regardless of budgets. Their pods are placed elsewhere if possible."""
+    """A reason that disrupts nodes regardless of the pool's disruption budgets."""
 
     @property
-    def goes_at_once(self) -> bool:
-        """Whether the node's drain begins before its replacement is ready."""
+    def drains_immediately(self) -> bool:
+        """Whether the drain begins before the replacement is ready. A reason that no pause stops is that urgent."""
         return not self.heeds_pause
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Disrupt every node that this reason applies to, and plan places for its pods.
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Disrupt every node that this reason applies to, and schedule its pods elsewhere.
 
-        Unless ``goes_at_once`` is set, a node stays while a hold keeps it, or its pods need a replacement that cannot
-        be launched. The other nodes of its gang then stay too.
+        Unless ``drains_immediately`` is set, a node waits while it is blocked, or while its pods need a replacement
+        that cannot be launched. The other nodes of its gang then wait too.
         """
-        going, sentences = self._affected_nodes(planning, candidates)
-        if self.goes_at_once:
-            simulation = self._simulate(planning, going)
+        affected, messages = self._affected_nodes(plan, candidates)
+        if self.drains_immediately:
+            chosen = affected
+            simulation = self._simulate(plan, chosen)
         else:
-            going, simulation = self._without_waiting(planning, going)
-        # The sentence is stored, so it gets only what stays true. The drain says which pods have no place at present.
-        final = {name: stuck.hold.message for name, stuck in simulation.stuck.items() if stuck.is_final}
-        sentences |= {name: f"{sentences[name]}; {message}" for name, message in final.items()}
-        planning.disrupt(going, self.reason, sentences, simulation, at_once=self.goes_at_once)
+            chosen, simulation = self._select_or_record_blockers(plan, affected)
 
-    def fall_back(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Handle a failure of ``disrupt``: disrupt the nodes without replacements, so that their pods become pending.
+        # The message is stored, so it gets only what stays true. The drain reports pods that are unschedulable for now.
+        for name, stuck in simulation.stuck.items():
+            if stuck.is_final:
+                messages[name] = f"{messages[name]}; {stuck.blocker.message}"
+        plan.disrupt(chosen, self.reason, messages, simulation, immediately=self.drains_immediately)
 
-        Does nothing unless ``goes_at_once`` is set.
+    def fall_back(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Handle an exception in ``disrupt``: drain the nodes without replacements, so that their pods become pending.
+
+        Does nothing unless ``drains_immediately`` is set.
         """
-        if self.goes_at_once:
-            going, sentences = self._affected_nodes(planning, candidates)
-            planning.disrupt(going, self.reason, sentences, at_once=True)
-
-    def _simulate(self, planning: Planning, going: Sequence[Candidate]) -> Simulation:
-        """Return where the pods of the ``going`` nodes would go."""
-        return planning.simulate(going, self.reason, into_promised=True)
-
-    def _without_waiting(self, planning: Planning, due: Sequence[Candidate]) -> tuple[list[Candidate], Simulation]:
-        """Return the ``due`` nodes that need not wait, with the simulation of their removal. Record why the others do.
-
-        Nodes that compete for what a limit leaves can all get stuck, so a few are then tried alone.
-        """
-        held = {c.claim.name: hold for c in due if (hold := self.hold(planning.cluster, c)) is not None}
-        going, simulation, waiting = self._without_stuck(planning, due, held)
-        free = [c for c in due if c.claim.name not in held]
-        rivals = [c for c in free if not c.gangs] if not going and len(free) > 1 else []
-        for rival in sorted(rivals, key=lambda c: c.disturbance)[:TRIED_ALONE]:
-            going, simulation, _ = self._without_stuck(planning, [rival], {})
-            if going:
-                del waiting[rival.claim.name]
-                break
-        for candidate in due:
-            if candidate.claim.name in waiting:
-                planning.hold(candidate.node.name, waiting[candidate.claim.name], self.reason)
-        return going, simulation
-
-    def _without_stuck(
-        self, planning: Planning, going: Sequence[Candidate], held: Mapping[ClaimName, Hold]
-    ) -> tuple[list[Candidate], Simulation, dict[ClaimName, Hold]]:
-        """Leave out the ``held`` nodes, those that cannot be replaced, and their gangs.
-
-        Returns (remaining nodes, simulation of their removal, holds of the others by claim name).
-        """
-        waiting = dict[ClaimName, Hold]()
-        while True:
-            waiting |= with_gangs(planning.cluster, going, held)
-            going = [c for c in going if c.claim.name not in waiting]
-            simulation = self._simulate(planning, going)
-            held = {name: stuck.hold for name, stuck in simulation.stuck.items() if not stuck.is_final}
-            if not held:
-                return going, simulation, waiting
+        if self.drains_immediately:
+            affected, messages = self._affected_nodes(plan, candidates)
+            plan.disrupt(affected, self.reason, messages, immediately=True)
 
     def _affected_nodes(
-        self, planning: Planning, candidates: Sequence[Candidate]
+        self, plan: Planning, candidates: Sequence[Candidate]
     ) -> tuple[list[Candidate], dict[ClaimName, str]]:
-        """Return the nodes that this reason applies to, and the explanation for each by claim name."""
-        sentences = self._explanations(planning.cluster, candidates)
-        return [c for c in candidates if c.claim.name in sentences], sentences
+        """Return the nodes that this reason applies to, and the message for each by NodeClaim name."""
+        messages = self._messages_by_claim(plan.cluster, candidates)
+        return [c for c in candidates if c.claim.name in messages], messages
+
+    def _simulate(self, plan: Planning, nodes: Sequence[Candidate]) -> Simulation:
+        """Simulate the removal of the nodes. Their pods may use nodes that were launched for other pods."""
+        return plan.simulate(nodes, self.reason, use_reserved=True)
+
+    def _select_or_record_blockers(
+        self, plan: Planning, affected: Sequence[Candidate]
+    ) -> tuple[list[Candidate], Simulation]:
+        """Return the nodes that can be disrupted now, with the simulation of their removal.
+
+        Records in the plan what blocks the others.
+        """
+        own_blockers: dict[ClaimName, Hold] = {}
+        for candidate in affected:
+            if (blocker := self.hold(plan.cluster, candidate)) is not None:
+                own_blockers[candidate.claim.name] = blocker
+        chosen, simulation, all_blockers = self._drop_blocked_and_stuck(plan, affected, own_blockers)
+
+        unblocked = [c for c in affected if c.claim.name not in own_blockers]
+        if not chosen and len(unblocked) > 1:
+            # Nodes that compete for the capacity under a limit can all get stuck, although one alone would fit.
+            without_gang = [c for c in unblocked if not c.gangs]
+            for candidate in sorted(without_gang, key=lambda c: c.disturbance)[:_MAX_SINGLE_NODE_TRIES]:
+                chosen, simulation, _ = self._drop_blocked_and_stuck(plan, [candidate], {})
+                if chosen:
+                    del all_blockers[candidate.claim.name]
+                    break
+
+        for candidate in affected:
+            if candidate.claim.name in all_blockers:
+                plan.record_blocker(candidate.node.name, all_blockers[candidate.claim.name], self.reason)
+        return chosen, simulation
+
+    def _drop_blocked_and_stuck(
+        self, plan: Planning, nodes: Sequence[Candidate], new_blockers: Mapping[ClaimName, Hold]
+    ) -> tuple[list[Candidate], Simulation, dict[ClaimName, Hold]]:
+        """Drop the nodes in ``new_blockers``, then those that cannot be replaced, each with the rest of its gang.
+
+        Returns (remaining nodes, simulation of their removal, blockers of the dropped nodes by NodeClaim name).
+        """
+        all_blockers: dict[ClaimName, Hold] = {}
+        while True:
+            all_blockers |= with_gangs(plan.cluster, nodes, new_blockers)
+            nodes = [c for c in nodes if c.claim.name not in all_blockers]
+            simulation = self._simulate(plan, nodes)
+            # If no new node would ever help, waiting is pointless, so the node is disrupted anyway.
+            new_blockers = {name: stuck.blocker for name, stuck in simulation.stuck.items() if not stuck.is_final}
+            if not new_blockers:
+                return nodes, simulation, all_blockers
+
+
+def _first_member_blocker(group: Sequence[Candidate], node_blockers: Mapping[ClaimName, Hold | None]) -> Hold | None:
+    """Return the blocker of the group's first blocked node, reworded for the whole group. None if none is blocked."""
+    for candidate in group:
+        if blocker := node_blockers[candidate.claim.name]:
+            return as_group(group, blocker)
+    return None
 
 
 def _disruption_order(candidate: Candidate) -> tuple[bool, float, float, ClaimName]:
-    created = candidate.claim.meta.created_at
-    age = created.timestamp() if created is not None else 0.0
-    return bool(candidate.pods), candidate.job_rank, age, candidate.claim.name
+    """Return a sort key: empty nodes come first, nodes with Job pods last, and otherwise the oldest node first."""
+    created_at = candidate.claim.meta.created_at
+    created_timestamp = created_at.timestamp() if created_at is not None else 0.0
+    return bool(candidate.pods), candidate.job_rank, created_timestamp, candidate.claim.name

@@ -1,15 +1,16 @@
-"""Gives back the nodes of a gang that got only some of the nodes that it needs.
+"""Removes the unused nodes of a gang that got only some of the nodes that it needs.
 
-That happens to a pending gang (``provisioning.all_or_nothing_gangs``) and to the replacements for a running one
-(``replacement_queue``). Both record a pause for the gang. The nodes have never run a pod, so neither budgets nor
-consolidateAfter keep them.
+A gang is a group of pods that can only start together (a PodGroup). If EC2 delivers only some of its nodes, those cost
+money and run nothing. That can happen to a pending gang (``provisioning.all_or_nothing_gangs``) and to the replacements
+for a running one (``replacement_queue``). Both modules then start a back-off for the gang, and this method removes the
+nodes of gangs in back-off. The nodes have never run a pod, so disruption budgets and consolidateAfter do not apply.
 """
 
 from collections.abc import Sequence
 
 from agent.core import state_in_configmap
 from agent.core.disruption.methods.method import Method
-from agent.core.disruption.plan_builder import Planning, moving_pods, needing_no_node
+from agent.core.disruption.plan_builder import Planning, pods_needing_no_node, pods_yet_to_move
 from agent.core.disruption_blockers.candidates import Candidate
 from agent.core.scheduling.gangs import (
     INCOMPLETE,
@@ -28,61 +29,64 @@ from agent.model.reasons import Reason
 
 
 class GangIncomplete(Method):
-    """Gives back the unused nodes of paused gangs, including those that are still starting."""
+    """Removes the unused nodes of gangs in back-off, including nodes that are still starting."""
 
     reason = INCOMPLETE
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> None:
-        """Return None: such a node goes at once, so there is never a hold to explain."""
+        """Return None: such a node is removed at once, so there is never a blocker to explain."""
         del cluster, candidate
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Disrupt each unused node that was bought for a paused gang, unless the plan has other pods for it.
-
-        Waits while the pause is being written. Otherwise a crash could lose the pause, and the next process would buy
-        the same nodes again at once.
-        """
-        del candidates
-        cluster = planning.cluster
-        paused = _paused_pods(planning)
-        if not paused or state_in_configmap.OBJECT in cluster.snapshot.busy:
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Disrupt each unused node that was launched for a gang in back-off, unless the plan has other pods for it."""
+        del candidates  # they lack the nodes that are still starting
+        cluster = plan.cluster
+        gang_by_pod = _pods_of_gangs_in_backoff(plan)
+        if not gang_by_pod:
             return
-        moving = moving_pods(cluster)
-        kept = {place.node or place.claim for place in planning.result.placements} | {*cluster.snapshot.busy}
+        if state_in_configmap.OBJECT in cluster.snapshot.busy:
+            # The back-off is still being saved. If a crash lost it, the next process would launch the same nodes again.
+            return
+
+        moving = pods_yet_to_move(cluster)
+        needed_names = {placement.node or placement.claim for placement in plan.result.placements}
+        needed_names.update(cluster.snapshot.busy)  # these have an action in progress
         for claim in unused_claims(cluster):
-            pods = promised_pods(claim)
+            intended_pods = promised_pods(claim)
+            gang = next((gang_by_pod[key] for key in intended_pods if key in gang_by_pod), None)
+            if gang is None:
+                continue
             node = cluster.node_of(claim)
-            names = {claim.name, node.name if node is not None else claim.name}
-            gang = next((paused[key] for key in pods if key in paused), None)
-            if gang is not None and kept.isdisjoint(names) and moving.isdisjoint(pods):
-                planning.actions.append(_give_back(cluster, claim, gang))
-                planning.gone |= names
+            own_names: set[str] = {claim.name} if node is None else {claim.name, node.name}
+            if needed_names.isdisjoint(own_names) and moving.isdisjoint(intended_pods):
+                plan.actions.append(_removal(cluster, claim, gang))
+                plan.disrupted |= own_names
 
 
-def _paused_pods(planning: Planning) -> dict[PodKey, str]:
-    """Return the pods of paused gangs, each with the name of its gang."""
-    snapshot = planning.cluster.snapshot
+def _pods_of_gangs_in_backoff(plan: Planning) -> dict[PodKey, str]:
+    """Return the name of the gang for each pod whose gang has an active back-off."""
+    snapshot = plan.cluster.snapshot
     if not backoffs.stored(snapshot):
         return {}
-    paused = dict[PodKey, str]()
-    for pod in (*planning.pods, *planning.cluster.bound):
+    gang_by_pod: dict[PodKey, str] = {}
+    for pod in (*plan.pods, *plan.cluster.bound):
         if not pod.gang:
             continue
         kind = BackoffKind.GANG if pod.node_name is None else BackoffKind.GANG_REPLACEMENT
         if backoffs.active(snapshot, kind, gang_name(pod)):
-            paused[pod.key] = gang_name(pod)
-    return paused
+            gang_by_pod[pod.key] = gang_name(pod)
+    return gang_by_pod
 
 
-def _give_back(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
-    """Return the action that removes an unused node, because the gang that it was bought for cannot start."""
+def _removal(cluster: ClusterState, claim: NodeClaim, gang: str) -> DisruptNode:
+    """Return the action that removes an unused NodeClaim, which may not have a node yet."""
     node = cluster.node_of(claim)
-    name = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"
+    subject = f"node {node.name}" if node is not None else f"NodeClaim {claim.name}"
     return DisruptNode(
-        reason=Reason(INCOMPLETE, f"{name} was bought for gang {gang}, which cannot start on the nodes that it got"),
+        reason=Reason(INCOMPLETE, f"{subject} was bought for gang {gang}, which cannot start on the nodes that it got"),
         claim=target(claim.meta),
         node=target(node.meta) if node is not None else None,
         pool=claim.pool or PoolName(""),
         savings_nano_usd=price_of(cluster, claim),
-        expendable=needing_no_node(cluster, node.name) if node is not None else (),
+        expendable=pods_needing_no_node(cluster, node.name) if node is not None else (),
     )

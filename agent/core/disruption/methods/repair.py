@@ -1,6 +1,10 @@
-"""Replaces nodes that stay unhealthy.
+"""Replaces nodes that stay unhealthy, and warns when that is not possible.
 
-Budgets apply, and the replacement is launched first. Repair stops if too many nodes of a pool are unhealthy.
+A node is due for repair once a bad condition, such as Ready=False, has lasted longer than its toleration
+(``node_health``). The replacement is launched first, and disruption budgets apply if they list the reason Unhealthy.
+
+Repair has a circuit breaker for each NodePool. If many of its nodes are unhealthy at once, the cause is probably
+shared, such as the image or the network, and new nodes would fail too. Then none of them is replaced.
 """
 
 from collections import Counter
@@ -24,9 +28,9 @@ from agent.model.names import PoolName
 from agent.model.plan import Notice
 from agent.model.reasons import Blocked, Reason
 
-MOST_PERCENT: Final = 20
-"""If more than this percentage of a pool's nodes (rounded up) is unhealthy, none is replaced."""
-OVERDUE: Final = timedelta(minutes=5)
+_MAX_UNHEALTHY_PERCENT: Final = 20
+"""The circuit breaker trips if more than this percentage of a pool's nodes (rounded up) is unhealthy."""
+_WARN_AFTER: Final = timedelta(minutes=5)
 """A repair that has been blocked for this long is reported."""
 
 
@@ -39,172 +43,196 @@ class Unhealthy(Method):
     reason = node_health.UNHEALTHY
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence about the node's longest-overdue problem, or None if no problem is due for repair."""
-        due = _due_problems(cluster, candidate.node)
-        return f"node {candidate.node.name} {due[0]}" if due else None
+        """Return a message about the node's longest-overdue problem, or None if no problem is due for repair."""
+        problems = _due_problems(cluster, candidate.node)
+        return f"node {candidate.node.name} {problems[0]}" if problems else None
 
     def why_not(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence about how long the node's problem is still tolerated.
+        """Return a message about how long the node's problem is still tolerated.
 
-        Returns the empty string if the node is due for repair, and None if it is healthy.
+        Returns "" if the node is due for repair, and None if it is healthy.
         """
-        found = node_health.problems(candidate.node, cluster.snapshot.settings)
-        if not found:
+        problems = node_health.problems(candidate.node, cluster.snapshot.settings)
+        if not problems:
             return None
-        is_due = found[0].due_at <= cluster.snapshot.now
-        return "" if is_due else f"it {found[0]}, which is tolerated until {found[0].due_at:%H:%M:%S} UTC"
+        problem = problems[0]
+        if problem.due_at <= cluster.snapshot.now:
+            return ""
+        return f"it {problem}, which is tolerated until {problem.due_at:%H:%M:%S} UTC"
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:
-        """Replace as many unhealthy nodes as the budgets allow, starting with the node that has waited longest.
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Replace as many unhealthy nodes as the budgets allow, longest overdue first. Record what blocks the rest."""
+        cluster = plan.cluster
+        nodes_with_problems: set[str] = set()
+        for node in cluster.snapshot.nodes:
+            for problem in node_health.problems(node, cluster.snapshot.settings):
+                nodes_with_problems.add(node.name)
+                plan.recheck_times.append(problem.due_at)
 
-        Records in ``planning`` why the other unhealthy nodes stay.
-        """
-        cluster = planning.cluster
-        settings = planning.cluster.snapshot.settings
-        sick = {node.name: found for node in cluster.snapshot.nodes if (found := node_health.problems(node, settings))}
-        planning.times += [problem.due_at for found in sick.values() for problem in found]
         due = due_for_repair(cluster, candidates)
-        braked = pools_too_unhealthy(cluster)
-        holds = {c.claim.name: self.hold(cluster, c) or braked.get(c.pool.name) for c in due}
-        free = [c for c in due if holds[c.claim.name] is None]
-        # Room on other nodes with a problem does not count: the pods would have to move again.
-        going, simulation, stuck = self._replaceable(planning, free, sick.keys())
-        planning.disrupt(going, self.reason, {c.claim.name: self.why(cluster, c) or "" for c in going}, simulation)
-        for candidate in going:
-            planning.budgets.take(candidate.pool)
-        holds |= {name: found.hold for name, found in stuck.items()}
+        pool_blockers = pools_too_unhealthy(cluster)
+        blockers = {c.claim.name: self.hold(cluster, c) or pool_blockers.get(c.pool.name) for c in due}
+        unblocked = [c for c in due if blockers[c.claim.name] is None]
+        # Pods avoid every node with a problem, even one that is not due yet: they would have to move again.
+        chosen, simulation, stuck = self._select_replaceable(plan, unblocked, avoid=nodes_with_problems)
+        messages = {c.claim.name: self.why(cluster, c) or "" for c in chosen}
+        plan.disrupt(chosen, self.reason, messages, simulation)
+        for candidate in chosen:
+            plan.budgets.take(candidate.pool)
+
+        blockers |= {name: obstacle.blocker for name, obstacle in stuck.items()}
         for candidate in due:
-            hold = holds[candidate.claim.name] or planning.budgets.hold(candidate.pool, self.reason)
-            if hold is not None and candidate.claim.name not in planning.gone:
-                planning.hold(candidate.node.name, hold, self.reason)
+            blocker = blockers[candidate.claim.name] or plan.budgets.hold(candidate.pool, self.reason)
+            if blocker is not None and candidate.claim.name not in plan.disrupted:
+                plan.record_blocker(candidate.node.name, blocker, self.reason)
 
 
 def due_for_repair(cluster: ClusterState, candidates: Iterable[Candidate]) -> list[Candidate]:
     """Return the nodes that are due for repair, the longest overdue first.
 
-    The returned candidates omit pods without a controller. Such a pod needs no new place and blocks no repair.
+    The returned candidates omit pods without a controller. Nothing would recreate such a pod, so it needs no new node,
+    and it must not block a repair.
     """
     due = [c for c in candidates if c.node.name in cluster.unhealthy]
     due.sort(key=lambda c: (_due_problems(cluster, c.node)[0].due_at, c.cost, c.claim.name))
-    return [msgspec.structs.replace(c, pods=tuple(pod for pod in c.pods if pod.owner_kind)) for c in due]
+    return [_without_bare_pods(candidate) for candidate in due]
 
 
-def blocked_repairs(planning: Planning) -> Iterator[Notice]:
-    """Yield a notice for each pool whose repairs are blocked.
-
-    Also yields a notice for each Ready node that has a problem and is not disrupted by this plan.
-    """
-    yield from _stuck_pool_notices(planning)
-    yield from _unrepaired_pool_notices(planning)
-    for candidate in planning.candidates:
-        found = node_health.problems(candidate.node, planning.cluster.snapshot.settings)
-        # That a node is not ready shows everywhere already; these problems show only in its conditions.
-        if found and candidate.node.ready == "True" and candidate.node.name not in planning.gone:
-            kept = f"; {names.DO_NOT_REPAIR} keeps it" if node_health.is_exempt(candidate.claim, candidate.node) else ""
-            reason = Reason("NodeUnhealthy", f"node {candidate.node.name} {found[0]}{kept}")
-            yield Notice("Node", candidate.node.name, reason, uid=candidate.node.meta.uid)
-
-
-def _stuck_pool_notices(planning: Planning) -> Iterator[Notice]:
-    """Yield a warning for each pool in which a repair is overdue, or too many nodes are unhealthy to repair any."""
-    cluster = planning.cluster
-    held = {entry.node: entry for entry in planning.blocked if entry.reason == Unhealthy.reason}
-    told = set[PoolName]()
-    braked = pools_too_unhealthy(cluster)
-    repairing = {claim.pool for claim in cluster.snapshot.claims if node_health.is_under_repair(claim)}
-    repairing |= {action.pool for action in planning.actions if action.reason.code == Unhealthy.reason}
-    for candidate in due_for_repair(cluster, planning.candidates):
-        if (
-            candidate.pool.name in told
-            or candidate.node.name not in held
-            or node_health.is_exempt(candidate.claim, candidate.node)
-        ):
-            continue
-        if _is_told_elsewhere(planning, candidate, held[candidate.node.name]):
-            continue
-        problem = _due_problems(cluster, candidate.node)[0]
-        is_overdue = candidate.pool.name not in repairing and cluster.snapshot.now - problem.due_at >= OVERDUE
-        if is_overdue or candidate.pool.name in braked:
-            told.add(candidate.pool.name)
-            sentence = f"node {candidate.node.name} {problem}, but {held[candidate.node.name].message}"
-            if held[candidate.node.name].kind in {HoldKind.TOO_MANY_UNHEALTHY, HoldKind.POOL_BUDGET}:
-                sentence += f"; to replace it anyway: {delete_machine('nodeclaim', candidate.claim.name)}"
-            reason = Reason("NodeRepairBlocked", sentence)
-            yield Notice("NodePool", candidate.pool.name, reason, uid=candidate.pool.meta.uid)
-
-
-def _unrepaired_pool_notices(planning: Planning) -> Iterator[Notice]:
-    """Yield a warning for each pool with nodes that have long been not ready, and that the settings keep from repair.
-
-    They are paid for, and the pods of StatefulSets on them start nowhere else.
-    """
-    cluster = planning.cluster
-    snapshot = planning.cluster.snapshot
-    dead = dict[PoolName, list[str]]()
-    for candidate in planning.candidates:
-        if not node_health.is_long_unready(candidate.node, snapshot.now) or node_health.problems(
-            candidate.node, snapshot.settings
-        ):
-            continue
-        if candidate.node.name in planning.gone or node_health.is_exempt(candidate.claim, candidate.node):
-            continue
-        if lasting_hold(cluster, candidate.node) is None:
-            dead.setdefault(candidate.pool.name, []).append(candidate.node.name)
-    for pool, nodes in dead.items():
-        which = f"node {nodes[0]} is" if len(nodes) == 1 else f"nodes {', '.join(nodes)} are"
-        sentence = f"{which} not ready, and the settings turn repair off; to replace a node, delete its NodeClaim"
-        yield Notice("NodePool", pool, Reason("NodeRepairBlocked", sentence), uid=cluster.pool[pool].meta.uid)
-
-
-def _is_told_elsewhere(planning: Planning, candidate: Candidate, blocked: Blocked) -> bool:
-    """Return whether what blocks the repair has a warning of its own: a lost tag, data, or pods that get no node.
-
-    So has another node's drain, if it uses the pool's budget for long.
-    """
-    is_turn = blocked.kind == HoldKind.POOL_BUDGET and planning.budgets.size(candidate.pool, Unhealthy.reason) > 0
-    if is_turn or blocked.kind == HoldKind.LOST_TAG:
-        return True
-    if candidate.node.ready == "True":
-        return False
-    cluster = planning.cluster
-    refused = {refusal.pod for refusal in planning.result.refusals}
-    has_failed = held_by_failed_replacement(cluster, candidate) is not None
-    has_no_node = has_failed and any(pod.key in refused for pod in cluster.unbound)
-    return has_no_node or lasting_hold(cluster, candidate.node) is not None
+def _without_bare_pods(candidate: Candidate) -> Candidate:
+    return msgspec.structs.replace(candidate, pods=tuple(pod for pod in candidate.pods if pod.owner_kind))
 
 
 def _due_problems(cluster: ClusterState, node: Node) -> list[node_health.Problem]:
+    """Return the node's problems that are no longer tolerated, the longest overdue first."""
     return node_health.due_problems(node, cluster.snapshot.settings, cluster.snapshot.now)
 
 
 def pools_too_unhealthy(cluster: ClusterState) -> dict[PoolName, Hold]:
-    """Return the result of ``repair_brakes`` once any node is due for repair."""
+    """Return the cached result of ``repair_brakes``, or nothing while no node is due for repair."""
     return cluster.once(repair_brakes) if cluster.unhealthy else {}
 
 
 def repair_brakes(cluster: ClusterState) -> dict[PoolName, Hold]:
-    """Return the pools that have too many unhealthy nodes to repair any, each with the explanation.
+    """Return a blocker for each pool whose circuit breaker has tripped, because too many of its nodes are unhealthy.
 
-    A node with a problem counts even before it is due for repair. Nodes that are starting, or leaving for another
-    reason, do not count: it is normal for them not to be ready. Nor do those that their data keeps.
+    A node with a problem counts as unhealthy even before it is due for repair, unless its data blocks its removal.
     """
-    total = Counter[PoolName]()
-    unhealthy = Counter[PoolName]()
+    node_counts: Counter[PoolName] = Counter()
+    unhealthy_counts: Counter[PoolName] = Counter()
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
-        runs = claim.is_true("Initialized") and not claim.is_true("InstanceTerminating")
-        leaves_otherwise = claim.is_leaving and not node_health.is_under_repair(claim)
-        if node is None or claim.pool is None or not runs or leaves_otherwise:
+        if node is None or claim.pool is None:
             continue
-        total[claim.pool] += 1
+        # It is normal for a node not to be ready while it starts, or while it is removed for another reason.
+        is_running = claim.is_true("Initialized") and not claim.is_true("InstanceTerminating")
+        is_otherwise_disrupted = claim.is_leaving and not node_health.is_under_repair(claim)
+        if not is_running or is_otherwise_disrupted:
+            continue
+        node_counts[claim.pool] += 1
         if node_health.problems(node, cluster.snapshot.settings) and lasting_hold(cluster, node) is None:
-            unhealthy[claim.pool] += 1
-    held = dict[PoolName, Hold]()
-    for pool, count in unhealthy.items():
-        if count > ceil(total[pool] * MOST_PERCENT / 100):
-            sentence = (
-                f"{count} of {total[pool]} nodes of NodePool {pool} are unhealthy, more than {MOST_PERCENT} %; none is "
+            unhealthy_counts[claim.pool] += 1
+
+    blockers: dict[PoolName, Hold] = {}
+    for pool_name, unhealthy in unhealthy_counts.items():
+        total = node_counts[pool_name]
+        if unhealthy > ceil(total * _MAX_UNHEALTHY_PERCENT / 100):
+            message = (
+                f"{unhealthy} of {total} nodes of NodePool {pool_name} are unhealthy, "
+                f"more than {_MAX_UNHEALTHY_PERCENT} %; none is "
                 "replaced, because new nodes would probably share the cause, such as the image or the network"
             )
-            held[pool] = Hold(f"NodePool {pool}", sentence, kind=HoldKind.TOO_MANY_UNHEALTHY)
-    return held
+            blockers[pool_name] = Hold(f"NodePool {pool_name}", message, kind=HoldKind.TOO_MANY_UNHEALTHY)
+    return blockers
+
+
+def repair_warnings(plan: Planning) -> Iterator[Notice]:
+    """Yield the warnings about unhealthy nodes that this plan does not replace."""
+    yield from _blocked_repair_warnings(plan)
+    yield from _disabled_repair_warnings(plan)
+    yield from _hidden_problem_warnings(plan)
+
+
+def _blocked_repair_warnings(plan: Planning) -> Iterator[Notice]:
+    """Yield one warning for each pool in which a repair is overdue, or whose circuit breaker has tripped."""
+    cluster = plan.cluster
+    blocked_by_node = {entry.node: entry for entry in plan.blocked if entry.reason == Unhealthy.reason}
+    tripped_pools = pools_too_unhealthy(cluster)
+    repairing_pools = {claim.pool for claim in cluster.snapshot.claims if node_health.is_under_repair(claim)}
+    repairing_pools |= {action.pool for action in plan.actions if action.reason.code == Unhealthy.reason}
+
+    warned_pools: set[PoolName] = set()
+    for candidate in due_for_repair(cluster, plan.candidates):
+        pool = candidate.pool
+        blocked = blocked_by_node.get(candidate.node.name)
+        if blocked is None or pool.name in warned_pools:
+            continue
+        if node_health.is_exempt(candidate.claim, candidate.node) or _has_own_warning(plan, candidate, blocked):
+            continue
+        problem = _due_problems(cluster, candidate.node)[0]
+        is_overdue = pool.name not in repairing_pools and cluster.snapshot.now - problem.due_at >= _WARN_AFTER
+        if not is_overdue and pool.name not in tripped_pools:
+            continue
+
+        warned_pools.add(pool.name)
+        message = f"node {candidate.node.name} {problem}, but {blocked.message}"
+        if blocked.kind in {HoldKind.TOO_MANY_UNHEALTHY, HoldKind.POOL_BUDGET}:
+            message += f"; to replace it anyway: {delete_machine('nodeclaim', candidate.claim.name)}"
+        yield Notice("NodePool", pool.name, Reason("NodeRepairBlocked", message), uid=pool.meta.uid)
+
+
+def _has_own_warning(plan: Planning, candidate: Candidate, blocked: Blocked) -> bool:
+    """Return whether another module already warns about what blocks the repair.
+
+    That is so for another node's long drain, a lost instance tag, data on the node, and unschedulable pods.
+    """
+    waits_for_other_drain = (
+        blocked.kind == HoldKind.POOL_BUDGET and plan.budgets.size(candidate.pool, Unhealthy.reason) > 0
+    )
+    if waits_for_other_drain or blocked.kind == HoldKind.LOST_TAG:
+        return True
+    if candidate.node.ready == "True":
+        return False
+
+    cluster = plan.cluster
+    unschedulable_pods = {failure.pod for failure in plan.result.refusals}
+    has_failed_replacement = held_by_failed_replacement(cluster, candidate) is not None
+    if has_failed_replacement and any(pod.key in unschedulable_pods for pod in cluster.unbound):
+        return True
+    return lasting_hold(cluster, candidate.node) is not None
+
+
+def _disabled_repair_warnings(plan: Planning) -> Iterator[Notice]:
+    """Yield a warning for each pool with nodes that have long been not ready, while the settings turn repair off.
+
+    These nodes cost money, and their StatefulSet pods cannot start anywhere else.
+    """
+    cluster = plan.cluster
+    dead_nodes_by_pool: dict[PoolName, list[str]] = {}
+    for candidate in plan.candidates:
+        node = candidate.node
+        if not node_health.is_long_unready(node, cluster.snapshot.now):
+            continue
+        # `problems` leaves out the conditions for which the settings turn repair off.
+        is_repair_enabled = bool(node_health.problems(node, cluster.snapshot.settings))
+        if is_repair_enabled or node.name in plan.disrupted or node_health.is_exempt(candidate.claim, node):
+            continue
+        if lasting_hold(cluster, node) is None:  # a dead node with data has its own warning
+            dead_nodes_by_pool.setdefault(candidate.pool.name, []).append(node.name)
+
+    for pool_name, node_names in dead_nodes_by_pool.items():
+        subject = f"node {node_names[0]} is" if len(node_names) == 1 else f"nodes {', '.join(node_names)} are"
+        message = f"{subject} not ready, and the settings turn repair off; to replace a node, delete its NodeClaim"
+        yield Notice("NodePool", pool_name, Reason("NodeRepairBlocked", message), uid=cluster.pool[pool_name].meta.uid)
+
+
+def _hidden_problem_warnings(plan: Planning) -> Iterator[Notice]:
+    """Yield a warning for each node that has a problem although it is Ready. Only its conditions show that."""
+    for candidate in plan.candidates:
+        node = candidate.node
+        problems = node_health.problems(node, plan.cluster.snapshot.settings)
+        if not problems or node.ready != "True" or node.name in plan.disrupted:
+            continue
+        message = f"node {node.name} {problems[0]}"
+        if node_health.is_exempt(candidate.claim, node):
+            message += f"; {names.DO_NOT_REPAIR} keeps it"
+        yield Notice("Node", node.name, Reason("NodeUnhealthy", message), uid=node.meta.uid)

@@ -1,4 +1,9 @@
-"""Removes the nodes that a static pool has beyond its replicas, the least disruptive first."""
+"""Scales down static NodePools: those with a fixed number of nodes in ``spec.replicas``.
+
+If such a pool has more NodeClaims than replicas, the surplus is removed, even if its pods fit nowhere else. The
+NodeClaims whose removal does the least harm are chosen (``_Rank``). Blocked nodes rank last, so that one protected node
+does not stop the pool from shrinking.
+"""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -23,72 +28,81 @@ from agent.model.reasons import Reason
 
 
 class _Rank(IntEnum):
-    """How much a node's removal disturbs. A static pool that shrinks gives up the lowest ranks first."""
+    """How much harm a node's removal does. The lowest ranks are removed first."""
 
     NOT_LAUNCHED = auto()
     EMPTY = auto()
     MOVABLE_PODS = auto()
     PROTECTED = auto()
-    """It has a protection that the shrinking overrides, such as do-not-disrupt on the node."""
-    KEPT_BY_WORK = auto()
-    KEPT = auto()
-    KEPT_FOR_GOOD = auto()
-    """Its data keeps it, or an operator that was asked in vain."""
+    """It has a protection that scaling down overrides, such as do-not-disrupt on the node."""
+    BLOCKED_BY_WORK = auto()
+    """It has run-once pods, such as CI jobs, that must finish first."""
+    BLOCKED = auto()
+    BLOCKED_INDEFINITELY = auto()
+    """It has data, or a database operator did not move its pods when the node was cordoned for that."""
 
 
 class Static(Method):
-    """Shrinks a static pool to its number of replicas. Only ready nodes count against disruption budgets."""
+    """Shrinks a static pool to its number of replicas."""
 
     reason = "Static"
 
     def why(self, cluster: ClusterState, candidate: Candidate) -> str | None:
-        """Return a sentence with the pool's number of replicas if this node is surplus, else None."""
+        """Return a message with the pool's number of replicas if this node is surplus, else None."""
         if candidate.pool.replicas is None:
             return None
-        return next((why.message for _, claim, why in surplus(cluster) if claim.name == candidate.claim.name), None)
+        for _, claim, reason in _surplus_claims(cluster):
+            if claim.name == candidate.claim.name:
+                return reason.message
+        return None
 
-    def disrupt(self, planning: Planning, candidates: Sequence[Candidate]) -> None:  # noqa: ARG002
-        """Disrupt the surplus claims as far as the budgets allow, including claims without a node."""
-        cluster = planning.cluster
-        for pool, claim, reason in surplus(cluster):
+    def disrupt(self, plan: Planning, candidates: Sequence[Candidate]) -> None:
+        """Disrupt the surplus NodeClaims as far as the budgets allow, and record what blocks the others."""
+        del candidates  # they lack the NodeClaims that have no initialized node
+        cluster = plan.cluster
+        for pool, claim, reason in _surplus_claims(cluster):
             node = cluster.node_of(claim)
-            hold = self.hold(cluster, as_candidate(cluster, claim, node, pool)) if node is not None else None
-            is_counted = claim.is_true("Initialized") and (node is None or node.ready == "True")
-            hold = hold or (planning.budgets.hold(pool, "Static") if is_counted else None)
-            if hold is not None:
-                planning.hold(node.name if node is not None else claim.name, hold, "Static")
+            # Nodes that are starting or not ready do not use the disruption budget.
+            uses_budget = claim.is_true("Initialized") and (node is None or node.ready == "True")
+            blocker = self.hold(cluster, as_candidate(cluster, claim, node, pool)) if node is not None else None
+            if blocker is None and uses_budget:
+                blocker = plan.budgets.hold(pool, self.reason)
+            if blocker is not None:
+                plan.record_blocker(node.name if node is not None else claim.name, blocker, self.reason)
                 continue
-            if is_counted:
-                planning.budgets.take(pool)
-            named = target(node.meta) if node is not None else None
+
+            if uses_budget:
+                plan.budgets.take(pool)
+            node_ref = target(node.meta) if node is not None else None
             price = price_of(cluster, claim)
-            planning.actions.append(DisruptNode(reason, target(claim.meta), named, pool.name, savings_nano_usd=price))
+            plan.actions.append(DisruptNode(reason, target(claim.meta), node_ref, pool.name, savings_nano_usd=price))
 
 
-def surplus(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim, Reason]]:
-    """Yield pool, claim and reason for each claim that a static pool has beyond its replicas.
-
-    Within a pool, the claims whose removal disturbs least are chosen.
-    """
+def _surplus_claims(cluster: ClusterState) -> Iterator[tuple[NodePool, NodeClaim, Reason]]:
+    """Yield each NodeClaim that a static pool has beyond its replicas, with its pool and the reason for its removal."""
     for pool in sorted(cluster.snapshot.pools, key=lambda pool: pool.name):
-        if pool.replicas is None or pool.faults or pool.meta.deleted_at is not None:
+        is_invalid_or_deleted = bool(pool.faults) or pool.meta.deleted_at is not None
+        if pool.replicas is None or is_invalid_or_deleted:
             continue
+        # A test node, such as that of `joinery try`, is not one of the replicas.
         claims = [claim for claim in cluster.snapshot.claims if claim.pool == pool.name and not claim.is_trial]
         if any(claim.name in cluster.snapshot.busy for claim in claims):
             continue  # the action in progress may be the removal that brings the number down
-        active = [claim for claim in claims if not claim.is_leaving]
-        if len(active) <= pool.replicas:
+        active_claims = [claim for claim in claims if not claim.is_leaving]
+        surplus_count = len(active_claims) - pool.replicas
+        if surplus_count <= 0:
             continue
-        reason = Reason("Static", f"NodePool {pool.name} keeps {pool.replicas} of {len(active)} nodes")
-        active.sort(key=lambda claim: _removal_order(cluster, pool, claim))
-        for claim in active[: len(active) - pool.replicas]:
+
+        reason = Reason("Static", f"NodePool {pool.name} keeps {pool.replicas} of {len(active_claims)} nodes")
+        active_claims.sort(key=lambda claim: _removal_order(cluster, pool, claim))
+        for claim in active_claims[:surplus_count]:
             yield pool, claim, reason
 
 
 def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> tuple[_Rank, float, str]:
-    """Return a sort key for scaling down a static pool: the claim whose removal disturbs least comes first.
+    """Return a sort key that puts the NodeClaim whose removal does the least harm first.
 
-    Within a rank, the cost of moving the pods decides, weighted by the remaining lifetime.
+    Within a rank, the cost of evicting the pods decides. It counts less for a node that will expire soon anyway.
     """
     node = cluster.node_of(claim)
     if node is None:
@@ -99,23 +113,25 @@ def _removal_order(cluster: ClusterState, pool: NodePool, claim: NodeClaim) -> t
 
 
 def _rank(cluster: ClusterState, candidate: Candidate) -> _Rank:
-    hold = first_hold(cluster, candidate, Static.reason)
-    if hold is None:
-        protections = (held_by_annotation, held_by_bare_pod, held_by_other_pods)
-        if candidate.work or any(find(cluster, candidate) for find in protections):
+    blocker = first_hold(cluster, candidate, Static.reason)
+    if blocker is None:
+        protection_checks = (held_by_annotation, held_by_bare_pod, held_by_other_pods)
+        if candidate.work or any(check(cluster, candidate) for check in protection_checks):
             return _Rank.PROTECTED
         return _Rank.MOVABLE_PODS if candidate.pods else _Rank.EMPTY
-    if hold.kind is HoldKind.WORK:
-        return _Rank.KEPT_BY_WORK
+
+    if blocker.kind is HoldKind.WORK:
+        return _Rank.BLOCKED_BY_WORK
     failed_switchover = backoffs.active(cluster.snapshot, backoffs.BackoffKind.SWITCHOVER, candidate.claim.name)
-    if hold.kind is HoldKind.DATA or failed_switchover is not None:
-        return _Rank.KEPT_FOR_GOOD
-    return _Rank.KEPT
+    if blocker.kind is HoldKind.DATA or failed_switchover is not None:
+        return _Rank.BLOCKED_INDEFINITELY
+    return _Rank.BLOCKED
 
 
 def _lifetime_left(claim: NodeClaim, now: datetime) -> float:
-    """Return the fraction of ``expireAfter`` that is left, or 1 if the claim never expires."""
-    created = claim.meta.created_at
-    if not claim.expire_after_seconds or created is None:
+    """Return the fraction of ``expireAfter`` that is left, from 0 to 1. It is 1 if the NodeClaim never expires."""
+    created_at = claim.meta.created_at
+    if not claim.expire_after_seconds or created_at is None:
         return 1.0
-    return min(1.0, max(0.0, 1.0 - (now - created).total_seconds() / claim.expire_after_seconds))
+    fraction_used = (now - created_at).total_seconds() / claim.expire_after_seconds
+    return min(1.0, max(0.0, 1.0 - fraction_used))
