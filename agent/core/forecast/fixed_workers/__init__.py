@@ -1,1 +1,18 @@
-"""Predicts which fixed workers can go, where their pods would run, and what that saves."""
+"""Predicts which fixed workers can be removed, where their pods would run, and how much that saves.
+
+A fixed worker is a node that Joinery did not launch. `joinery cost` recommends which of them to remove, and
+`joinery replace` drains them. Both commands use this package, which only computes and changes nothing.
+
+Start with ``pod_destinations``, which runs the daemon's own decision as if some workers were being replaced.
+``removable_workers`` calls it for many sets of workers, to find one that is safe to remove and saves money.
+``cost_reduction_steps`` has the edits, such as allowing spot instances, after which that search may save more.
+
+The other modules add what the daemon's decision does not consider:
+
+* ``memory_and_spread_check``: would a node run out of memory, or a workload end up on one node?
+* ``cpu_check``: would the pods get fewer CPUs than they use?
+* ``full_node_taint_check``: does a taint keep pods off the workers whose memory is full?
+* ``spot_and_burstable_warnings``: could a pod land on a spot or a burstable instance?
+* ``temporary_nodes``: which free capacity exists only during a burst, and must not be counted on?
+* ``nodes_for_replicas``: which further nodes would Joinery launch to keep replicas apart?
+"""

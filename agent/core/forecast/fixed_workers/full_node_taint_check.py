@@ -1,6 +1,11 @@
-"""Tells the commands whether kube-scheduler is kept off the workers that are full by what their pods use.
+"""Tells `joinery cost` and `joinery replace` whether a taint keeps further pods off the workers whose memory is full.
 
-The daemon's plan avoids such a worker, but kube-scheduler takes it for empty unless the daemon taints it.
+A worker is full if its pods use much more memory than they request, and little is left. kube-scheduler sees only the
+requests, so it would put evicted pods there. The daemon prevents that with a PreferNoSchedule taint, the memory taint.
+But the daemon may not be running, or may lack metrics, and then draining other workers is not safe.
+
+Two things are easy to misread here. ``Node.is_full`` means that the node has the taint, not that it needs it. And a
+"counted" snapshot is one in which the pods' requests have been raised to their usage, as by ``counting_use``.
 """
 
 from collections.abc import Collection
@@ -16,70 +21,87 @@ from agent.model.kubernetes import Node
 from agent.model.plan import Snapshot
 
 
-def full_workers(counted: Snapshot) -> list[Node]:
-    """Return the full workers that take pods, by name. The snapshot's pods must count for their use."""
-    full = full_nodes(ClusterState.of(counted))
-    nodes = (node for node in counted.nodes if node.name in full and names.REPLACE not in node.meta.labels)
-    return sorted((node for node in nodes if node.ready == "True" and not node.unschedulable), key=lambda n: n.name)
+def full_workers(counted_snapshot: Snapshot) -> list[Node]:
+    """Return the full workers that accept pods and are not being replaced, sorted by name."""
+    full_names = full_nodes(ClusterState.of(counted_snapshot))
+    workers: list[Node] = []
+    for node in counted_snapshot.nodes:
+        is_schedulable = node.ready == "True" and not node.unschedulable
+        if node.name in full_names and is_schedulable and names.REPLACE not in node.meta.labels:
+            workers.append(node)
+    return sorted(workers, key=lambda node: node.name)
 
 
-def awaiting_taint(counted: Snapshot, going: Collection[str] = ()) -> list[Node]:
-    """Return the full workers that are not ``going``, and lack a taint that a daemon would set now.
+def awaiting_taint(counted_snapshot: Snapshot, removed_nodes: Collection[str] = ()) -> list[Node]:
+    """Return the remaining full workers that lack the memory taint, although a daemon would set it now."""
+    # An exempt worker is not waited for. It gets the taint before any pods move that could overfill it.
+    exempt_names = _exempt_workers(counted_snapshot)
+    untainted = [node for node in full_workers(counted_snapshot) if not node.is_full]
+    return [node for node in untainted if node.name not in exempt_names and node.name not in removed_nodes]
 
-    A worker that it spares is not among them, since it gets the taint before pods move that could overfill it.
-    """
-    spared = _spared(counted)
-    return [node for node in full_workers(counted) if not (node.is_full or node.name in spared or node.name in going)]
 
-
-def _spared(counted: Snapshot, going: Collection[str] = ()) -> set[names.NodeName]:
-    cluster = ClusterState.of(counted)
-    return spared_workers(cluster, full_nodes(cluster), going)
+def _exempt_workers(counted_snapshot: Snapshot, removed_nodes: Collection[str] = ()) -> set[names.NodeName]:
+    """Return the full workers that the daemon leaves untainted, because all replicas would land on one other node."""
+    cluster = ClusterState.of(counted_snapshot)
+    return spared_workers(cluster, full_nodes(cluster), removed_nodes)
 
 
 def why_untainted(
     snapshot: Snapshot,
     measured: Measured,
-    no_leader: str = "",
-    going: Collection[str] = (),
+    no_leader_message: str = "",
+    removed_nodes: Collection[str] = (),
     *,
     is_preview: bool = False,
 ) -> str:
-    """Return a clause on why the full workers that are not ``going`` do not get the taint, or "" if they do.
+    """Return a message that says why the remaining full workers do not get the memory taint, or "" if they do.
 
-    ``no_leader`` is a clause if no daemon leads. In a preview the daemon is yet to start, and will taint the workers
-    that it knows to be full. Otherwise the nodes must show it, since a daemon may be too old, or lack a right.
+    Args:
+        snapshot: The cluster, with the memory usage that the daemon knows.
+        measured: The usage that the command has measured.
+        no_leader_message: Why no daemon is the leader, or "" if one is.
+        removed_nodes: The workers that are about to be removed, and so need no taint.
+        is_preview: Whether the daemon is yet to be started. It is then trusted to set the taints.
     """
     if not snapshot.settings.count_used_memory:
         return "countUsedMemory is off"
-    if not is_preview and (no_leader or not snapshot.pools):
-        return no_leader or "there is no NodePool"
-    known = {node.name for node in full_workers(with_used_memory(snapshot))}
-    counted = counting_use(snapshot, measured)
-    full = [node for node in full_workers(counted) if not node.is_full and node.name not in going]
-    if unknown := [node.name for node in full if node.name not in known]:
-        return f"the daemon cannot measure {listed_nodes(unknown)}"
-    late = [] if is_preview else [node.name for node in awaiting_taint(counted, going)]
-    return f"the daemon has not tainted {listed_nodes(late)}" if late else ""
+    if not is_preview:
+        if no_leader_message:
+            return no_leader_message
+        if not snapshot.pools:
+            return "there is no NodePool"
 
-
-def staying_full(snapshot: Snapshot, measured: Measured, going: Collection[str]) -> str:
-    """Return a clause that names the full workers that stay, and says whether they are tainted. Empty without any."""
-    counted = counting_use(snapshot, measured)
-    staying = [node for node in full_workers(counted) if node.name not in going]
-    if not staying:
+    known_to_daemon = {node.name for node in full_workers(with_used_memory(snapshot))}
+    counted_snapshot = counting_use(snapshot, measured)
+    untainted = [node for node in full_workers(counted_snapshot) if not node.is_full and node.name not in removed_nodes]
+    if unmeasured := [node.name for node in untainted if node.name not in known_to_daemon]:
+        return f"the daemon cannot measure {listed_nodes(unmeasured)}"
+    if is_preview:
         return ""
-    is_one = len(staying) == 1
-    full = (
-        f"{listed_nodes([node.name for node in staying])} {'is' if is_one else 'are'} full by the memory that pods use"
-    )
-    is_tainted = all(node.is_full for node in staying)
-    if measured.why_untainted and not is_tainted:
-        return f"{full}, and no taint keeps further pods away: {measured.why_untainted}"
-    clause = f"{full}, and {'' if is_tainted else 'will be '}tainted {names.MEMORY_TAINT} to keep further pods away"
-    if spared := sorted(_spared(counted, going)):
-        clause += (
-            f"; unless Joinery has a node beside it, {listed_nodes(spared)} then goes without the taint, which would "
+
+    # The nodes must show the taint, because a running daemon may be too old to set it, or lack a permission.
+    overdue = [node.name for node in awaiting_taint(counted_snapshot, removed_nodes)]
+    return f"the daemon has not tainted {listed_nodes(overdue)}" if overdue else ""
+
+
+def staying_full(snapshot: Snapshot, measured: Measured, removed_nodes: Collection[str]) -> str:
+    """Return a message that names the remaining full workers and says whether they are tainted, or else ""."""
+    counted_snapshot = counting_use(snapshot, measured)
+    workers = [node for node in full_workers(counted_snapshot) if node.name not in removed_nodes]
+    if not workers:
+        return ""
+    worker_names = listed_nodes([node.name for node in workers])
+    verb = "is" if len(workers) == 1 else "are"
+    opening = f"{worker_names} {verb} full by the memory that pods use"
+
+    are_all_tainted = all(node.is_full for node in workers)
+    if measured.why_untainted and not are_all_tainted:
+        return f"{opening}, and no taint keeps further pods away: {measured.why_untainted}"
+    tense = "" if are_all_tainted else "will be "
+    message = f"{opening}, and {tense}tainted {names.MEMORY_TAINT} to keep further pods away"
+    if exempt := sorted(_exempt_workers(counted_snapshot, removed_nodes)):
+        message += (
+            f"; unless Joinery has a node beside it, {listed_nodes(exempt)} then goes without the taint, which would "
             "gather all replicas on the only other worker"
         )
-    return clause
+    return message

@@ -1,8 +1,11 @@
 """Predicts the nodes that Joinery would launch to separate replicas, once some fixed workers are gone.
 
 If all replicas of a Service share a node, the daemon moves one of them, and launches a node if no other has free
-capacity (``disruption.replica_separation``). Removing workers uses up free capacity, so a saving has to count the
-price of such nodes.
+capacity (``disruption.replica_separation``). Removing fixed workers, which are nodes that Joinery did not launch, uses
+up free capacity. So a saving has to count the price of such further nodes.
+
+This module builds the cluster as it would be after the removal, and then finds a node for one replica of each such
+Service: an existing node, a node that was added for an earlier Service, or else another new one.
 """
 
 from collections.abc import Collection, Iterator
@@ -22,43 +25,53 @@ from agent.model.names import ClaimName, NodeName
 from agent.model.resources import Resources
 
 
-def launches_for_replicas(cluster: ClusterState, removed: Collection[str], outlook: Outlook) -> tuple[Launch, ...]:
-    """Return the launches that separate replicas after the pods of the ``removed`` workers have been rescheduled.
+def launches_for_replicas(
+    cluster: ClusterState, removed_nodes: Collection[str], forecast: Outlook
+) -> tuple[Launch, ...]:
+    """Return the launches that separate replicas after the pods of the removed workers have been rescheduled.
 
-    Only replicas that share a node today count. ``memory_and_spread_check`` makes sure that the others stay apart.
+    Only replicas that share a node today count. ``memory_and_spread_check`` makes sure that the others remain apart.
     """
     owner_uids = sorted(cluster.once(colocation.pods_sharing_one_node))
+    # The daemon separates replicas only with the setting handOver, and only if two workers run pods behind Services.
     if not owner_uids or not cluster.snapshot.settings.hand_over:
         return ()
-    afterwards = _cluster_afterwards(cluster, removed, outlook)
-    if not colocation.has_two_serving_workers(afterwards):
+    future = _cluster_after_removal(cluster, removed_nodes, forecast)
+    if not colocation.has_two_serving_workers(future):
         return ()
 
-    free_capacity: dict[str, Resources] = {node.name: room_of(afterwards, node) for node in afterwards.snapshot.nodes}
+    free_capacity: dict[str, Resources] = {node.name: room_of(future, node) for node in future.snapshot.nodes}
     new_nodes: list[Node] = []
     launches: list[Launch] = []
-    first_id = 1 + max((launch.id for launch in outlook.launches), default=-1)
-    for replicas in _separable_replicas(afterwards, owner_uids):
+    first_unused_id = 1 + max((launch.id for launch in forecast.launches), default=-1)
+    for replicas in _separable_replicas(future, owner_uids):
         pod = replicas.youngest
-        for node in _target_nodes(afterwards, replicas, new_nodes):
-            if pod.requests.fits_in(free_capacity[node.name]):
-                free_capacity[node.name] -= pod.requests
-                break
-        else:
-            for planned in second_nodes.schedule_on_new_node(afterwards, pod).launches:
-                launch_id = first_id + len(launches)
-                launch = replace(
-                    planned, id=launch_id, draft=replace(planned.draft, name=ClaimName(f"new-{launch_id}"))
-                )
-                _, node = expected_node(afterwards, launch, afterwards.snapshot.now)
-                free_capacity[node.name] = launch.allocatable - launch.draft.requests
-                new_nodes.append(node)
-                launches.append(launch)
+        candidates = _candidate_nodes(future, replicas, new_nodes)
+        target = next((node for node in candidates if pod.requests.fits_in(free_capacity[node.name])), None)
+        if target is not None:
+            free_capacity[target.name] -= pod.requests
+            continue
+
+        for planned_launch in second_nodes.schedule_on_new_node(future, pod).launches:
+            launch = _with_id(planned_launch, first_unused_id + len(launches))
+            _, new_node = expected_node(future, launch, future.snapshot.now)
+            free_capacity[new_node.name] = launch.allocatable - launch.draft.requests
+            new_nodes.append(new_node)
+            launches.append(launch)
     return tuple(launches)
 
 
+def _with_id(launch: Launch, launch_id: int) -> Launch:
+    """Return the launch with this ID and a matching name. Those from separate scheduling runs would collide."""
+    draft = replace(launch.draft, name=ClaimName(f"new-{launch_id}"))
+    return replace(launch, id=launch_id, draft=draft)
+
+
 def _separable_replicas(cluster: ClusterState, owner_uids: list[str]) -> Iterator[ColocatedReplicas]:
-    """Yield the replicas that the daemon would separate. A pause or a disruption budget only delays that."""
+    """Yield the replicas that the daemon would separate sooner or later.
+
+    A pause or a disruption budget only delays the separation, so they are not checked.
+    """
     for owner_uid in owner_uids:
         replicas = colocation.colocated_replicas(cluster, owner_uid)
         if replicas is None or cluster.is_control_plane(replicas.node):
@@ -67,30 +80,32 @@ def _separable_replicas(cluster: ClusterState, owner_uids: list[str]) -> Iterato
             yield replicas
 
 
-def _target_nodes(cluster: ClusterState, replicas: ColocatedReplicas, new_nodes: list[Node]) -> Iterator[Node]:
+def _candidate_nodes(cluster: ClusterState, replicas: ColocatedReplicas, new_nodes: list[Node]) -> Iterator[Node]:
+    """Yield the nodes that suit one of the replicas: the cluster's first, then those added for other replicas."""
     yield from second_nodes.possible_second_nodes(cluster, replicas)
     yield from (node for node in new_nodes if suits(cluster, replicas.youngest, node))
 
 
-def _cluster_afterwards(cluster: ClusterState, removed: Collection[str], outlook: Outlook) -> ClusterState:
+def _cluster_after_removal(cluster: ClusterState, removed_nodes: Collection[str], forecast: Outlook) -> ClusterState:
     """Return the cluster without the removed workers, with the new nodes, and with the pods where they are planned."""
     snapshot = cluster.snapshot
     claims = list(snapshot.claims)
-    nodes = [node for node in snapshot.nodes if node.name not in removed]
+    nodes = [node for node in snapshot.nodes if node.name not in removed_nodes]
     node_by_launch: dict[int | None, NodeName] = {}
-    for launch in outlook.launches:
+    for launch in forecast.launches:
         claim, node = expected_node(cluster, launch, snapshot.now)
         claims.append(claim)
         nodes.append(node)
         node_by_launch[launch.id] = node.name
 
-    targets = {
-        placement.pod: placement.node or node_by_launch.get(placement.launch) for placement in outlook.placements
+    target_by_pod = {
+        placement.pod: placement.node or node_by_launch.get(placement.launch) for placement in forecast.placements
     }
+    # A pod of a removed node is dropped if it has no target, as is the case for a DaemonSet's pod.
     pods: list[Pod] = []
     for pod in snapshot.pods:
-        if pod.node_name not in removed:
+        if pod.node_name not in removed_nodes:
             pods.append(pod)
-        elif targets.get(pod.key) is not None:
-            pods.append(replace(pod, node_name=targets[pod.key]))
+        elif target_by_pod.get(pod.key) is not None:
+            pods.append(replace(pod, node_name=target_by_pod[pod.key]))
     return ClusterState.of(replace(snapshot, claims=tuple(claims), nodes=tuple(nodes), pods=tuple(pods)))

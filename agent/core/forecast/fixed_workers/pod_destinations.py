@@ -1,4 +1,14 @@
-"""Predicts where the pods of replaced nodes would go and which cannot move, by running the daemon's own decision."""
+"""Predicts what would happen to the pods of some fixed workers (nodes that Joinery did not launch) on replacement.
+
+`joinery replace` and `joinery cost` must know beforehand whether every pod would run again, and on which nodes. To
+agree with what the daemon will really do, this module labels the workers for replacement in a copy of the snapshot, and
+runs the daemon's own decision on that.
+
+``outlook`` returns the whole forecast. It has two halves, which a search over many sets of workers calls separately:
+``predict_placements`` finds a node for each pod, and ``with_drawbacks`` adds the blockers and warnings.
+
+Messages have no capital letter or period, because reports embed them in sentences.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
@@ -14,7 +24,7 @@ from agent.core.draining.full_node_taints import tainted_during
 from agent.core.draining.untainted_full_workers import prefers_untainted
 from agent.core.draining.workloads.lost_data import why_left_files_keep
 from agent.core.draining.workloads.service_endpoints import is_served_by_node
-from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import machine_drawbacks
+from agent.core.forecast.fixed_workers.spot_and_burstable_warnings import instance_warnings
 from agent.core.forecast.limits_above_node_memory import limit_above_machine, machine_memory
 from agent.core.memory_usage.effective_requests import with_used_memory
 from agent.core.scheduling.do_not_disrupt import KEEPS_POD, kept_by, may_be_lost
@@ -34,8 +44,8 @@ from agent.model.names import ClassName
 from agent.model.plan import Placement, Snapshot
 from agent.model.reasons import Reason, Refusal
 
-_NO_EC2: Final = "EC2 cannot be read, so it is not known what Joinery could buy; to see why: `joinery check`"
-_NO_TYPES: Final = "the instance types of EC2NodeClass {} are not known yet; to see why: `joinery check`"
+_EC2_UNREADABLE: Final = "EC2 cannot be read, so it is not known what Joinery could buy; to see why: `joinery check`"
+_TYPES_UNKNOWN: Final = "the instance types of EC2NodeClass {} are not known yet; to see why: `joinery check`"
 _UNDECIDED: Final = "no place was decided for it"
 
 
@@ -44,36 +54,41 @@ class UnmovablePod(msgspec.Struct, frozen=True):
 
     pod: Pod
     why: str
+    """A message that continues after the pod's name, such as "has several PodDisruptionBudgets"."""
 
 
 class Outlook(msgspec.Struct, frozen=True):
-    """The predicted fate of the pods on the nodes that are to be replaced."""
+    """The forecast for the pods of the nodes that are to be replaced.
+
+    The fields ``kept``, ``data``, ``gathered``, ``above_machine``, ``closing`` and ``machines`` are filled in by
+    ``with_drawbacks``. An empty message means that there is nothing to report.
+    """
 
     places: dict[str, str]
-    """Maps each pod that fits on a ready node to that node's name."""
+    """The name of the target node for each pod that fits on a Ready node, by the pod's key."""
     coming: dict[str, str]
-    """Maps each pod that must wait for a node to its NodeClaim, its node, or the instance type to be launched."""
+    """For each pod that must wait for a node: the NodeClaim's or node's name, or a text such as "a new m5.large"."""
     refused: tuple[Refusal, ...]
-    """Every other pod that needs a place, also if it is only not known whether it would get one."""
+    """The pods that need a node and would get none, or for which that is not known."""
     kept: tuple[UnmovablePod, ...]
     launches: tuple[Launch, ...]
     """The nodes that still have to be launched for these pods."""
     unknown: str = ""
-    """A clause that says which missing fact may be why pods are refused; empty if none is missing."""
+    """A message that says which missing information may be why pods are unschedulable."""
     data: dict[str, str] = {}
-    """Maps each node that data on its disks keeps to a clause that names the data, and the way out."""
+    """For each node whose data blocks its removal, a message that names the data and says what the user can do."""
     gathered: tuple[str, ...] = ()
-    """One pod of each workload whose replicas are on several nodes now, and would all be on one."""
+    """The key of one pod of each workload whose replicas are on several nodes now, and would all be on one."""
     unreached: dict[str, str] = {}
-    """Maps each node whose pods might move out of their load balancer's reach to a clause that says so."""
+    """A message for each node whose pods might be rescheduled to where their load balancer does not reach them."""
     above_machine: str = ""
-    """A clause that names a container whose memory limit would exceed its machine; empty if there is none."""
+    """A message that names a container whose memory limit would exceed its new node's memory."""
     placements: tuple[Placement, ...] = ()
-    """The plan's place for each pod that moves."""
+    """The plan's placement for each pod that moves."""
     closing: str = ""
-    """A clause that names the pools with a closing time into which pods would move; empty if there are none."""
+    """A message that names the pools that would get pods, but are scheduled to have no nodes at certain hours."""
     machines: tuple[str, ...] = ()
-    """A clause for each move that may end on a spot instance, or on a burstable one with a drawback."""
+    """Warnings about pods that may land on a spot instance, or on a burstable one with a drawback."""
     replica_launches: tuple[Launch, ...] = ()
     """The nodes that Joinery would launch afterwards to separate replicas. Only `joinery cost` computes them."""
 
@@ -83,13 +98,20 @@ class Outlook(msgspec.Struct, frozen=True):
 
     @property
     def afterwards(self) -> tuple[str, ...]:
-        """A clause for each drawback of the pods' new places."""
-        return tuple(filter(None, (*self.machines, self.closing, self.above_machine)))
+        """A message for each drawback of the pods' new nodes."""
+        messages = (*self.machines, self.closing, self.above_machine)
+        return tuple(message for message in messages if message)
 
 
-def marked(snapshot: Snapshot, chosen: Collection[str]) -> Snapshot:
-    """Return the snapshot with the chosen nodes labelled for replacement, provisioning on and disruption off."""
-    nodes = tuple(_with_replace_label(node) if node.name in chosen else node for node in snapshot.nodes)
+def outlook(snapshot: Snapshot, node_names: Collection[str]) -> Outlook:
+    """Return the whole forecast for replacing these nodes. Raises ``PlanInvalid`` as ``decide`` does."""
+    forecast = predict_placements(ClusterState.of(snapshot), node_names)
+    return with_drawbacks(snapshot, node_names, forecast)
+
+
+def marked(snapshot: Snapshot, node_names: Collection[str]) -> Snapshot:
+    """Return the snapshot with these nodes labeled for replacement, with provisioning on and disruption off."""
+    nodes = tuple(_with_replace_label(node) if node.name in node_names else node for node in snapshot.nodes)
     return msgspec.structs.replace(snapshot, nodes=nodes, provision=True, disrupt=False)
 
 
@@ -98,157 +120,189 @@ def _with_replace_label(node: Node) -> Node:
     return msgspec.structs.replace(node, meta=meta)
 
 
-def outlook(snapshot: Snapshot, chosen: Collection[str]) -> Outlook:
-    """Predict where the pods of the chosen nodes would go. Raises ``PlanInvalid`` as ``decide`` does."""
-    return with_drawbacks(snapshot, chosen, destinations(ClusterState.of(snapshot), chosen))
+def _moving_pods(cluster: ClusterState, node_names: Collection[str]) -> list[Pod]:
+    return [pod for pod in cluster.bound if pod.node_name in node_names and is_reschedulable(pod)]
 
 
-def destinations(cluster: ClusterState, chosen: Collection[str]) -> Outlook:
-    """Return the part of the ``outlook`` that says whether the pods get a place. A search needs only that."""
+def predict_placements(cluster: ClusterState, node_names: Collection[str]) -> Outlook:
+    """Return the part of the forecast that says where the pods of these nodes would run, and which would not."""
     snapshot = cluster.snapshot
-    # No step of a drain is decided for a busy node, and none is needed here.
-    asked = msgspec.structs.replace(marked(snapshot, chosen), busy=(*snapshot.busy, *chosen))
-    plan = decide(asked, like=cluster.once(_prepared_for_marks))
-    leaving = {pod.key: pod for pod in _moving_pods(cluster, chosen)}
-    ready = {node.name for node in snapshot.nodes if node.ready == "True"}
-    types = {launch.id: launch for launch in plan.launches}
-    places, coming = dict[str, str](), dict[str, str]()
-    for placement in plan.placements:
-        if placement.pod not in leaving:
-            continue
-        if placement.node is not None and placement.node in ready:
-            places[placement.pod] = placement.node
+    # The decision plans no drain steps for a busy node, and none are needed here.
+    hypothetical = msgspec.structs.replace(marked(snapshot, node_names), busy=(*snapshot.busy, *node_names))
+    plan = decide(hypothetical, like=cluster.once(_shared_decision_state))
+    moving_pods = {pod.key: pod for pod in _moving_pods(cluster, node_names)}
+    placements = tuple(placement for placement in plan.placements if placement.pod in moving_pods)
+
+    ready_nodes = {node.name for node in snapshot.nodes if node.ready == "True"}
+    launch_by_id = {launch.id: launch for launch in plan.launches}
+    ready_targets: dict[str, str] = {}
+    awaited_targets: dict[str, str] = {}
+    for placement in placements:
+        if placement.node is not None and placement.node in ready_nodes:
+            ready_targets[placement.pod] = placement.node
         elif placement.launch is not None:
-            coming[placement.pod] = f"a new {types[placement.launch].instance_type}"
+            awaited_targets[placement.pod] = f"a new {launch_by_id[placement.launch].instance_type}"
         else:
-            coming[placement.pod] = placement.claim or placement.node or ""
-    bought = {placement.launch for placement in plan.placements if placement.pod in leaving}
-    refused = {refusal.pod: refusal for refusal in plan.refusals if refusal.pod in leaving}
-    unknown = _missing_fact(cluster)
-    for key, pod in leaving.items():
-        if key in places or key in coming or not needs_place(cluster, pod):
+            awaited_targets[placement.pod] = placement.claim or placement.node or ""
+
+    failures = {failure.pod: failure for failure in plan.refusals if failure.pod in moving_pods}
+    missing_information = _missing_information(cluster)
+    for key, pod in moving_pods.items():
+        if key in ready_targets or key in awaited_targets or not needs_place(cluster, pod):
             continue
-        if unknown or key not in refused:
-            refused[key] = Refusal(key, (("", Reason("FailedScheduling", unknown or _UNDECIDED)),))
+        # A pod for which the plan says nothing counts as unschedulable too.
+        if missing_information or key not in failures:
+            reason = Reason("FailedScheduling", missing_information or _UNDECIDED)
+            failures[key] = Refusal(key, (("", reason),))  # "": the reason concerns no particular NodePool
+
+    # The plan may also launch nodes for pods that are Pending anyway.
+    needed_launch_ids = {placement.launch for placement in placements}
     return Outlook(
-        places,
-        coming,
-        tuple(refused.values()),
-        (),
-        tuple(launch for launch in plan.launches if launch.id in bought),
-        unknown=unknown if refused else "",
-        placements=tuple(placement for placement in plan.placements if placement.pod in leaving),
-        unreached=_unreached(cluster, chosen),
+        places=ready_targets,
+        coming=awaited_targets,
+        refused=tuple(failures.values()),
+        kept=(),
+        launches=tuple(launch for launch in plan.launches if launch.id in needed_launch_ids),
+        unknown=missing_information if failures else "",
+        placements=placements,
+        unreached=_load_balancer_blockers(cluster, node_names),
     )
 
 
-def _prepared_for_marks(cluster: ClusterState) -> ClusterState:
+def _shared_decision_state(cluster: ClusterState) -> ClusterState:
+    """Return the part of a decision that is the same whichever nodes are replaced, so that it is computed only once."""
     return prepared(marked(cluster.snapshot, ()))
 
 
-def with_drawbacks(snapshot: Snapshot, chosen: Collection[str], ahead: Outlook) -> Outlook:
-    """Complete the result of ``destinations`` with what keeps the chosen nodes, and what their pods would lose."""
-    snapshot = marked(snapshot, chosen)
-    cluster = ClusterState.of(snapshot)
-    pods, moves, launches = _moving_pods(cluster, chosen), ahead.placements, ahead.launches
-    data = {str(node.name): _why_data_keeps(cluster, node) for node in snapshot.nodes if node.name in chosen}
-    return msgspec.structs.replace(
-        ahead,
-        kept=unmovable_pods(cluster, pods),
-        data={node: why for node, why in sorted(data.items()) if why},
-        gathered=_gathered(cluster, moves),
-        above_machine=limit_above_machine(pods, machine_memory(snapshot, moves, launches)),
-        closing=_closing_pools(snapshot, moves, launches),
-        machines=tuple(machine_drawbacks(cluster, chosen, pods, launches)),
-    )
-
-
-def _moving_pods(cluster: ClusterState, chosen: Collection[str]) -> list[Pod]:
-    return [pod for pod in cluster.bound if pod.node_name in chosen and is_reschedulable(pod)]
-
-
-def _closing_pools(snapshot: Snapshot, moves: Sequence[Placement], launches: Iterable[Launch]) -> str:
-    """Return a clause that names the pools with a closing time into which these moves lead, or ""."""
-    nodes, claims, bought = ({getattr(one, key) for one in moves} for key in ("node", "claim", "launch"))
-    pools = {node.meta.labels.get(names.NODEPOOL) for node in snapshot.nodes if node.name in nodes}
-    pools |= {claim.pool for claim in snapshot.claims if claim.name in claims}
-    pools |= {launch.draft.pool for launch in launches if launch.id in bought}
-    closing = ", ".join(sorted(pool.name for pool in snapshot.pools if pool.closed and pool.name in pools))
-    return f"pods run in NodePool {closing}, and may be down at its closing time ({names.CLOSED})" if closing else ""
-
-
-def _why_data_keeps(cluster: ClusterState, node: Node) -> str:
-    """Return a clause on the data that keeps a node which a person wants to remove, or "" if none does."""
-    if (hold := lasting_hold(cluster, node)) is None:
-        return why_left_files_keep(cluster, node)
-    return why_data_keeps(cluster.local_volumes.get(node.name, ()), is_asked=True) or hold.message
-
-
-def _unreached(before: ClusterState, chosen: Collection[str]) -> dict[str, str]:
-    """Return the daemon's hold about load balancers for each chosen node whose drain has not been ordered yet."""
-    snapshot = before.snapshot
-    if not any(is_served_by_node(before, pod) for pod in before.bound if pod.node_name in chosen):
-        return {}
-    nodes = [msgspec.structs.replace(n, unschedulable=True) if n.name in chosen else n for n in snapshot.nodes]
-    cluster = ClusterState.of(msgspec.structs.replace(snapshot, nodes=tuple(nodes)))
-    claim, pool = NodeClaim(Meta(""), ClassName("")), NodePool(Meta(""), ClassName(""))  # a fixed node has neither
-    found = dict[str, str]()
-    for node in nodes:
-        if node.name in chosen and names.REPLACE not in node.meta.labels:
-            hold = held_by_place_out_of_reach(cluster, as_candidate(cluster, claim, node, pool))
-            if hold is not None:
-                found[node.name] = hold.message
-    return found
-
-
-def _missing_fact(cluster: ClusterState) -> str:
-    """Return a clause that says why it is not known which nodes could be bought, or "" if that is known."""
+def _missing_information(cluster: ClusterState) -> str:
+    """Return a message that says why it is not known which nodes could be launched, or "" if that is known."""
     snapshot = cluster.snapshot
     if snapshot.machines is None:
-        return _NO_EC2
+        return _EC2_UNREADABLE
     for pool in snapshot.pools:
         node_class = cluster.node_class.get(pool.node_class)
         if node_class is not None and (node_class.resolving or node_class.name not in snapshot.instance_types):
-            return _NO_TYPES.format(node_class.name)
+            return _TYPES_UNKNOWN.format(node_class.name)
     return ""
 
 
-def _gathered(cluster: ClusterState, moves: Sequence[Placement]) -> tuple[str, ...]:
-    """Return one pod of each workload whose replicas these moves could bring from several nodes onto one.
+def _load_balancer_blockers(cluster: ClusterState, node_names: Collection[str]) -> dict[str, str]:
+    """Return a message for each of these nodes whose pods a load balancer might not reach after they have moved.
 
-    A place on a node that is tainted as full does not count, if kube-scheduler would send the pod elsewhere.
+    Nodes that are already labeled for replacement are not checked.
     """
-    tainted = tainted_during(ClusterState.of(with_used_memory(cluster.snapshot)), moves)
+    snapshot = cluster.snapshot
+    if not any(is_served_by_node(cluster, pod) for pod in cluster.bound if pod.node_name in node_names):
+        return {}
+    # Cordon all of these nodes, so that none counts as a target for the pods of another.
+    nodes = tuple(
+        msgspec.structs.replace(node, unschedulable=True) if node.name in node_names else node
+        for node in snapshot.nodes
+    )
+    cordoned_cluster = ClusterState.of(msgspec.structs.replace(snapshot, nodes=nodes))
+    # The daemon's rule needs a NodeClaim and a NodePool, and a fixed node has neither.
+    empty_claim = NodeClaim(Meta(""), ClassName(""))
+    empty_pool = NodePool(Meta(""), ClassName(""))
+
+    messages: dict[str, str] = {}
+    for node in nodes:
+        if node.name in node_names and names.REPLACE not in node.meta.labels:
+            candidate = as_candidate(cordoned_cluster, empty_claim, node, empty_pool)
+            blocker = held_by_place_out_of_reach(cordoned_cluster, candidate)
+            if blocker is not None:
+                messages[node.name] = blocker.message
+    return messages
+
+
+def with_drawbacks(snapshot: Snapshot, node_names: Collection[str], forecast: Outlook) -> Outlook:
+    """Complete the result of ``predict_placements`` with what blocks the removal, and what the pods would lose."""
+    snapshot = marked(snapshot, node_names)
+    cluster = ClusterState.of(snapshot)
+    pods = _moving_pods(cluster, node_names)
+    placements = forecast.placements
+    launches = forecast.launches
+    data_messages = {str(node.name): _data_blocker(cluster, node) for node in snapshot.nodes if node.name in node_names}
+    return msgspec.structs.replace(
+        forecast,
+        kept=unmovable_pods(cluster, pods),
+        data={name: message for name, message in sorted(data_messages.items()) if message},
+        gathered=_workloads_losing_spread(cluster, placements),
+        above_machine=limit_above_machine(pods, machine_memory(snapshot, placements, launches)),
+        closing=_closing_time_warning(snapshot, placements, launches),
+        machines=tuple(instance_warnings(cluster, node_names, pods, launches)),
+    )
+
+
+def _data_blocker(cluster: ClusterState, node: Node) -> str:
+    """Return a message about the data that blocks a removal which the user has asked for, or "" if there is none."""
+    blocker = lasting_hold(cluster, node)
+    if blocker is None:
+        return why_left_files_keep(cluster, node)
+    volume_message = why_data_keeps(cluster.local_volumes.get(node.name, ()), is_asked=True)
+    return volume_message or blocker.message
+
+
+def _closing_time_warning(snapshot: Snapshot, placements: Sequence[Placement], launches: Iterable[Launch]) -> str:
+    """Return a message if these placements lead into pools that have no nodes at certain hours, else ""."""
+    node_names = {placement.node for placement in placements}
+    claim_names = {placement.claim for placement in placements}
+    launch_ids = {placement.launch for placement in placements}
+    target_pools = {node.meta.labels.get(names.NODEPOOL) for node in snapshot.nodes if node.name in node_names}
+    target_pools |= {claim.pool for claim in snapshot.claims if claim.name in claim_names}
+    target_pools |= {launch.draft.pool for launch in launches if launch.id in launch_ids}
+
+    closing_pools = ", ".join(sorted(pool.name for pool in snapshot.pools if pool.closed and pool.name in target_pools))
+    if not closing_pools:
+        return ""
+    return f"pods run in NodePool {closing_pools}, and may be down at its closing time ({names.CLOSED})"
+
+
+def _workloads_losing_spread(cluster: ClusterState, placements: Sequence[Placement]) -> tuple[str, ...]:
+    """Return the key of one pod of each workload whose replicas could move from several nodes onto a single one."""
+    # The daemon gives nodes whose memory is full a PreferNoSchedule taint.
+    tainted_nodes = tainted_during(ClusterState.of(with_used_memory(cluster.snapshot)), placements)
     nodes = cluster.once(nodes_by_name)
-    target = {one.pod: one.node or one.claim or f"launch {one.launch}" for one in moves}
+    target_by_pod = {
+        placement.pod: placement.node or placement.claim or f"launch {placement.launch}" for placement in placements
+    }
 
-    def passes(pod: Pod, places: Collection[str | None]) -> bool:
-        if target.get(pod.key) not in tainted:
+    def is_repelled_by_taint(pod: Pod, workload_targets: Collection[str | None]) -> bool:
+        """Return whether kube-scheduler would prefer another of the workload's nodes to the pod's tainted target."""
+        if target_by_pod.get(pod.key) not in tainted_nodes:
             return False
-        others = (nodes.get(name or "", Node(Meta(""))) for name in places if name not in tainted)
-        return any(prefers_untainted(pod, nodes[target[pod.key]], other) for other in others)
+        tainted_node = nodes[target_by_pod[pod.key]]
+        untainted_names = (name for name in workload_targets if name not in tainted_nodes)
+        # A node that does not exist yet is represented by one without labels.
+        untainted_nodes = (nodes.get(name or "", Node(Meta(""))) for name in untainted_names)
+        return any(prefers_untainted(pod, tainted_node, node) for node in untainted_nodes)
 
-    replicas = defaultdict[str, list[Pod]](list)
+    replicas_by_owner: dict[str, list[Pod]] = defaultdict(list)
     for pod in cluster.bound:
         if pod.owner_uid and pod.owner_kind in {"ReplicaSet", "StatefulSet"} and is_active(pod):
-            replicas[pod.owner_uid].append(pod)
-    gathered = list[str]()
-    for pods in replicas.values():
-        now = {pod.node_name for pod in pods}
-        then = {target.get(pod.key, pod.node_name) for pod in pods}
-        then = {target.get(pod.key, pod.node_name) for pod in pods if not passes(pod, then)}
-        if len(now) > 1 and len(then) == 1:
-            gathered.append(min(pod.key for pod in pods))
-    return tuple(sorted(gathered))
+            replicas_by_owner[pod.owner_uid].append(pod)
+
+    pod_keys: list[str] = []
+    for replicas in replicas_by_owner.values():
+        current_nodes = {pod.node_name for pod in replicas}
+        planned_nodes = {target_by_pod.get(pod.key, pod.node_name) for pod in replicas}
+        unrepelled_pods = [pod for pod in replicas if not is_repelled_by_taint(pod, planned_nodes)]
+        likely_nodes = {target_by_pod.get(pod.key, pod.node_name) for pod in unrepelled_pods}
+        if len(current_nodes) > 1 and len(likely_nodes) == 1:
+            pod_keys.append(min(pod.key for pod in replicas))
+    return tuple(sorted(pod_keys))
 
 
 def unmovable_pods(cluster: ClusterState, pods: Iterable[Pod]) -> tuple[UnmovablePod, ...]:
     """Return those of the pods that would block the replacement of their node."""
-    return tuple(UnmovablePod(pod, why) for pod in pods if is_reschedulable(pod) and (why := _why_kept(cluster, pod)))
+    unmovable: list[UnmovablePod] = []
+    for pod in filter(is_reschedulable, pods):
+        if message := _why_unmovable(cluster, pod):
+            unmovable.append(UnmovablePod(pod, message))
+    return tuple(unmovable)
 
 
-def _why_kept(cluster: ClusterState, pod: Pod) -> str:
-    """Return why the pod would block the draining of its node forever, or an empty string if it would not."""
+def _why_unmovable(cluster: ClusterState, pod: Pod) -> str:
+    """Return why the pod can never be evicted or would not run again afterwards, or "" if it can move."""
     if not is_active(pod) or not is_waited_for(pod, cluster.snapshot.now):
         return ""
     if pod.never_pulled_image and pod.owner_kind:
@@ -256,15 +310,24 @@ def _why_kept(cluster: ClusterState, pod: Pod) -> str:
             f"has imagePullPolicy: Never, so another node may lack its image {pod.never_pulled_image}; push that to a "
             "registry, and set IfNotPresent"
         )
-    if may_be_evicted(cluster, pod):
-        # A pod that runs to completion is waited for, so it is not lost.
-        lost = not pod.owner_kind and not may_be_lost(pod.meta) and pod.restart_policy == "Always"
-        return (
-            f'has no controller that would create it anew; to lose it, annotate it {names.SAFE_TO_EVICT}: "true"' * lost
+    if not may_be_evicted(cluster, pod):
+        return _why_not_evictable(cluster, pod)
+    # The drain waits for a pod that runs to completion, so only a long-running one would be lost.
+    would_be_lost = not pod.owner_kind and not may_be_lost(pod.meta) and pod.restart_policy == "Always"
+    if would_be_lost:
+        return f'has no controller that would create it anew; to lose it, annotate it {names.SAFE_TO_EVICT}: "true"'
+    return ""
+
+
+def _why_not_evictable(cluster: ClusterState, pod: Pod) -> str:
+    """Return a message that names the annotation or the PodDisruptionBudgets that forbid the pod's eviction."""
+    if (annotation := kept_by(pod.meta, KEEPS_POD)) is not None:
+        return f"is annotated {annotation}"
+    pdb_names = sorted(pdb.meta.name for pdb in budgets_of(cluster, pod))
+    if pdb_names:
+        # The Eviction API rejects a pod that several PDBs select, whatever they allow.
+        pdbs = (
+            "a PodDisruptionBudget that never lets a pod go" if len(pdb_names) == 1 else "several PodDisruptionBudgets"
         )
-    if (mark := kept_by(pod.meta, KEEPS_POD)) is not None:
-        return f"is annotated {mark}"
-    if budgets := sorted(budget.meta.name for budget in budgets_of(cluster, pod)):
-        some = "a PodDisruptionBudget that never lets a pod go" if len(budgets) == 1 else "several PodDisruptionBudgets"
-        return f"has {some} ({', '.join(budgets)})"
+        return f"has {pdbs} ({', '.join(pdb_names)})"
     return f"is annotated {names.DO_NOT_DISRUPT}"

@@ -1,8 +1,14 @@
 """Keeps a saving from relying on free capacity that exists only during a burst.
 
-The pods of a fixed worker may fit into the gaps of nodes that Joinery has launched for a burst. That looks free, but
-those pods would then keep the nodes running after the burst. So the advice plans as if the pods could not go there.
-One snapshot cannot tell when a burst ends, so a node counts as temporary unless there is evidence that it stays.
+The pods of a fixed worker (a node that Joinery did not launch) may fit into the gaps of nodes that Joinery has launched
+for a burst. That looks free, but those pods would then keep the nodes running after the burst. So `joinery cost` plans
+as if the pods could not be scheduled there.
+
+One snapshot cannot tell when a burst ends, so a node counts as temporary unless there is evidence that it is permanent:
+
+* Its pool never consolidates, or something such as data blocks its removal for good.
+* It is at least a day old, and runs a long-running pod.
+* It is younger, but mostly runs steady pods: long-running pods that replace evicted ones and are not autoscaled.
 """
 
 from collections.abc import Collection
@@ -21,7 +27,7 @@ from agent.model.plan import Snapshot
 from agent.model.resources import ZERO, Resources
 from agent.model.scheduling_constraints import Requirement
 
-LONGEST_BURST: Final = timedelta(days=1)
+_MAX_BURST_DURATION: Final = timedelta(days=1)
 """A node that is older has lasted through the quiet hours of a day."""
 
 AutoscaledWorkloads = Collection[tuple[str, str, str]] | None
@@ -33,36 +39,38 @@ def without_temporary_capacity(snapshot: Snapshot, autoscaled: AutoscaledWorkloa
     if not snapshot.claims:
         return snapshot
     cluster = ClusterState.of(snapshot)
-    steady_pods = _rescheduled_steady_pods(cluster, autoscaled)
+    steady_pod_keys = _steady_pod_keys(cluster, autoscaled)
     claims: list[NodeClaim] = []
-    hostnames: list[str] = []
+    temporary_hostnames: list[str] = []
     for claim in snapshot.claims:
         node = cluster.node_of(claim)
         if node is None:
-            # It has no hostname yet. Without allocatable resources, it holds only what it was launched for.
+            # It is still launching, so it has no hostname to exclude. Zero allocatable keeps further pods off it.
             claims.append(replace(claim, allocatable=ZERO))
             continue
         claims.append(claim)
-        if not _stays_anyway(cluster, claim, node, steady_pods):
-            hostnames.append(node.meta.labels.get(names.HOSTNAME, node.name))
+        if not _is_permanent(cluster, claim, node, steady_pod_keys):
+            temporary_hostnames.append(node.meta.labels.get(names.HOSTNAME, node.name))
 
     pods = snapshot.pods
-    if hostnames:
+    if temporary_hostnames:
         fixed_nodes = {node.name for node in snapshot.nodes if node.is_fixed}
-        other_nodes = Requirement(names.HOSTNAME, "NotIn", tuple(hostnames))
-        pods = tuple(_restricted(pod, other_nodes) if pod.node_name in fixed_nodes else pod for pod in pods)
+        exclusion = Requirement(names.HOSTNAME, "NotIn", tuple(temporary_hostnames))
+        pods = tuple(_with_requirement(pod, exclusion) if pod.node_name in fixed_nodes else pod for pod in pods)
     return replace(snapshot, claims=tuple(claims), pods=pods)
 
 
-def _restricted(pod: Pod, requirement: Requirement) -> Pod:
-    """Return the pod with a further requirement. As a node affinity, that would also change its topology spread."""
+def _with_requirement(pod: Pod, requirement: Requirement) -> Pod:
+    """Return the pod with a further requirement for its node, if it is a pod that can be rescheduled."""
     if not is_reschedulable(pod):
         return pod
+    # Treat it as a requirement of the pod's volumes. As a node affinity, it would also change the topology spread.
+    # A node need only match one term, so each term gets it.
     old_terms = pod.volume_terms or ((),)
     return replace(pod, volume_terms=tuple((*term, requirement) for term in old_terms))
 
 
-def _stays_anyway(cluster: ClusterState, claim: NodeClaim, node: Node, steady_pods: Collection[str]) -> bool:
+def _is_permanent(cluster: ClusterState, claim: NodeClaim, node: Node, steady_pod_keys: Collection[str]) -> bool:
     """Return whether one of Joinery's nodes would keep running without any pod from a fixed node."""
     pool = cluster.pool_of(claim)
     is_never_consolidated = pool is not None and (pool.replicas is not None or pool.consolidate_after_seconds is None)
@@ -71,23 +79,28 @@ def _stays_anyway(cluster: ClusterState, claim: NodeClaim, node: Node, steady_po
 
     pods = [pod for pod in cluster.pods_on.get(node.name, ()) if is_reschedulable(pod)]
     now = cluster.snapshot.now
-    if now - (claim.meta.created_at or now) >= LONGEST_BURST:
+    age = now - (claim.meta.created_at or now)
+    if age >= _MAX_BURST_DURATION:
         return any(pod.restart_policy == "Always" for pod in pods)
 
     # If most of the node serves a burst, consolidation replaces it by a smaller one afterwards.
-    has_steady_pod = any(pod.key in steady_pods for pod in pods)
-    steady = Resources.total(pod.requests for pod in pods if pod.key in steady_pods)
-    other = Resources.total(pod.requests for pod in pods if pod.key not in steady_pods)
-    return has_steady_pod and other.cpu_milli <= steady.cpu_milli and other.memory_bytes <= steady.memory_bytes
+    has_steady_pod = any(pod.key in steady_pod_keys for pod in pods)
+    steady_requests = Resources.total(pod.requests for pod in pods if pod.key in steady_pod_keys)
+    burst_requests = Resources.total(pod.requests for pod in pods if pod.key not in steady_pod_keys)
+    is_mostly_steady = (
+        burst_requests.cpu_milli <= steady_requests.cpu_milli
+        and burst_requests.memory_bytes <= steady_requests.memory_bytes
+    )
+    return has_steady_pod and is_mostly_steady
 
 
-def _rescheduled_steady_pods(cluster: ClusterState, autoscaled: AutoscaledWorkloads) -> set[str]:
+def _steady_pod_keys(cluster: ClusterState, autoscaled: AutoscaledWorkloads) -> set[str]:
     """Return the keys of the long-running pods that replace evicted ones, unless an autoscaler may remove them.
 
     A node that was launched for such pods, as by `joinery replace` or for drift, is new but belongs to no burst.
     """
     if autoscaled is None:
-        return set()
+        return set()  # any workload may be autoscaled
     evicted_stems = _name_stems_of_evicted_pods(cluster.snapshot)
     keys: set[str] = set()
     for pod in cluster.bound:
@@ -102,7 +115,8 @@ def _rescheduled_steady_pods(cluster: ClusterState, autoscaled: AutoscaledWorklo
 def _name_stems_of_evicted_pods(snapshot: Snapshot) -> set[str]:
     """Return the name stems of the pods for which a node was launched, if none of that node's pods exists any more.
 
-    Pending pods keep their identity when they start. Evicted pods are replaced by new ones.
+    That tells a node for evicted pods from one for Pending pods: a Pending pod keeps its identity when it starts,
+    whereas an evicted pod is replaced by a new one. The replacement shares the name stem, such as "shop/web-5d8".
     """
     created_at = {pod.key: pod.meta.created_at or snapshot.now for pod in snapshot.pods}
     stems: set[str] = set()
