@@ -4,15 +4,20 @@ kube-scheduler spreads replicas only over the nodes that can take them when they
 the first new node to become Ready gets them all. One Deployment at a time is separated, in these steps:
 
 1. Find another node with free capacity, or launch one (``second_nodes``).
-2. Give the shared node a soft taint. Without it, kube-scheduler may choose that node again: it prefers a node that has
-   the image, and by far one without a zone label.
-3. Release one pod from its ReplicaSet, which then creates a replacement pod. The released pod keeps serving.
+2. Give the shared node a PreferNoSchedule taint, the move taint. Otherwise kube-scheduler may choose that node again:
+   it prefers a node that has the image, and strongly prefers one without a zone label.
+3. Release one pod from its ReplicaSet by changing its labels, so that the ReplicaSet creates a replacement pod. The
+   released pod keeps serving.
 4. Remove the taint as soon as the replacement has a node.
-5. Return the pod once the replacement is available or has failed (``single_replica_hand_over``). The ReplicaSet then
-   deletes its surplus pod: the replacement if that is not ready, else one of those that share a node.
+5. Return the pod to its ReplicaSet once the replacement is available or has failed. The ReplicaSet then deletes its
+   surplus pod: the replacement if that is not ready, else one of those that share a node.
 
-So the Service never has fewer ready pods. Each step follows from the taint and the released pod, so any daemon can
-finish the move, and a taint that no move needs is removed in the next cycle.
+Steps 3 and 5 are called a hand-over (``single_replica_hand_over``). With it, the Service never has fewer ready pods.
+``plan_separation`` derives each cycle's step from the taint and the released pod, so a restarted daemon can finish the
+move, and a taint that no move needs is removed in the next cycle.
+
+Two back-offs, both stored by the ReplicaSet's UID, limit retries: ``BackoffKind.SEPARATION`` starts with each release,
+and ``BackoffKind.SECOND_NODE`` when a launch is impossible or has not helped.
 """
 
 from collections.abc import Iterable, Iterator
@@ -46,16 +51,18 @@ from agent.model.plan import Placement
 from agent.model.reasons import Reason
 from agent.model.times import earliest_after
 
-CODE: Final = BackoffKind.SEPARATION.code
-MOST_EXAMINED: Final = 25
+SEPARATION_REASON: Final = BackoffKind.SEPARATION.code
+"""The reason code of all actions that separate replicas."""
+_MAX_WORKLOADS_PER_CYCLE: Final = 25
 """How many workloads one cycle examines. If there are more, they take turns."""
-MOST_SEARCHES: Final = 3
-"""For how many of them one cycle searches all nodes for free capacity."""
-TURN: Final = timedelta(seconds=30)
+_MAX_SEARCHES_PER_CYCLE: Final = 3
+"""For how many workloads one cycle searches all nodes for free capacity."""
+_ROTATION_INTERVAL: Final = timedelta(seconds=30)
+"""How often other workloads move to the front of the queue."""
 MOST_DELAYED_LAUNCHES: Final = 30
 """No launch is tried while this many are backing off. Their records would crowd out other back-offs."""
-RELEASE_WITHIN: Final = timedelta(seconds=30)
-"""How long a release is repeated if the pod's update fails."""
+_RELEASE_RETRY_PERIOD: Final = timedelta(seconds=30)
+"""How long a release is retried if the pod's update fails."""
 
 
 class Separation(msgspec.Struct, frozen=True):
@@ -64,12 +71,15 @@ class Separation(msgspec.Struct, frozen=True):
     placement: Placement | None = None
     """Where the replica is expected to go."""
     launch: Launch | None = None
+    """The node to launch for the replica, if no existing one can take it."""
     tainted_node: Node | None = None
-    """The node that should have the taint. No other should."""
+    """The node that should have the move taint. It is removed from all others."""
     release: HandOverPod | None = None
+    """The action that releases the pod from its ReplicaSet."""
     backoffs: Backoffs = {}
-    """New back-offs."""
+    """The back-offs that start in this cycle."""
     next_at: datetime | None = None
+    """When the daemon should decide again, even if nothing changes in the cluster."""
     is_under_way: bool = False
     """Whether a pod has been released, so that the move is finished whatever else happens."""
 
@@ -77,67 +87,81 @@ class Separation(msgspec.Struct, frozen=True):
 def plan_separation(cluster: ClusterState, scheduled: SchedulingResult) -> Separation:
     """Return the next step for one Deployment. ``scheduled`` has the placements of pending pods, which come first."""
     snapshot = cluster.snapshot
+    # A hand-over that has begun is finished first, even if separation has been paused or disabled since.
     for pod in cluster.once(hand_over.released_pods):
-        if (wait := hand_over.separation_wait(cluster, pod)) is not None:
+        wait = hand_over.separation_wait(cluster, pod)
+        if wait is not None:
             return Separation(tainted_node=wait.tainted_node, next_at=wait.until, is_under_way=True)
-    is_enabled = snapshot.disrupt and snapshot.settings.hand_over and snapshot.machines is not None
-    if not (is_enabled and cluster.once(pods_sharing_one_node) and has_two_serving_workers(cluster)):
-        return Separation()
 
-    due_times: list[datetime] = []
+    is_ec2_readable = snapshot.machines is not None
+    is_enabled = snapshot.disrupt and snapshot.settings.hand_over and is_ec2_readable
+    if not is_enabled or not cluster.once(pods_sharing_one_node) or not has_two_serving_workers(cluster):
+        return Separation()
+    return _first_possible_step(cluster, scheduled)
+
+
+def _first_possible_step(cluster: ClusterState, scheduled: SchedulingResult) -> Separation:
+    """Examine workloads in turn until one can make progress, and return its step."""
+    snapshot = cluster.snapshot
+    wake_up_times: list[datetime] = []
     new_backoffs: Backoffs = {}
-    step = None
+    step = Separation()
     searches = 0
     for replicas in _replicas_to_examine(cluster):
-        due_at = _due_at(cluster, replicas)
-        if due_at > snapshot.now:
-            due_times.append(due_at)
+        earliest_time = _earliest_separation_time(cluster, replicas)
+        if earliest_time > snapshot.now:
+            wake_up_times.append(earliest_time)
             continue
         if separation_blocker(cluster, replicas):
             continue
         step = _next_step(cluster, replicas, scheduled)
         new_backoffs |= step.backoffs
         searches += 1
-        # A refused launch starts a back-off, and ends the search too: a second try would double the cycle's work.
-        if step.placement is not None or step.backoffs or searches == MOST_SEARCHES:
+        # An impossible launch starts a back-off. Stop then too, because a second try would double the cycle's work.
+        if step.placement is not None or step.backoffs or searches == _MAX_SEARCHES_PER_CYCLE:
             break
-    step = step or Separation()
-    return replace(step, backoffs=new_backoffs, next_at=earliest_after(snapshot.now, step.next_at, *due_times))
+    next_at = earliest_after(snapshot.now, step.next_at, *wake_up_times)
+    return replace(step, backoffs=new_backoffs, next_at=next_at)
 
 
 def _replicas_to_examine(cluster: ClusterState) -> Iterator[ColocatedReplicas]:
-    """Yield up to ``MOST_EXAMINED`` workloads whose replicas share a node. Those whose move has begun come first."""
+    """Yield this cycle's share of the workloads whose replicas are on one node. Moves in progress come first."""
     pods_by_owner = cluster.once(pods_sharing_one_node)
     owner_uids = sorted(uid for uid, pods in pods_by_owner.items() if pods[0].owner_kind == "ReplicaSet")
-    if len(owner_uids) > MOST_SEARCHES:
-        # The order rotates, so that workloads which cannot be separated do not keep the others waiting for ever.
-        turn = int(cluster.snapshot.now.timestamp() // TURN.total_seconds())
-        first = turn * MOST_SEARCHES % len(owner_uids)
+    if len(owner_uids) > _MAX_SEARCHES_PER_CYCLE:
+        # The order rotates, so that workloads which cannot be separated do not keep the others waiting forever.
+        turn = int(cluster.snapshot.now.timestamp() // _ROTATION_INTERVAL.total_seconds())
+        first = turn * _MAX_SEARCHES_PER_CYCLE % len(owner_uids)
         owner_uids = owner_uids[first:] + owner_uids[:first]
-    begun = [uid for uid in _owners_with_begun_move(cluster) if uid in pods_by_owner]
-    for owner_uid in list(dict.fromkeys(begun + owner_uids))[:MOST_EXAMINED]:
-        if (replicas := colocated_replicas(cluster, owner_uid)) is not None:
+    in_progress = [uid for uid in _owners_with_move_in_progress(cluster) if uid in pods_by_owner]
+    queue = list(dict.fromkeys(in_progress + owner_uids))
+    for owner_uid in queue[:_MAX_WORKLOADS_PER_CYCLE]:
+        replicas = colocated_replicas(cluster, owner_uid)
+        if replicas is not None:
             yield replicas
 
 
-def _owners_with_begun_move(cluster: ClusterState) -> Iterator[str]:
+def _owners_with_move_in_progress(cluster: ClusterState) -> Iterator[str]:
     """Yield the UIDs of the controllers for which a pod is being released, a node tainted, or a node launched."""
     snapshot = cluster.snapshot
-    for owner_uid, attempt in backoffs.of_kind(backoffs.stored(snapshot), BackoffKind.SEPARATION).items():
-        if snapshot.now < attempt.ended_at + RELEASE_WITHIN:
+    attempt_by_owner = backoffs.of_kind(backoffs.stored(snapshot), BackoffKind.SEPARATION)
+    for owner_uid, attempt in attempt_by_owner.items():
+        if snapshot.now < attempt.ended_at + _RELEASE_RETRY_PERIOD:
             yield owner_uid
     for node in snapshot.nodes:
         if node.has_move_taint:
             yield from sorted({pod.owner_uid for pod in cluster.pods_on.get(node.name, ())})
-    if launched_for := cluster.once(second_nodes.recent_claims_by_pod):
+    claims_by_pod = cluster.once(second_nodes.recent_claims_by_pod)
+    if claims_by_pod:
         for owner_uid, pods in cluster.once(pods_sharing_one_node).items():
-            if any(pod.key in launched_for for pod in pods):
+            if any(pod.key in claims_by_pod for pod in pods):
                 yield owner_uid
 
 
-def _due_at(cluster: ClusterState, replicas: ColocatedReplicas) -> datetime:
-    """Return from when on the replicas may be separated: after they have settled, and after their back-off."""
+def _earliest_separation_time(cluster: ClusterState, replicas: ColocatedReplicas) -> datetime:
+    """Return when the replicas have been ready for long enough, and the back-off of their last separation is over."""
     attempt = backoffs.last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
+    # The back-off starts with the release, and must not prevent a retry of that same release.
     if attempt is None or _is_being_released(cluster, replicas):
         return replicas.due_at
     return max(replicas.due_at, attempt.until)
@@ -146,7 +170,7 @@ def _due_at(cluster: ClusterState, replicas: ColocatedReplicas) -> datetime:
 def _is_being_released(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
     """Return whether an earlier cycle has just planned the release, which the pod does not show yet."""
     attempt = backoffs.last(cluster.snapshot, BackoffKind.SEPARATION, replicas.youngest.owner_uid)
-    is_recent = attempt is not None and cluster.snapshot.now < attempt.ended_at + RELEASE_WITHIN
+    is_recent = attempt is not None and cluster.snapshot.now < attempt.ended_at + _RELEASE_RETRY_PERIOD
     return is_recent and replicas.node.has_move_taint
 
 
@@ -157,23 +181,25 @@ def _next_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: Sc
     if second_node is None:
         return _launch_step(cluster, replicas, scheduled)
     placement = Placement(pod.key, node=second_node.name)
-    # The placement removes the idle taint. With it, kube-scheduler would like that node no better than the shared one.
     is_ready = pod.key in Places.of(cluster, SchedulingResult(placements=(placement,))).ready
+    # An empty node has the idle taint, so kube-scheduler would like it no better than the tainted shared node. The
+    # placement makes the daemon remove that taint, so wait until it is gone.
     if second_node.is_idle or not is_ready:
         return Separation(placement)
+    # The taint must be in place before the replacement pod is created, so the release waits for a later cycle.
     if not replicas.node.has_move_taint:
         return Separation(placement, tainted_node=replicas.node)
 
-    reason = Reason(CODE, f"{describe(cluster, replicas)}, so one moves to another node")
+    reason = Reason(SEPARATION_REASON, f"{describe(cluster, replicas)}, so one moves to another node")
     release = hand_over.release(cluster, pod, reason)
-    retries_end = cluster.snapshot.now + RELEASE_WITHIN
-    step = Separation(placement, tainted_node=replicas.node, release=release, next_at=retries_end)
+    retry_until = cluster.snapshot.now + _RELEASE_RETRY_PERIOD
+    step = Separation(placement, tainted_node=replicas.node, release=release, next_at=retry_until)
     if _is_being_released(cluster, replicas):
-        return step
-    return replace(step, backoffs=records_of_attempt(cluster, replicas, reason))
+        return step  # a retry; the back-offs have started already
+    return replace(step, backoffs=backoffs_after_release(cluster, replicas, reason))
 
 
-def records_of_attempt(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
+def backoffs_after_release(cluster: ClusterState, replicas: ColocatedReplicas, reason: Reason) -> Backoffs:
     """Return the back-offs that start when a pod is released."""
     pod = replicas.youngest
     # The back-off starts before the outcome is known, so it also slows down moves that something else keeps undoing.
@@ -181,7 +207,8 @@ def records_of_attempt(cluster: ClusterState, replicas: ColocatedReplicas, reaso
     attempt = backoffs.after_failure(cluster, BackoffKind.SEPARATION, last_attempt, reason)
     records = backoffs.keyed(BackoffKind.SEPARATION, {pod.owner_uid: attempt})
     if was_only_worker(cluster, replicas):
-        # Without this record, the moved replica would keep the node of a burst for ever (``replica_spread``).
+        # The second node may exist only for a burst. This record lets consolidation bring the replicas back together
+        # afterwards (``replica_spread``). Otherwise the moved replica would keep that node running forever.
         key = BackoffKind.ONLY_WORKER.key(only_worker_subject(cluster, pod, replicas.node))
         records[key] = backoffs.after_failure(cluster, BackoffKind.ONLY_WORKER, None, reason)
     return records
@@ -195,12 +222,14 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
     last_failure = backoffs.last(snapshot, kind, pod.owner_uid)
 
     def back_off(message: str) -> Separation:
-        failure = backoffs.after_failure(cluster, kind, last_failure, Reason(CODE, message))
+        failure = backoffs.after_failure(cluster, kind, last_failure, Reason(SEPARATION_REASON, message))
         return Separation(backoffs=backoffs.keyed(kind, {pod.owner_uid: failure}), next_at=failure.until)
 
     for claim in second_nodes.claims_launched_for(cluster, replicas):
-        if not (claim.is_true("Initialized") or claim.is_leaving):
+        is_starting = not claim.is_true("Initialized") and not claim.is_leaving
+        if is_starting:
             return Separation(Placement(pod.key, claim=claim.name))
+        # The launch is over, and there is still no second node. Do not launch another at once.
         if backoffs.is_new_failure(last_failure, claim, None):
             return back_off(f"NodeClaim {claim.name} was launched for one of them, and could not take it")
     if last_failure is not None and snapshot.now < last_failure.until:
@@ -212,14 +241,22 @@ def _launch_step(cluster: ClusterState, replicas: ColocatedReplicas, scheduled: 
         return Separation()
     result = second_nodes.schedule_on_new_node(cluster, pod)
     if not result.launches:
-        messages = [why.message for refusal in result.refusals for _, why in refusal.reasons]
-        return back_off("; ".join(["no other node has free capacity, and none can be launched", *messages[:1]]))
-    reason = Reason(CODE, f"{describe(cluster, replicas)}, and no other node has free capacity for one")
+        return back_off(_describe_impossible_launch(result))
+    reason = Reason(SEPARATION_REASON, f"{describe(cluster, replicas)}, and no other node has free capacity for one")
     return Separation(result.placements[0], launch=replace(result.launches[0], reason=reason))
 
 
-def why_delayed(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
-    """Return a clause about the back-off that delays the separation of these replicas, or "" if there is none."""
+def _describe_impossible_launch(result: SchedulingResult) -> str:
+    """Return a message that says that no node can be launched, with the scheduler's first reason if it gave any."""
+    message = "no other node has free capacity, and none can be launched"
+    for failure in result.refusals:
+        for _pool, reason in failure.reasons:
+            return f"{message}; {reason.message}"
+    return message
+
+
+def describe_backoff(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return a message about the back-off that delays the separation of these replicas, or "" if there is none."""
     snapshot = cluster.snapshot
     owner_uid = replicas.youngest.owner_uid
     attempt = backoffs.active(snapshot, BackoffKind.SEPARATION, owner_uid)
@@ -230,26 +267,32 @@ def why_delayed(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
 
 
 def describe(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
-    """Return a clause such as "all 2 replicas of shop/web run on node a"."""
+    """Return a message such as "all 2 replicas of shop/web run on node a"."""
     workload = workload_key(cluster.snapshot, replicas.youngest)
     return f"all {len(replicas.pods)} replicas of {workload} run on node {replicas.node.name}"
 
 
 def separated_pods(cluster: ClusterState, placements: Iterable[Placement]) -> list[Pod]:
-    """Return the pods that have one of a plan's ``placements`` because they share a node with all their replicas."""
-    placed = {placement.pod for placement in placements}
+    """Return the pods that a plan with these placements moves in order to separate them from their replicas."""
+    placed_keys = {placement.pod for placement in placements}
     separated: list[Pod] = []
     for owner_uid, pods in cluster.once(pods_sharing_one_node).items():
-        if not any(pod.key in placed for pod in pods):
+        if not any(pod.key in placed_keys for pod in pods):
             continue
         replicas = colocated_replicas(cluster, owner_uid)
-        if replicas is not None and replicas.youngest.key in placed and not separation_blocker(cluster, replicas):
+        if replicas is None or replicas.youngest.key not in placed_keys:
+            continue
+        # A placement does not carry its reason. If separation is blocked, the pod moves for another, such as a drain.
+        if not separation_blocker(cluster, replicas):
             separated.append(replicas.youngest)
     return separated
 
 
 def with_separation(scheduled: SchedulingResult, separation: Separation) -> SchedulingResult:
-    """Return the scheduling result with the replica's placement and launch added. No other launch may be in it."""
+    """Return the scheduling result with the replica's placement and launch added.
+
+    The launch replaces the result's own launches. That is safe, because a second node is launched only if it has none.
+    """
     if separation.placement is None:
         return scheduled
     scheduled = replace(scheduled, placements=(*scheduled.placements, separation.placement))
@@ -260,16 +303,16 @@ def with_separation(scheduled: SchedulingResult, separation: Separation) -> Sche
 
 
 def actions(cluster: ClusterState, separation: Separation) -> list[SetMoveTaint | HandOverPod]:
-    """Return the step's release, and the changes after which only its ``tainted_node`` has the taint."""
+    """Return the actions that release the step's pod, and that leave the move taint on only its ``tainted_node``."""
     tainted_node = separation.tainted_node
     changes: list[SetMoveTaint | HandOverPod] = [separation.release] if separation.release is not None else []
     for node in cluster.snapshot.nodes:
-        is_wanted = tainted_node is not None and node.name == tainted_node.name
-        if is_wanted == node.has_move_taint:
+        needs_taint = tainted_node is not None and node.name == tainted_node.name
+        if needs_taint == node.has_move_taint:
             continue
-        if is_wanted:
+        if needs_taint:
             message = f"node {node.name} runs all replicas of a Service, and is tainted {names.MOVE_TAINT} to move one"
         else:
             message = f"node {node.name} no longer needs the taint {names.MOVE_TAINT}"
-        changes.append(SetMoveTaint(Reason(CODE, message), target(node.meta), is_wanted))
+        changes.append(SetMoveTaint(Reason(SEPARATION_REASON, message), target(node.meta), needs_taint))
     return changes

@@ -1,7 +1,14 @@
 """Finds a second node for a replica that shares its node with all others: an existing node, or else a new one.
 
-kube-scheduler places the replacement pod, so it is enough to know that some other node can take it. That makes a full
-scheduling run unnecessary, which would take too long in a large cluster.
+``replica_separation`` moves one replica of a Service whose replicas all run on one node, so that the Service survives
+the loss of that node. It first asks ``existing_second_node``. If there is none and ``may_launch_second_node`` agrees,
+``schedule_on_new_node`` plans a launch.
+
+kube-scheduler places the replacement pod, so it is enough to know that some other node can take it. The checks here
+therefore stand in for a full scheduling run, which would take too long in a large cluster.
+
+The user can annotate a NodePool with allow-downtime, to accept outages in return for fewer nodes. Consolidation may
+put replicas back together there, so such a pool never provides the second node.
 """
 
 from collections.abc import Iterator
@@ -25,8 +32,10 @@ from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim, Pod
 from agent.model.scheduling_constraints import Requirement
 
-USUAL_START: Final = timedelta(minutes=5)
+_MAX_WAIT_FOR_OTHER_NODES: Final = timedelta(minutes=5)
 """A NodeClaim that is not initialized after this long no longer delays a launch for replicas."""
+_RECENT_CLAIM_AGE: Final = timedelta(hours=1)
+"""An older NodeClaim no longer counts as an attempt to provide a second node."""
 
 
 def existing_second_node(
@@ -36,10 +45,10 @@ def existing_second_node(
 
     Nodes on which ``scheduled`` places pending pods are left out, because their free capacity may be taken.
     """
-    pending_pods = {pending.key for pending in cluster.unbound}
-    receiving = {placement.node for placement in scheduled.placements if placement.pod in pending_pods}
+    pending_pod_keys = {pending.key for pending in cluster.unbound}
+    receiving_nodes = {placement.node for placement in scheduled.placements if placement.pod in pending_pod_keys}
     for node in possible_second_nodes(cluster, replicas):
-        if node.name not in receiving:
+        if node.name not in receiving_nodes:
             return node
     return None
 
@@ -47,24 +56,28 @@ def existing_second_node(
 def possible_second_nodes(cluster: ClusterState, replicas: ColocatedReplicas) -> Iterator[Node]:
     """Yield each other node that could take one of the replicas now."""
     pod = replicas.youngest
-    for node in cluster.once(_possible_targets):
+    for node in cluster.once(_schedulable_nodes):
         has_capacity = node.name != replicas.node.name and pod.requests.fits_in(room_of(cluster, node))
         if has_capacity and may_choose(cluster, pod, node) and _is_lasting_target(cluster, pod, node):
             yield node
 
 
-def _possible_targets(cluster: ClusterState) -> list[Node]:
-    """Return the nodes that accept pods and have no memory taint. Idle nodes come last, so that they can be removed."""
-    unusable = cluster.once(full_nodes) | cluster.once(nodes_with_broken_network)
+def _schedulable_nodes(cluster: ClusterState) -> list[Node]:
+    """Return the uncordoned nodes that have a working pod network and are not short of memory.
+
+    Nodes that the daemon has tainted as idle come last, so that they can remain empty and be removed.
+    """
+    unusable_names = cluster.once(full_nodes) | cluster.once(nodes_with_broken_network)
     targets: list[Node] = []
     for node in cluster.snapshot.nodes:
-        if not (node.unschedulable or node.is_full or node.name in unusable):
+        # ``is_full`` means that the node has the daemon's memory taint now; ``full_nodes`` are those that need it.
+        if not node.unschedulable and not node.is_full and node.name not in unusable_names:
             targets.append(node)
     return sorted(targets, key=lambda node: (node.is_idle, node.name))
 
 
 def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
-    """Return whether the pod can run beside the node's other pods, and is likely to stay there."""
+    """Return whether the pod can run beside the node's other pods, and is unlikely to be evicted soon."""
     if not is_staying(cluster, node):
         return False
     neighbors = [other for other in cluster.pods_on.get(node.name, ()) if is_active(other)]
@@ -72,10 +85,12 @@ def _is_lasting_target(cluster: ClusterState, pod: Pod, node: Node) -> bool:
         return False
     claim = cluster.claim_of(node.name)
     if claim is None:
-        return True
+        return True  # Joinery did not launch this node, and does not consolidate it
     pool = cluster.pool_of(claim)
-    # Consolidation may put the replicas of an allow-downtime pool back together.
-    if pool is None or pool.allows_downtime or claim.is_trial or not claim.is_true("Initialized"):
+    if pool is None or pool.allows_downtime:
+        return False
+    # A trial node only tests an image or a configuration, and serves no pods.
+    if claim.is_trial or not claim.is_true("Initialized"):
         return False
     # A node that runs only Jobs is removed when they end, and a replica would prevent that.
     restart_policies = {other.restart_policy for other in neighbors if not other.goes_with_node}
@@ -93,30 +108,36 @@ def _repels(pod: Pod, other: Pod) -> bool:
 
 
 def claims_launched_for(cluster: ClusterState, replicas: ColocatedReplicas) -> Iterator[NodeClaim]:
-    """Yield the NodeClaims that were launched to separate the replicas, and not while these were pending."""
+    """Yield the recent NodeClaims that were launched to separate these replicas."""
     for claim in cluster.once(recent_claims_by_pod).get(replicas.youngest.key, ()):
+        # An earlier NodeClaim was launched for the pod while that was still Pending.
         if claim.meta.created_at is None or claim.meta.created_at > replicas.ready_since:
             yield claim
 
 
 def recent_claims_by_pod(cluster: ClusterState) -> dict[str, list[NodeClaim]]:
-    """Return the last hour's NodeClaims, by each pod for which they were launched. For ``ClusterState.once``."""
-    oldest = cluster.snapshot.now - timedelta(hours=1)
+    """Return the recent NodeClaims, by the key of each pod for which they were launched."""
+    cutoff = cluster.snapshot.now - _RECENT_CLAIM_AGE
     claims_by_pod: dict[str, list[NodeClaim]] = {}
     for claim in cluster.snapshot.claims:
-        if claim.meta.created_at is None or claim.meta.created_at > oldest:
+        if claim.meta.created_at is None or claim.meta.created_at > cutoff:
             for key in promised_pods(claim):
                 claims_by_pod.setdefault(key, []).append(claim)
     return claims_by_pod
 
 
 def may_launch_second_node(cluster: ClusterState, scheduled: SchedulingResult) -> bool:
-    """Return whether a launch is possible now, and no other node is about to come that may have free capacity."""
+    """Return whether launches are allowed now, and no other node is starting that may have capacity for the replica."""
     if not may_launch(cluster.snapshot) or scheduled.launches:
         return False
     for claim in cluster.snapshot.claims:
-        is_young = claim.meta.created_at is None or cluster.snapshot.now - claim.meta.created_at < USUAL_START
-        if is_young and not (claim.is_true("Initialized") or claim.is_leaving or claim.is_trial):
+        is_young = (
+            claim.meta.created_at is None or cluster.snapshot.now - claim.meta.created_at < _MAX_WAIT_FOR_OTHER_NODES
+        )
+        if not is_young or claim.is_trial:
+            continue
+        is_starting = not claim.is_true("Initialized") and not claim.is_leaving
+        if is_starting:
             return False
     return True
 
@@ -125,8 +146,12 @@ def schedule_on_new_node(cluster: ClusterState, pod: Pod) -> SchedulingResult:
     """Return the launch of the cheapest node for a copy of the running pod, or the reason why there is none."""
     downtime_pools = tuple(pool.name for pool in cluster.snapshot.pools if pool.allows_downtime)
     if downtime_pools:
-        pod = replace(pod, volume_terms=((Requirement(names.NODEPOOL, "NotIn", downtime_pools),),))
-    # An empty node is sized by the pod and the DaemonSets alone. The other nodes only count against the limits.
+        # ``volume_terms`` restricts the pod's nodes without touching its own node affinity. It is free to use, because
+        # a pod with a volume is never separated.
+        exclusion = Requirement(names.NODEPOOL, "NotIn", downtime_pools)
+        pod = replace(pod, volume_terms=((exclusion,),))
+    # The size of a new node depends only on the pod and the DaemonSets, so all other pods are left out.
     daemon_pods = tuple(other for other in cluster.bound if other.is_daemon)
     inputs = scheduling_input(replace(cluster, bound=daemon_pods), (pod,))
+    # Existing nodes must not be targets, but must still count against the limits. That is what ``strays`` do.
     return schedule(replace(inputs, nodes=(), strays=inputs.counted))

@@ -1,7 +1,14 @@
-"""Finds the workloads behind a Service whose replicas all run on one node, and says what keeps them there.
+"""Finds the workloads behind a Service whose replicas all run on one node, and what prevents separating them.
 
 If that node fails, the Service is down until new pods have started. ``disruption.replica_separation`` moves one replica
-of each workload that has no blocker. Reports name the blockers of the others.
+of each workload for which ``separation_blocker`` finds nothing. Reports show the blockers of the others.
+
+The replica is moved by a hand-over: its replacement pod starts before the old pod stops. Not every workload allows
+that (``workload_blocker``). The move is also optional, so it obeys the same annotations and disruption budgets as
+consolidation (``_node_blocker``). A blocker is a message that completes "Joinery moves none because …".
+
+A serving worker is a node outside the control plane that runs a ready pod behind a Service. A fixed worker is a node
+that Joinery did not launch.
 """
 
 from datetime import datetime, timedelta
@@ -24,13 +31,14 @@ from agent.model import names
 from agent.model.kubernetes import Meta, Node, NodeClaim, NodePool, Pod
 from agent.model.names import ClassName
 
-SETTLING_TIME: Final = timedelta(minutes=5)
+_SETTLING_TIME: Final = timedelta(minutes=5)
 """How long all replicas must have been ready. Until then, a rollout or an autoscaler may well separate them."""
-BUDGET_REASON: Final = "Underutilized"
-"""A move obeys the disruption budgets and the blockers of consolidation, because it is just as optional."""
+_DISRUPTION_REASON: Final = "Underutilized"
+"""The reason under which disruption budgets and blocking rules judge a move: that of consolidation."""
 ONE_WORKER: Final = "no second worker runs pods behind Services"
+"""The blocker if ``has_two_serving_workers`` is false."""
 
-_BLOCKER_BY_CAUSE: Final = {
+_MESSAGE_BY_CAUSE: Final = {
     Cause.STATEFUL: "only a Deployment can start a new pod before an old one stops",
     Cause.NO_HAND_OVER: "the setting handOver is off",
     Cause.OPTED_IN: "the setting handOver is off",
@@ -46,16 +54,17 @@ _BLOCKER_BY_CAUSE: Final = {
     Cause.NODE_DISK: "their data is on the node's disk",
     Cause.PINNED: "they may run only on that node",
 } | dict.fromkeys(BY_BUDGETS, "a PodDisruptionBudget allows no disruption")
-"""Clauses about several replicas. ``Cause.why`` is worded for a single one."""
+"""Messages that are worded for several replicas. Other causes fall back on ``Cause.why``, which speaks of one."""
 
 
 class ColocatedReplicas(msgspec.Struct, frozen=True):
     """The replicas of one controller, which are all ready, all behind a Service, and all on one node."""
 
     pods: tuple[Pod, ...]
-    """The pod that became ready last comes last."""
+    """Sorted by when they became ready, the oldest first."""
     node: Node
     ready_since: datetime
+    """When the last of them became ready."""
 
     @property
     def youngest(self) -> Pod:
@@ -65,21 +74,22 @@ class ColocatedReplicas(msgspec.Struct, frozen=True):
     @property
     def due_at(self) -> datetime:
         """When they have shared the node for long enough to be separated."""
-        return self.ready_since + SETTLING_TIME
+        return self.ready_since + _SETTLING_TIME
 
 
 def pods_sharing_one_node(cluster: ClusterState) -> dict[str, list[Pod]]:
-    """Return the pods of each controller that has several, all on one node, by its UID. For ``ClusterState.once``.
+    """Return the active pods of each controller that has several, all on one node, by the controller's UID.
 
     This is a cheap first filter over all pods. ``colocated_replicas`` makes the remaining checks for one controller.
     """
     if not cluster.snapshot.services:
         return {}
     pods_by_owner: dict[str, list[Pod]] = {}
-    spread_owners = {""}  # pods without a controller are no replicas
+    # The controllers that have pods on several nodes, and "" for the pods that have no controller.
+    excluded_owners = {""}
     for pod in cluster.bound:
         owner_uid = pod.owner_uid
-        if owner_uid in spread_owners or not is_active(pod):
+        if owner_uid in excluded_owners or not is_active(pod):
             continue
         siblings = pods_by_owner.get(owner_uid)
         if siblings is None:
@@ -87,7 +97,7 @@ def pods_sharing_one_node(cluster: ClusterState) -> dict[str, list[Pod]]:
         elif siblings[0].node_name == pod.node_name:
             siblings.append(pod)
         else:
-            spread_owners.add(owner_uid)
+            excluded_owners.add(owner_uid)
             del pods_by_owner[owner_uid]
     return {owner_uid: pods for owner_uid, pods in pods_by_owner.items() if len(pods) > 1}
 
@@ -101,9 +111,9 @@ def colocated_replicas(cluster: ClusterState, owner_uid: str) -> ColocatedReplic
     if pods is None or not all(is_serving(cluster, pod) for pod in pods):
         return None
     workload = replicas_of(cluster, owner_uid)
-    is_steady = len(pods) == workload.size == workload.active == workload.ready
+    is_stable = len(pods) == workload.size == workload.active == workload.ready
     node = cluster.once(nodes_by_name).get(pods[0].node_name)
-    if not is_steady or node is None:
+    if not is_stable or node is None:
         return None
 
     def ready_since(pod: Pod) -> datetime:
@@ -125,31 +135,40 @@ def _is_serving_worker(cluster: ClusterState, node: Node) -> bool:
 
 
 def first_serving_workers(cluster: ClusterState, limit: int) -> list[Node]:
-    """Return up to ``limit`` workers that stay and run a pod behind a Service. DaemonSets do not count."""
+    """Return up to ``limit`` serving workers that are not being removed. The pods of DaemonSets do not count."""
     workers = (node for node in cluster.snapshot.nodes if _is_serving_worker(cluster, node))
     return list(islice(workers, limit))
 
 
 def has_two_serving_workers(cluster: ClusterState) -> bool:
-    """Return whether at least two workers run pods behind Services. A second one could double a small bill."""
+    """Return whether there are at least two serving workers.
+
+    With only one, replicas are not separated, because a second node could double the bill of a small cluster.
+    """
     return len(cluster.once(first_serving_workers, 2)) > 1
 
 
 def was_only_worker(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
-    """Return whether all other serving workers have joined since the replicas settled, as they do in a burst."""
+    """Return whether the replicas' node was the only serving worker at their ``due_at``.
+
+    If so, the other serving workers may have been launched only for a burst.
+    """
     for node in cluster.snapshot.nodes:
-        is_older = node.meta.created_at is None or node.meta.created_at <= replicas.due_at
-        if is_older and node.name != replicas.node.name and _is_serving_worker(cluster, node):
+        existed_before = node.meta.created_at is None or node.meta.created_at <= replicas.due_at
+        if existed_before and node.name != replicas.node.name and _is_serving_worker(cluster, node):
             return False
     return True
 
 
 def only_worker_subject(cluster: ClusterState, pod: Pod, node: Node) -> str:
-    """Return the subject of the record that the pod's replicas shared this node when it was the only worker."""
+    """Return the name of the ``BackoffKind.ONLY_WORKER`` record for this node and the pod's workload.
+
+    That record says that a replica was moved off the formerly only worker, so consolidation may move it back.
+    """
     return f"{node.name}/{workload_of(cluster, pod.owner_uid)}"
 
 
-def governing_pools(cluster: ClusterState, replicas: ColocatedReplicas) -> list[NodePool]:
+def _governing_pools(cluster: ClusterState, replicas: ColocatedReplicas) -> list[NodePool]:
     """Return the NodePools whose annotations and disruption budgets apply to a move of these replicas.
 
     That is the pool of their node. A fixed worker has none, so each pool counts whose taints the pods tolerate.
@@ -163,60 +182,61 @@ def governing_pools(cluster: ClusterState, replicas: ColocatedReplicas) -> list[
 
 def is_downtime_allowed(cluster: ClusterState, replicas: ColocatedReplicas) -> bool:
     """Return whether the user has accepted an outage of these replicas, with the annotation allow-downtime."""
-    pools = governing_pools(cluster, replicas)
+    pools = _governing_pools(cluster, replicas)
     return bool(pools) and all(pool.allows_downtime for pool in pools)
 
 
 def workload_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
-    """Return a clause on why the pods or the settings rule out a hand-over, on whichever node; or ""."""
-    # A drain hands over only single replicas, which is what ``Cause.PRIMARY`` stands for.
+    """Return why the pods or the settings rule out a hand-over on any node, or "" if they do not."""
     for cause in single_replica_hand_over.obstacles(cluster, replicas.youngest):
+        # Here, PRIMARY only means that the pod is not a single replica. That matters to a drain, but not to this move.
         if cause is not Cause.PRIMARY:
-            return _BLOCKER_BY_CAUSE.get(cause, cause.why)
+            return _MESSAGE_BY_CAUSE.get(cause, cause.why)
     if replicas.youngest.preferred_affinity:
-        return _BLOCKER_BY_CAUSE[Cause.AFFINITY]
-    default_pool = NodePool(Meta(""), ClassName(""))
+        return _MESSAGE_BY_CAUSE[Cause.AFFINITY]
+
+    empty_pool = NodePool(Meta(""), ClassName(""))
     # The ReplicaSet chooses which pod it deletes at the end, so each of them must be movable.
     for pod in replicas.pods:
-        for cause, _ in causes_of(cluster, pod, default_pool, BUDGET_REASON):
-            return _BLOCKER_BY_CAUSE.get(cause, cause.why)
+        for cause, _ in causes_of(cluster, pod, empty_pool, _DISRUPTION_REASON):
+            return _MESSAGE_BY_CAUSE.get(cause, cause.why)
     return ""
 
 
-def node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
-    """Return a clause on why no replica may be moved from this node now, or ""."""
+def _node_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
+    """Return why no replica may be moved off this node now, or "" if one may."""
     node = replicas.node
     if cluster.is_control_plane(node):
         return "that node belongs to the control plane"
     if node.unschedulable or not is_staying(cluster, node):
         return "that node is cordoned, not Ready or being removed"
-    pools = governing_pools(cluster, replicas)
+    pools = _governing_pools(cluster, replicas)
     if not pools:
         return "no NodePool is meant for them"
     for pool in pools:
-        # The rules take a candidate, so a fixed worker gets an empty NodeClaim.
+        # The blocking rules need a NodeClaim, so a fixed worker gets an empty one.
         claim = cluster.claim_of(node.name) or NodeClaim(Meta(node.name), pool.node_class)
         candidate = as_candidate(cluster, claim, node, pool, only=replicas.youngest)
-        hold = held_by_annotation(cluster, candidate) or held_by_place_out_of_reach(cluster, candidate)
-        if hold is not None:
-            return hold.message
-        if budget_message := _exhausted_budget(cluster, pool, node):
+        blocker = held_by_annotation(cluster, candidate) or held_by_place_out_of_reach(cluster, candidate)
+        if blocker is not None:
+            return blocker.message
+        if budget_message := _budget_blocker(cluster, pool, node):
             return budget_message
     return ""
 
 
-def _exhausted_budget(cluster: ClusterState, pool: NodePool, node: Node) -> str:
-    """Return a clause about the pool's disruption budget if it forbids a move from this node now, else ""."""
+def _budget_blocker(cluster: ClusterState, pool: NodePool, node: Node) -> str:
+    """Return a message if a disruption budget of the pool forbids a move off this node now, else ""."""
     if cluster.claim_of(node.name) is not None:
-        allowed, message = cluster.once(BudgetUse).allowed(pool, BUDGET_REASON)
+        allowed_count, message = cluster.once(BudgetUse).allowed(pool, _DISRUPTION_REASON)
     else:
         # A fixed worker is not one of the pool's nodes, so only a budget of zero stops its pods from moving.
-        allowed, message = allowed_disruptions(pool, BUDGET_REASON, cluster.snapshot.now, total=1, going=0)
-    return "" if allowed else message
+        allowed_count, message = allowed_disruptions(pool, _DISRUPTION_REASON, cluster.snapshot.now, total=1, going=0)
+    return "" if allowed_count else message
 
 
 def separation_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> str:
-    """Return a clause on why Joinery does not try to separate the replicas now, or "" if it may."""
+    """Return why Joinery does not try to separate the replicas now, or "" if it may."""
     if is_downtime_allowed(cluster, replicas):
         return f"their NodePool is annotated {names.ALLOW_DOWNTIME}"
     if blocker := workload_blocker(cluster, replicas):
@@ -225,4 +245,4 @@ def separation_blocker(cluster: ClusterState, replicas: ColocatedReplicas) -> st
         return ONE_WORKER
     if cluster.snapshot.configmap.paused:
         return "it is paused"
-    return node_blocker(cluster, replicas)
+    return _node_blocker(cluster, replicas)

@@ -1,34 +1,61 @@
-"""Chooses the last part of a record that can be replayed in about half a minute."""
+"""Chooses the most recent part of the recorded pod history that can be replayed in about half a minute.
+
+Replaying weeks of a busy cluster would keep the user of `joinery report` waiting. The run time depends on how often
+pods are created and deleted, because each such change takes a few decisions of the daemon. So this module walks back
+from the end of the record and adds up the estimated work, until a budget is used up.
+
+The unit of work is one pod that is created and deleted in an otherwise empty cluster.
+"""
 
 from collections.abc import Collection
 from datetime import datetime, timedelta
 from itertools import groupby
 from math import sqrt
-from typing import Final
+from typing import Final, NamedTuple
 
 from agent.core.forecast.history_replay.replay import BATCH, Stay
 
 MOST_PODS: Final = 400
-"""How many pods may come and go in that period. Each takes a few decisions in every replay."""
+"""The default budget, in units of work."""
 DOUBLING_PODS: Final = 200
-"""Beside this many other pods, a decision takes twice as long as in an empty cluster, so a pod counts twice."""
+"""With this many pods in the cluster, a decision takes twice as long as in an empty one."""
 _DAY: Final = timedelta(days=1)
 
 
-def quick_start(stays: Collection[Stay], began: datetime, ended: datetime, most_pods: int = MOST_PODS) -> datetime:
-    """Return the earliest time from ``began`` on after which at most so many pods come and go.
+class _Change(NamedTuple):
+    """The creation or the deletion of a pod."""
 
-    A period that has to be cut keeps whole days if it can, since a part of a day says little about a month. Pods
-    that come or go together share their decisions, so a burst counts as the square root of its size.
-    """
-    changes = [(stay.came, -1) for stay in stays if stay.came > began]
-    changes += [(stay.went, 1) for stay in stays if stay.went is not None and stay.went > began]
-    there, counted = sum(stay.went is None for stay in stays), 0.0
-    for _, together in groupby(sorted(changes, reverse=True), key=lambda change: (ended - change[0]) // BATCH):
-        times, differences = zip(*together, strict=True)
-        counted += sqrt(len(times)) * (1 + there / DOUBLING_PODS) / 2
-        if counted > most_pods:
-            latest: datetime = times[0]
-            return ended - days * _DAY if (days := (ended - latest) // _DAY) > 0 else latest
-        there += sum(differences)
+    time: datetime
+    pods_added_by_undoing: int
+    """How the number of pods changes when walking back past this time: -1 for a creation, and 1 for a deletion."""
+
+
+def quick_start(lifetimes: Collection[Stay], began: datetime, ended: datetime, budget: int = MOST_PODS) -> datetime:
+    """Return the earliest time, not before ``began``, from which a replay until ``ended`` is within the budget."""
+    changes = [_Change(lifetime.came, -1) for lifetime in lifetimes if lifetime.came > began]
+    for lifetime in lifetimes:
+        if lifetime.went is not None and lifetime.went > began:
+            changes.append(_Change(lifetime.went, 1))
+    newest_first = sorted(changes, reverse=True)
+
+    pod_count = sum(lifetime.went is None for lifetime in lifetimes)
+    work = 0.0
+    for _, group in groupby(newest_first, key=lambda change: (ended - change.time) // BATCH):
+        batch = list(group)
+        slowdown = 1 + pod_count / DOUBLING_PODS
+        # The changes in one batch share their decisions, so they count as the square root of their number.
+        # A unit of work is two changes.
+        work += sqrt(len(batch)) * slowdown / 2
+        if work > budget:
+            return _round_to_whole_days(batch[0].time, ended)
+        pod_count += sum(change.pods_added_by_undoing for change in batch)
     return began
+
+
+def _round_to_whole_days(start: datetime, ended: datetime) -> datetime:
+    """Return a later start that makes the period whole days long, or ``start`` if it is shorter than one day.
+
+    A part of a day says little about a month.
+    """
+    whole_days = (ended - start) // _DAY
+    return ended - whole_days * _DAY if whole_days > 0 else start

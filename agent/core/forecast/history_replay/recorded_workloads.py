@@ -1,4 +1,13 @@
-"""Gives recorded servers a Service and a Deployment again, so that a replay holds them to the daemon's own rules."""
+"""Makes up Services, Deployments and ReplicaSets for recorded pods, so that a replay obeys the daemon's own rules.
+
+The daemon treats the replicas of a Service with care: it avoids downtime, keeps them apart, and does not move them
+again soon after a move. Those rules need objects that the record lacks. All it has is a label with a digest of the
+workload, on each pod that had a Service or belonged to a StatefulSet. So each digest gets one Service and one
+Deployment here.
+
+Pods that replace evicted ones get a second ReplicaSet, whose UID ends in ``MOVED_SUFFIX``. The daemon remembers recent
+moves by ReplicaSet, so this tells it exactly which pods have moved.
+"""
 
 from collections import Counter
 from datetime import datetime
@@ -6,7 +15,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from agent.core.disruption_blockers.recently_moved_pods import ONGOING
-from agent.core.forecast.history_replay.replayed_node import MOVED
+from agent.core.forecast.history_replay.replayed_node import MOVED_SUFFIX
 from agent.core.state.backoffs import Backoffs
 from agent.model import names
 from agent.model.kubernetes import Meta, Pod, Service, Workload
@@ -14,30 +23,41 @@ from agent.model.plan import Snapshot, StateConfigMap, StoredState
 from agent.model.scheduling_constraints import Requirement
 
 
-def recorded_workload(pod: Pod) -> str:
-    """Return the digest of a recorded server's workload, or "" for any other pod."""
+def workload_digest(pod: Pod) -> str:
+    """Return the digest that identifies the recorded pod's workload, or "" if the pod has none."""
     return pod.meta.labels.get(names.RECORDED_WORKLOAD, "")
 
 
-def recorded_owner(pod: Pod, *, has_moved: bool) -> str:
-    """Return the UID of the pod's ReplicaSet. Moved pods have their own, by which they are known as just moved."""
-    return recorded_workload(pod) + (MOVED if has_moved else "")
+def simulated_owner_uid(pod: Pod, *, has_moved: bool) -> str:
+    """Return the UID of the pod's made-up ReplicaSet. Without a digest, that is "" or just ``MOVED_SUFFIX``."""
+    digest = workload_digest(pod)
+    return digest + MOVED_SUFFIX if has_moved else digest
 
 
 def with_recorded_workloads(snapshot: Snapshot, began: datetime, backoffs: Backoffs) -> Snapshot:
-    """Return the snapshot with the Services and workloads of its pods. Each wants the replicas that it has."""
-    by_workload = dict[str, list[Pod]]()
-    for pod in filter(recorded_workload, snapshot.pods):
-        by_workload.setdefault(recorded_workload(pod), []).append(pod)
-    services = list[Service]()
-    workloads = dict[str, Workload]()
-    for name, pods in by_workload.items():
+    """Return the snapshot with Services and workloads for its pods, and with the daemon's stored state.
+
+    Each workload desires exactly the replicas that it has. ``began`` is the start of the replay.
+    """
+    pods_by_digest: dict[str, list[Pod]] = {}
+    for pod in snapshot.pods:
+        if digest := workload_digest(pod):
+            pods_by_digest.setdefault(digest, []).append(pod)
+
+    services: list[Service] = []
+    workloads: dict[str, Workload] = {}
+    for digest, pods in pods_by_digest.items():
         created_at = min(pod.meta.created_at or began for pod in pods)
-        meta = Meta(name, pods[0].meta.namespace, uid=f"deployment/{name}", created_at=created_at)
-        services.append(Service(meta, "Service", (Requirement(names.RECORDED_WORKLOAD, "In", (name,)),)))
+        meta = Meta(digest, pods[0].meta.namespace, uid=f"deployment/{digest}", created_at=created_at)
+        selector = (Requirement(names.RECORDED_WORKLOAD, "In", (digest,)),)
+        services.append(Service(meta, "Service", selector))
         workloads[meta.uid] = Workload(meta, "Deployment", (), len(pods))
-        for uid, replicas in Counter(pod.owner_uid for pod in pods).items():
-            workloads[uid] = Workload(replace(meta, uid=uid), "ReplicaSet", (), replicas, meta.uid)
-    moved = {uid: (began, ONGOING) for uid in (MOVED, *workloads) if uid.endswith(MOVED)}
-    configmap = StateConfigMap(stored=StoredState(moved=moved, backoffs=backoffs))
+        for owner_uid, replicas in Counter(pod.owner_uid for pod in pods).items():
+            workloads[owner_uid] = Workload(replace(meta, uid=owner_uid), "ReplicaSet", (), replicas, meta.uid)
+
+    # The daemon stores, by owner, a period in which new pods count as moved. For these owners, it is the whole replay.
+    # The bare suffix is the owner of the moved pods that have no digest.
+    moved_owner_uids = [uid for uid in (MOVED_SUFFIX, *workloads) if uid.endswith(MOVED_SUFFIX)]
+    move_periods = dict.fromkeys(moved_owner_uids, (began, ONGOING))
+    configmap = StateConfigMap(stored=StoredState(moved=move_periods, backoffs=backoffs))
     return replace(snapshot, services=tuple(services), workloads=workloads, configmap=configmap)

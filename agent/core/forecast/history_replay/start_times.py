@@ -1,4 +1,8 @@
-"""How long a replay lets a new node take: as long as the cluster's own nodes have taken lately."""
+"""Estimates how long a new node takes to become ready, for replays of recorded pods.
+
+That time decides how long pods wait, and it differs between clusters and pools. So a replay uses the median of the most
+recent starts that the daemon has recorded for each pool.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -11,45 +15,49 @@ import msgspec
 from agent.model.pod_wait_times import ESTIMATED_SECONDS
 
 LATEST: Final = 9
-"""How many starts count. They are few, so that a newly baked image soon shows."""
+"""How many of the most recent starts count. They are few, so that a faster image soon shows in the median."""
 
 
 class Start(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """One node's start."""
+    """One node's start. It is stored as a JSON array and sorted by its fields, so their order must not change."""
 
     ready_at: datetime
     pool: str
     seconds: int
-    """From the creation of its NodeClaim until it was open for pods."""
+    """From the creation of its NodeClaim until it accepted pods."""
 
 
 class StartTimes(msgspec.Struct, frozen=True):
-    """The medians of the latest starts, in seconds. Without any start, the estimate applies."""
+    """The medians of the most recent starts, in seconds."""
 
     by_pool: dict[str, int] = {}
     seconds: int = ESTIMATED_SECONDS
-    """That of all pools together. It stands in for a pool that has launched no node."""
+    """For pools that have launched no node: the median over all pools, or an estimate if there is no start at all."""
 
     @classmethod
     def of(cls, starts: Iterable[Start]) -> StartTimes:
-        """Work out the medians. A start that is given twice counts once."""
-        ordered, by_pool = sorted(set(starts)), defaultdict[str, list[Start]](list)
-        for start in ordered:
-            by_pool[start.pool].append(start)
-        return cls({pool: _usual(own) for pool, own in by_pool.items()}, _usual(ordered)) if ordered else cls()
+        """Compute the medians. A start that was recorded twice counts once."""
+        oldest_first = sorted(set(starts))
+        if not oldest_first:
+            return cls()
+        starts_by_pool: dict[str, list[Start]] = defaultdict(list)
+        for start in oldest_first:
+            starts_by_pool[start.pool].append(start)
+        median_by_pool = {pool: _recent_median(pool_starts) for pool, pool_starts in starts_by_pool.items()}
+        return cls(median_by_pool, _recent_median(oldest_first))
 
     @property
     def is_measured(self) -> bool:
-        """Whether the cluster has launched a node."""
+        """Whether any start was recorded. If not, all times are the estimate."""
         return bool(self.by_pool)
 
     def for_pool(self, pool: str) -> timedelta:
-        """Return the time from the decision to buy a node of the pool until pods are bound to it."""
+        """Return the time from the decision to launch a node of this pool until pods are bound to it."""
         return timedelta(seconds=self.by_pool.get(pool, self.seconds))
 
 
 NOT_MEASURED: Final = StartTimes()
 
 
-def _usual(starts: Sequence[Start]) -> int:
-    return median_high(start.seconds for start in starts[-LATEST:])
+def _recent_median(oldest_first: Sequence[Start]) -> int:
+    return median_high(start.seconds for start in oldest_first[-LATEST:])
