@@ -1,4 +1,4 @@
-"""``python -m agent`` is ``joinery``."""
+"""Makes ``python -m agent`` run the ``joinery`` command."""
 
 from agent.cli import main
 

@@ -1,7 +1,9 @@
-"""Opens files in a folder of another user, such as the daemon's, without following that user's links.
+"""Opens files in another user's directory without following that user's symlinks.
 
-Root's commands read the daemon's token and append to its records. A link in their place would let the daemon's user
-choose which of root's files is read or overwritten.
+Commands that run as root read the daemon's token and append to its history files, which are in directories that the
+daemon's user owns. By replacing such a file with a symlink, that user could choose which file root reads or overwrites.
+
+Usage: ``open(path, "rb", opener=open_no_foreign_link)``.
 """
 
 import errno
@@ -9,29 +11,36 @@ import os
 import stat
 from pathlib import Path
 
+_ROOT_UID = 0
+_DEFAULT_MODE = 0o666
+"""The mode of a new file before the umask is applied, as with the built-in ``open``."""
 
-def is_foreign(folder: Path) -> bool:
-    """Return whether the folder belongs to neither root nor the current user. Raises ``OSError`` if it is missing."""
-    return folder.stat().st_uid not in {0, os.geteuid()}
+
+def is_foreign(directory: Path) -> bool:
+    """Return whether neither root nor the current user owns the directory. Raises ``OSError`` if it is missing."""
+    return directory.stat().st_uid not in {_ROOT_UID, os.geteuid()}
 
 
 def open_no_foreign_link(path: str | os.PathLike[str], flags: int) -> int:
-    """Open a file and return its descriptor, as the ``opener`` of ``open``.
+    """Open a file and return its descriptor. Pass this function as the ``opener`` of ``open``.
 
-    Raises ``OSError`` if the folder is another user's, and the path is no regular file.
+    Raises ``OSError`` if the directory belongs to another user and the path is not a regular file.
     """
-    folder = Path(path).parent
-    if not (folder.exists() and is_foreign(folder)):
-        return os.open(path, flags, 0o666)
-    refusal = OSError(errno.EINVAL, "it is a link or a pipe in the folder of another user", os.fspath(path))
+    directory = Path(path).parent
+    is_untrusted = directory.exists() and is_foreign(directory)
+    if not is_untrusted:
+        return os.open(path, flags, _DEFAULT_MODE)
+
+    not_regular_error = OSError(errno.EINVAL, "it is a link or a pipe in the folder of another user", os.fspath(path))
     try:
-        # Without O_NONBLOCK, opening a pipe waits for its other end. The flag means nothing to a regular file.
-        descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+        # Without O_NONBLOCK, opening a pipe waits for its other end. The flag has no effect on a regular file.
+        descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, _DEFAULT_MODE)
     except OSError as error:
-        if error.errno == errno.ELOOP:
-            raise refusal from error
+        if error.errno == errno.ELOOP:  # how O_NOFOLLOW reports a symlink
+            raise not_regular_error from error
         raise
+
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise refusal
+        raise not_regular_error
     return descriptor

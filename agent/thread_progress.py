@@ -1,7 +1,12 @@
-"""Notes when each working thread last made progress, to tell a thread that hangs from a service that is down.
+"""Tells a thread that hangs from a thread that is slow because a service is down.
 
-Progress is the end of any call to the API server or to AWS, with an answer, an error or a timeout. In an outage, work
-may take very long, but its calls keep ending.
+A hanging thread needs a restart of the daemon, but a restart does not help in an outage. The duration of a task cannot
+tell them apart, since an outage makes tasks very slow too. But in an outage, each call to the API server or to AWS
+still ends, with an error or a timeout. So the end of any call counts as progress:
+
+1. A thread wraps each task in ``with progress.working("the job token"):``.
+2. The Kubernetes and AWS clients call ``note_progress`` whenever a call ends.
+3. The health check asks ``Progress.overdue`` for the tasks that have made no progress for too long.
 """
 
 import threading
@@ -14,44 +19,53 @@ from dataclasses import dataclass
 
 @dataclass(eq=False)
 class Work:
-    """What one thread is doing. ``name`` is the subject of a sentence, such as "the job token"."""
+    """The task that one thread is working on. Instances are compared and hashed by identity."""
 
     name: str
+    """The task's name in messages, such as "the job token" in "the job token hangs"."""
     thread_id: int
     clock: Callable[[], float]
+    """The monotonic clock, in seconds."""
     due_at: float
-    """When progress is expected, on the monotonic clock."""
+    """The time on ``clock`` of the last progress, or the end of an announced wait. Lateness counts from here."""
 
 
-_current: ContextVar[Work | None] = ContextVar("work", default=None)
+_current_work: ContextVar[Work | None] = ContextVar("work", default=None)
+"""The calling thread's task. It lets the clients report progress without a reference to a ``Progress``."""
 
 
 def note_progress(next_in_seconds: float = 0.0) -> None:
-    """Note that this thread has made progress. A thread that is about to wait on purpose says for how long."""
-    if (work := _current.get()) is not None:
+    """Record that this thread has made progress. Does nothing outside a ``Progress.working`` block.
+
+    A thread that is about to wait on purpose passes the length of that wait as ``next_in_seconds``.
+    """
+    work = _current_work.get()
+    if work is not None:
         work.due_at = work.clock() + next_in_seconds
 
 
 class Progress:
-    """The work that the threads of one daemon are doing. Any thread may use it."""
+    """Tracks the running tasks of all threads of one daemon. Thread-safe."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._under_way: dict[Work, None] = {}
+        self._running: dict[Work, None] = {}
+        """The running tasks, as an ordered set."""
 
     @contextmanager
     def working(self, name: str) -> Iterator[None]:
-        """Expect progress of this thread until the block ends."""
-        work = Work(name, threading.get_ident(), self._clock, self._clock())
-        token = _current.set(work)
-        self._under_way[work] = None
+        """Expect this thread to make progress until the block ends."""
+        work = Work(name, threading.get_ident(), self._clock, due_at=self._clock())
+        reset_token = _current_work.set(work)
+        self._running[work] = None
         try:
             yield
         finally:
-            del self._under_way[work]
-            _current.reset(token)
+            del self._running[work]
+            _current_work.reset(reset_token)
 
     def overdue(self, seconds: float) -> list[Work]:
-        """Return the work whose progress is more than ``seconds`` late, in the order in which it began."""
-        limit = self._clock() - seconds
-        return [work for work in self._under_way.copy() if work.due_at < limit]
+        """Return the tasks whose progress is more than ``seconds`` late, in the order in which they began."""
+        cutoff = self._clock() - seconds
+        # Iterate over a copy, because other threads add and remove tasks without a lock.
+        return [work for work in self._running.copy() if work.due_at < cutoff]

@@ -1,7 +1,8 @@
-"""Keeps the cluster's CapacityBuffers, with the objects that they refer to.
+"""Caches the cluster's CapacityBuffers, with the objects that they refer to.
 
-A periodic job reads the buffers, and a watch triggers that job as soon as a buffer changes. The daemon's cache is not
-used, because it blocks decisions until all its kinds are listed, and the CapacityBuffer CRD may be missing.
+A CapacityBuffer asks for spare node capacity. The daemon's main watch cache is not used for them, because it blocks
+decisions until all its kinds are listed, and the CapacityBuffer CRD may not be installed. Instead, a periodic job reads
+the buffers, and a separate watch (``buffer_watch``) triggers that job as soon as a buffer changes.
 """
 
 import threading
@@ -24,7 +25,7 @@ log = structlog.get_logger(__name__)
 
 
 class CapacityBuffers:
-    """Every CapacityBuffer as last read."""
+    """Every CapacityBuffer as last read. Thread-safe."""
 
     def __init__(self, api: KubeApi) -> None:
         self._api = api
@@ -33,34 +34,38 @@ class CapacityBuffers:
         self._error: KubeError | None = None
         """The error of the last read, if it failed."""
         self.is_known = False
-        """Whether the set of buffers is known yet. Until it is, the nodes that are kept for them look empty."""
+        """Whether the set of buffers is known yet. Decisions wait for that, or the spare nodes would look unneeded."""
 
     def refresh(self) -> bool:
         """Read the buffers again and return whether any changed. If the read fails, the old ones are kept."""
         try:
-            found = {buffer.meta.uid: buffer for buffer in live_buffers(self._api)}
+            buffers_by_uid = {buffer.meta.uid: buffer for buffer in live_buffers(self._api)}
         except KubeError as error:
             if str(error) != str(self._error):
                 log.warning("buffers.unread", error=str(error))
             self._error = error
-            # A daemon that may not read buffers has never kept a node for one.
-            self.is_known |= isinstance(error, Denied)
+            if isinstance(error, Denied):
+                # Without permission to read buffers, the daemon has never launched a node for one.
+                self.is_known = True
             return False
+
         self._error = None
         with self._lock:
-            changed = found != self._by_uid
-            self._by_uid = found
+            has_changed = buffers_by_uid != self._by_uid
+            self._by_uid = buffers_by_uid
         self.is_known = True
-        return changed
+        return has_changed
 
     def troubles(self) -> Iterator[Trouble]:
-        """Yield a trouble if the last read has failed, unless the daemon has no right to it."""
-        if (error := self._error) is not None and not isinstance(error, Denied):
-            # These are polled, so they are the first to show that the server hangs.
-            is_silent = isinstance(error, Retryable) and not error.status
-            title = API_UNREADABLE if is_silent else "the CapacityBuffers cannot be read"
-            message = f"{title}: {error}; to test the daemon's access: `joinery check`"
-            yield Trouble("Daemon", "buffers", "Unreadable", message, title=title, topic=API_UNREADABLE)
+        """Yield a problem if the last read failed for any reason other than a missing permission."""
+        error = self._error
+        if error is None or isinstance(error, Denied):
+            return
+        # The buffers are polled, so this read notices a hanging API server before the watches do.
+        got_no_response = isinstance(error, Retryable) and not error.status
+        title = API_UNREADABLE if got_no_response else "the CapacityBuffers cannot be read"
+        message = f"{title}: {error}; to test the daemon's access: `joinery check`"
+        yield Trouble("Daemon", "buffers", "Unreadable", message, title=title, topic=API_UNREADABLE)
 
     def models(self) -> tuple[CapacityBuffer, ...]:
         """Return all buffers as last read."""
@@ -70,22 +75,25 @@ class CapacityBuffers:
     def wrote(self, uid: str, status: BufferStatus) -> None:
         """Remember the status that this process just wrote to a buffer, so that the write is not repeated."""
         with self._lock:
-            if (buffer := self._by_uid.get(uid)) is not None:
+            buffer = self._by_uid.get(uid)
+            if buffer is not None:
                 self._by_uid[uid] = msgspec.structs.replace(buffer, status=status)
 
 
 class _Buffer(msgspec.Struct):
+    """The only part of a CapacityBuffer that the watch decodes."""
+
     metadata: WireMeta
 
 
-def buffer_watch(api: KubeApi, changed: Callable[[], None], progress: Progress | None = None) -> Cache:
-    """Return a watch, not started yet, that calls ``changed`` when a buffer is created, edited or deleted."""
+def buffer_watch(api: KubeApi, on_change: Callable[[], None], progress: Progress | None = None) -> Cache:
+    """Return a watch, not started yet, that calls ``on_change`` when a buffer is created, edited or deleted."""
     kind = Watched("capacitybuffers", api_paths.capacity_buffers(), _spec_version)
-    # The job that reads the buffers reports why they cannot be read.
-    return Cache(api, (kind,), wake=changed, on_fault=lambda _fault: None, progress=progress)
+    # The watch's errors are ignored, because ``CapacityBuffers.refresh`` reports why the buffers cannot be read.
+    return Cache(api, (kind,), wake=on_change, on_fault=lambda _error: None, progress=progress)
 
 
 def _spec_version(raw: bytes | msgspec.Raw) -> tuple[str | None, int | None]:
-    """Return the buffer's UID and generation. Writing its status changes neither."""
+    """Return the buffer's UID and generation. A status write changes neither, so it does not count as a change."""
     metadata = msgspec.json.decode(raw, type=_Buffer).metadata
     return metadata.uid, metadata.generation

@@ -1,7 +1,12 @@
-"""Searches for nodes to consolidate beside the main loop, so that pending pods never wait for the search.
+"""Runs the search for nodes to consolidate in the background, so that pending pods never wait for it.
 
-Each search runs in its own process, which frees its memory when it ends. If it dies or hangs, only its work is lost.
-The loop puts the result into its next snapshot, and the decision drops whatever no longer holds.
+Each search runs in its own subprocess, which frees its memory when it exits. If it crashes or hangs, only that search
+is lost. In each cycle, the control loop calls three methods of ``Consolidating``:
+
+1. ``Consolidating.answer`` returns the result of a finished search. The loop adds it to its snapshot (the immutable
+   input of a decision), and the decision drops the parts that are no longer valid.
+2. ``Consolidating.annotate`` adds the last search's errors to the plan.
+3. ``Consolidating.consider`` starts the next search if one is due.
 """
 
 import signal
@@ -23,22 +28,19 @@ from agent.model.reasons import Reason, duration
 
 log = structlog.get_logger(__name__)
 
-LONGEST_SECONDS: Final = 300
+_TIMEOUT_SECONDS: Final = 300
 """A search that takes longer is killed."""
 REST: Final = 10
-"""The pause after a search, as a multiple of its duration, so that searching uses at most a tenth of a processor.
-
-After a search that found new nodes, the pause equals its duration: the next nodes wait for these, and these may have
-to be searched for again in a cluster that has changed meanwhile.
-"""
+"""The pause after a search, as a multiple of its duration, so that searching uses at most a tenth of a CPU."""
 FAILED_REST: Final = timedelta(minutes=10)
 """The pause after a search that failed."""
 AGAIN: Final = timedelta(minutes=5)
-"""An unchanged cluster is searched again after this long, because some of EC2's refusals expire with time."""
+"""An unchanged cluster is searched again after this long, because EC2's capacity errors expire with time."""
+_LONG_AGO: Final = datetime.min.replace(tzinfo=UTC)
 
 
-class SearchFailed(Exception):  # noqa: N818 - a state, not a bug
-    """A search ended without a result; the text gives the reason."""
+class SearchFailed(Exception):  # noqa: N818 - an expected outcome, not a bug
+    """A search ended without a result. The message gives the reason."""
 
 
 class SearchProcess:
@@ -48,6 +50,7 @@ class SearchProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = False
         self._lock = threading.Lock()
+        """Keeps a process from starting during or after ``stop``."""
 
     def __call__(self, snapshot: bytes) -> bytes:
         """Run a search process on an encoded snapshot and return its encoded result.
@@ -59,20 +62,22 @@ class SearchProcess:
             if self._stopped:
                 raise SearchFailed("the daemon is stopping")
             self._process = subprocess.Popen(
+                # -P keeps the working directory out of the module search path.
                 [sys.executable, "-P", "-m", "agent.daemon.consolidation_subprocess_main"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
             )
+
         with self._process as process:
             try:
-                answer, said = process.communicate(snapshot, timeout=LONGEST_SECONDS)
+                stdout, stderr = process.communicate(snapshot, timeout=_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 process.kill()
-                raise SearchFailed(f"it took longer than {duration(LONGEST_SECONDS)}") from None
+                raise SearchFailed(f"it took longer than {duration(_TIMEOUT_SECONDS)}") from None
         if process.returncode:
-            raise SearchFailed(_why(process.returncode, said.decode(errors="replace")))
-        return answer
+            raise SearchFailed(_describe_failure(process.returncode, stderr.decode(errors="replace")))
+        return stdout
 
     def stop(self) -> None:
         """Kill the running process, and refuse to start another."""
@@ -82,18 +87,20 @@ class SearchProcess:
                 self._process.kill()
 
 
-def _why(code: int, said: str) -> str:
-    """Return why a search process failed, from its exit code and standard error."""
-    last = next(reversed(said.strip().splitlines()), "")
-    if last.startswith("MemoryError") or -code in {signal.SIGABRT, signal.SIGKILL}:
+def _describe_failure(return_code: int, stderr: str) -> str:
+    """Return why a search process failed. A negative ``return_code`` is the signal that killed it."""
+    lines = stderr.strip().splitlines()
+    last_line = lines[-1] if lines else ""
+    # Native code aborts when an allocation fails, and the kernel's OOM killer sends SIGKILL.
+    if last_line.startswith("MemoryError") or -return_code in {signal.SIGABRT, signal.SIGKILL}:
         return f"memory ran out: it needs more than {MEMORY_MIB} MiB, or there was less"
-    if code < 0:
-        return f"its process was killed by signal {-code}"
-    return last or f"its process ended with {code}"
+    if return_code < 0:
+        return f"its process was killed by signal {-return_code}"
+    return last_line or f"its process ended with {return_code}"
 
 
 class Consolidating:
-    """Starts consolidation searches in the background when they are due, and collects their results."""
+    """Starts consolidation searches when they are due, and collects their results. Only the loop's thread calls it."""
 
     def __init__(
         self,
@@ -102,15 +109,21 @@ class Consolidating:
         clock: Callable[[], datetime],
         wakeup: Callable[[], None],
     ) -> None:
-        self._search, self._pool, self._clock, self._wakeup = search, pool, clock, wakeup
+        self._search = search
+        self._pool = pool
+        self._clock = clock
+        self._wakeup = wakeup
         self._running: Future[Consolidated] | None = None
-        self._began = self._rests_until = datetime.min.replace(tzinfo=UTC)
-        self._search_inputs: object = None
-        """The inputs of the last search. The same inputs would give the same result."""
-        self._last_found: tuple[ClaimName, ...] = ()
-        """The claims that the last search chose to remove."""
+        self._started_at = _LONG_AGO
+        self._paused_until = _LONG_AGO
+        self._last_inputs: object = None
+        """The inputs of the last search, which would give the same result again. None forces a new search."""
+        self._last_chosen_claims: tuple[ClaimName, ...] = ()
+        """The NodeClaims that the last search chose to remove."""
         self._failure = ""
+        """Why the last search failed, or "" if it succeeded."""
         self._bugs: tuple[Bug, ...] = ()
+        """The internal errors that the last successful search caught."""
 
     @property
     def is_running(self) -> bool:
@@ -124,50 +137,63 @@ class Consolidating:
         """
         if self._running is None or not self._running.done():
             return None
-        done, self._running, now = self._running, None, self._clock()
-        if (error := done.exception()) is not None:
-            self._failure, self._search_inputs, self._rests_until = str(error), None, now + FAILED_REST
+        finished = self._running
+        now = self._clock()
+        self._running = None
+
+        error = finished.exception()
+        if error is not None:
+            self._failure = str(error)
+            self._last_inputs = None
+            self._paused_until = now + FAILED_REST
             log.warning("consolidation.failed", error=str(error))
             return None
-        found, took = done.result(), now - self._began
-        self._failure, self._bugs, self._rests_until = "", found.bugs, now + took * REST
-        if found.going and found.going != self._last_found:
-            self._search_inputs, self._rests_until = None, now + took
-        self._last_found = found.going
-        return found
+
+        result = finished.result()
+        elapsed = now - self._started_at
+        self._failure = ""
+        self._bugs = result.bugs
+        if result.going and result.going != self._last_chosen_claims:
+            # The search chose new nodes, so search again soon. Further nodes are waiting for their turn, and this
+            # result may be dropped if the cluster has changed meanwhile.
+            self._last_inputs = None
+            self._paused_until = now + elapsed
+        else:
+            self._paused_until = now + elapsed * REST
+        self._last_chosen_claims = result.going
+        return result
 
     def consider(self, snapshot: Snapshot, plan: Plan) -> None:
-        """Start a consolidation search in the background, unless there is a reason not to.
-
-        No search starts if:
-
-        * a search is running, or the pause after the last search is not over;
-        * no node can be consolidated;
-        * the plan launches nodes, or provisioning is off;
-        * the cluster is unchanged since the last search, and that began less than ``AGAIN`` ago.
-        """
+        """Start a search in the background if one is due. The loop is woken when the search ends."""
         now = self._clock()
-        if self.is_running or now < self._rests_until or not plan.consolidatable or plan.launches:
+        if self.is_running or now < self._paused_until:
             return
-        question = _search_inputs(snapshot, plan)
-        if snapshot.provision and (question != self._search_inputs or now - self._began >= AGAIN):
-            self._search_inputs, self._began = question, now
+        if not plan.consolidatable or plan.launches or not snapshot.provision:
+            return
+
+        inputs = _search_inputs(snapshot, plan)
+        has_cluster_changed = inputs != self._last_inputs
+        if has_cluster_changed or now - self._started_at >= AGAIN:
+            self._last_inputs = inputs
+            self._started_at = now
             self._running = self._pool.submit(self._run_search, snapshot)
             self._running.add_done_callback(lambda _: self._wakeup())
 
     def annotate(self, plan: Plan) -> Plan:
         """Return a copy of the plan that also reports the problems of the last consolidation search."""
-        notices, bugs = plan.notices, tuple(bug for bug in self._bugs if bug not in plan.bugs)
+        notices = plan.notices
         if self._failure:
-            sentence = (
+            message = (
                 f"nodes in use are not consolidated at present: the search for them failed, because {self._failure}"
             )
-            reason = Reason("PlanFault", sentence)
+            reason = Reason("PlanFault", message)
             notices = (*notices, Notice("Namespace", NAMESPACE, reason, namespace=NAMESPACE))
-        return msgspec.structs.replace(plan, notices=notices, bugs=(*plan.bugs, *bugs))
+        search_bugs = [bug for bug in self._bugs if bug not in plan.bugs]
+        return msgspec.structs.replace(plan, notices=notices, bugs=(*plan.bugs, *search_bugs))
 
     def _run_search(self, snapshot: Snapshot) -> Consolidated:
-        return msgspec.msgpack.decode(self._search(msgspec.msgpack.encode(snapshot)), type=Consolidated)
+        encoded_result = self._search(msgspec.msgpack.encode(snapshot))
+        return msgspec.msgpack.decode(encoded_result, type=Consolidated)
 
 
 def _search_inputs(snapshot: Snapshot, plan: Plan) -> object:

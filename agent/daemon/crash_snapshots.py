@@ -1,4 +1,9 @@
-"""Saves the snapshot of a decision that had a fault, so that `joinery plan --snapshot` can reproduce it."""
+"""Saves the input of a decision that hit a bug, so that the bug can be reproduced.
+
+When a part of the decision raises an exception, the other parts continue, and the plan lists the error in its ``bugs``.
+A decision is a pure function of its snapshot (the state of the cluster and AWS). So the snapshot is saved to a file,
+and `joinery plan --snapshot FILE` raises the same error on any computer.
+"""
 
 import hashlib
 from pathlib import Path
@@ -17,65 +22,71 @@ from agent.symlink_safe_open import is_foreign
 log = structlog.get_logger(__name__)
 
 MOST: Final = 5
-"""How many files are kept, the newest ones. The snapshot of a large cluster takes several megabytes."""
+"""How many of the newest files are kept. The snapshot of a large cluster takes several megabytes."""
 
 
 class Faults:
-    """Logs each fault of a decision once, and saves the snapshot that caused it. A fault is a bug that was caught."""
+    """Logs each bug that a decision hits, and saves its snapshot. A bug that persists is handled only once."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._files: dict[str, str] = {}
-        """The path of the saved snapshot for each current fault; empty if it could not be written."""
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._saved_paths: dict[str, str] = {}
+        """For each bug of the last plan, by file name: the path of its snapshot, or "" if it could not be written."""
 
     def annotate(self, snapshot: Snapshot, plan: Plan) -> Plan:
-        """Log each new fault of the plan, and save the snapshot that reproduces it to a file.
+        """Log each new bug of the plan, and save the snapshot that reproduces it.
 
-        Returns a copy of the plan with the file names added to the faults, and with a notice for each fault.
+        Returns a copy of the plan in which each bug has the path of its snapshot, and a notice for the user.
         """
-        now = {_file_name(fault): fault for fault in plan.bugs}
-        self._files = {name: file for name, file in self._files.items() if name in now}
-        for name, fault in now.items():
-            if name not in self._files:
-                self._files[name] = self._save_snapshot(name, snapshot)
-                log.error(
-                    "decision.fault", part=fault.part, error=fault.message, at=fault.trace, file=self._files[name]
-                )
-        faults = tuple(msgspec.structs.replace(fault, file=self._files[_file_name(fault)]) for fault in plan.bugs)
-        notices = (*plan.notices, *(_fault_notice(fault) for fault in faults))
-        return msgspec.structs.replace(plan, bugs=faults, notices=notices)
+        bugs_by_file_name = {_file_name(bug): bug for bug in plan.bugs}
+        # Forget the bugs that have stopped, so that they are logged again if they return.
+        self._saved_paths = {name: path for name, path in self._saved_paths.items() if name in bugs_by_file_name}
+        for name, bug in bugs_by_file_name.items():
+            if name not in self._saved_paths:
+                path = self._save_snapshot(name, snapshot)
+                self._saved_paths[name] = path
+                log.error("decision.fault", part=bug.part, error=bug.message, at=bug.trace, file=path)
 
-    def _save_snapshot(self, name: str, snapshot: Snapshot) -> str:
-        """Save the snapshot under this file name, delete all but the newest files, and return the path.
+        bugs = tuple(msgspec.structs.replace(bug, file=self._saved_paths[_file_name(bug)]) for bug in plan.bugs)
+        bug_notices = [_bug_notice(bug) for bug in bugs]
+        return msgspec.structs.replace(plan, bugs=bugs, notices=(*plan.notices, *bug_notices))
 
-        If that fails, as on a full disk, logs a warning and returns an empty string.
+    def _save_snapshot(self, file_name: str, snapshot: Snapshot) -> str:
+        """Save the snapshot, delete all but the newest files, and return the new file's path.
+
+        If that fails, as on a full disk, logs a warning and returns "".
         """
         try:
-            if is_foreign(self._folder.parent):  # its owner could make the folder a link
-                raise PermissionError(f"{self._folder.parent} belongs to another user")
-            self._folder.mkdir(mode=0o700, exist_ok=True)
-            file = self._folder / name
-            # The fault may come from the consolidation search in the subprocess, so the replay has to run it too.
-            whole = msgspec.structs.replace(snapshot, consolidate=snapshot.consolidated is None)
-            file.write_bytes(snapshot_file.encode(whole))
-            for old in sorted(self._folder.glob("*.json"), key=lambda f: f.stat().st_mtime)[:-MOST]:
-                old.unlink()
+            if is_foreign(self._directory.parent):  # its owner could replace our directory with a symlink
+                raise PermissionError(f"{self._directory.parent} belongs to another user")
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+
+            # The bug may come from the consolidation search in the subprocess, so the replay has to run that too.
+            replayable = msgspec.structs.replace(snapshot, consolidate=snapshot.consolidated is None)
+            path = self._directory / file_name
+            path.write_bytes(snapshot_file.encode(replayable))
+
+            oldest_first = sorted(self._directory.glob("*.json"), key=lambda file: file.stat().st_mtime)
+            for old_file in oldest_first[:-MOST]:
+                old_file.unlink()
         except OSError as error:
             log.warning("fault.not_kept", error=str(error))
             return ""
-        return str(file)
+        return str(path)
 
 
-def _file_name(fault: Bug) -> str:
-    """Return a file name that is always the same for the same fault, so that a lasting fault is saved only once."""
-    return f"{hashlib.sha256(f'{fault.part}/{fault.trace}/{fault.pods}'.encode()).hexdigest()[:12]}.json"
+def _file_name(bug: Bug) -> str:
+    """Return a file name that is always the same for the same bug."""
+    identity = f"{bug.part}/{bug.trace}/{bug.pods}"
+    digest = hashlib.sha256(identity.encode()).hexdigest()
+    return f"{digest[:12]}.json"
 
 
-def _fault_notice(fault: Bug) -> Notice:
-    """Return the notice that reports a fault as a bug, with the command that reproduces it if a snapshot was saved."""
-    repeat = f"; to repeat it: `joinery plan --snapshot {shell(fault.file)}`" if fault.file else ""
-    sentence = (
+def _bug_notice(bug: Bug) -> Notice:
+    """Return the notice that reports a bug, with the command that reproduces it if a snapshot was saved."""
+    replay_hint = f"; to repeat it: `joinery plan --snapshot {shell(bug.file)}`" if bug.file else ""
+    message = (
         f"a part of the last decision failed, which is a bug in Joinery; everything else goes on. "
-        f"{fault.part}: {fault.message}{repeat}"
+        f"{bug.part}: {bug.message}{replay_hint}"
     )
-    return Notice("Namespace", NAMESPACE, Reason("PlanFault", sentence), namespace=NAMESPACE)
+    return Notice("Namespace", NAMESPACE, Reason("PlanFault", message), namespace=NAMESPACE)

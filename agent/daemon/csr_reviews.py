@@ -1,7 +1,13 @@
-"""Reviews certificate requests, and watches whether AWS is able to confirm the identity of joining machines.
+"""Gathers the evidence for approving or denying the CertificateSigningRequests (CSRs) of kubelets.
 
-Evidence comes from the cheapest source first: caches, then STS, then EC2. Anyone with the token can make any number of
-requests, and must not be able to use up the account's quota of EC2 calls.
+Anyone who has the bootstrap token can request a node certificate, so Joinery approves a CSR only for a running instance
+of this cluster. The rules are in ``core.admission``. ``Admission`` does the I/O for them.
+
+A token holder can also create any number of CSRs, and must not be able to use up the account's quota of EC2 calls. So
+the evidence comes from the cheapest source first: caches, then STS, then EC2.
+
+With the setting ``admission: attested``, an instance also proves its identity: its CSR carries a signed
+GetCallerIdentity request, which STS verifies. ``AdmissionHealth`` monitors the AWS services that this depends on.
 """
 
 import threading
@@ -41,25 +47,23 @@ from agent.model.ec2 import Machine, NodeClass
 from agent.model.kubernetes import CertificateRequest
 from agent.model.plan import Cluster
 
-UNLISTED_LOOKUPS: Final = 10
-UNLISTED_WINDOW: Final = timedelta(seconds=10)
-"""In this time EC2 is asked about at most ``UNLISTED_LOOKUPS`` names that are not in the daemon's instance list."""
-
 log = structlog.get_logger(__name__)
 
+UNLISTED_LOOKUPS: Final = 10
+"""How many names that are missing from the cached instance list may be looked up in EC2 per ``_LOOKUP_WINDOW``."""
+_LOOKUP_WINDOW: Final = timedelta(seconds=10)
+
 PROBE_SECONDS: Final = 30.0
+"""How often ``AdmissionHealth.probe`` runs."""
 ROLES_SECONDS: Final = 5.0
 """How often to check for new instance profiles. IAM is asked about each only every few minutes."""
-_ATTEMPTS: Final = 3
-"""How many probes in a row must fail to count as an outage."""
-_FIRST_PROBE_SECONDS: Final = 60.0
+_PROBE_ATTEMPTS: Final = 3
+"""How many calls to STS in a row must fail to count as an outage."""
+_FIRST_PROBE_TIMEOUT_SECONDS: Final = 60.0
 
 
 class Admission:
-    """Reviews the certificate requests of machines. If AWS does not answer, a review raises ``AwsError``.
-
-    The caller then repeats the review later.
-    """
+    """Reviews CSRs. If AWS does not respond, a review raises ``AwsError``, and the caller repeats it later."""
 
     def __init__(
         self,
@@ -73,184 +77,212 @@ class Admission:
         attested_only: bool = False,
         listing: Callable[[], InstanceListing] = lambda: InstanceListing(None, None),
     ) -> None:
-        """Create a reviewer. ``listing`` returns the daemon's latest list of instances.
+        """Create a reviewer.
 
-        ``callers`` checks the identity of machines with STS. Pass it only if the setting ``admission`` is ``attested``.
+        Args:
+            cache: The watch cache of Kubernetes objects.
+            ec2: The EC2 client.
+            cluster: The cluster whose instances may join.
+            node_name: How nodes are named: "instance-id" or "private-dns".
+            clock: Returns the current time.
+            callers: Verifies identities with STS. Pass it only with ``admission: attested``.
+            attested_only: Whether to deny instances that cannot prove their identity.
+            listing: Returns the daemon's cached list of instances.
         """
         self._cache = cache
         self._ec2 = ec2
         self._cluster = cluster
-        self._node_name = node_name
+        self._node_naming = node_name
         self._clock = clock
-        self._callers = callers
+        self._verifier = callers
         self._attested_only = attested_only
-        self._listing = listing
+        self._get_listing = listing
         self._lock = threading.Lock()
-        self._approved = frozenset[str]()
-        self._lookups = deque[datetime](maxlen=UNLISTED_LOOKUPS)
+        self._approved_uids: frozenset[str] = frozenset()
+        """The CSRs that this process has approved, but that the cache still shows as pending."""
+        self._lookup_times: deque[datetime] = deque(maxlen=UNLISTED_LOOKUPS)
 
     def __call__(self, request: CertificateRequest) -> Verdict:
-        """Review a certificate request, and return the verdict.
-
-        An approval is remembered until the cache shows it, so that no second request for the same node is approved
-        meanwhile.
-        """
+        """Review a CSR, and return the verdict."""
+        # A kubelet that has already joined asks for its serving certificate.
         if is_from_kubelet(request):
-            return review_serving(request, self._find_instance(asked_name(request), self._listing()), self._cluster)
-        verdict = screen(request, self._cached_evidence()) or self._review_instance(request)
+            instance = self._find_instance(asked_name(request), self._get_listing())
+            return review_serving(request, instance, self._cluster)
+
+        verdict = screen(request, self._cached_evidence())
+        if verdict is None:
+            verdict = self._review_instance(request)
+
+        # Remember an approval until the cache shows it, so that no second CSR for the node is approved meanwhile.
         with self._lock:
-            pending = {r.meta.uid for r in self._cache.items("certificatesigningrequests") if not r.decided}
-            self._approved &= pending
+            pending_uids = {csr.meta.uid for csr in self._cache.items("certificatesigningrequests") if not csr.decided}
+            self._approved_uids &= pending_uids
             if verdict.decision == "approve":
-                self._approved |= {request.meta.uid}
+                self._approved_uids |= {request.meta.uid}
         return verdict
 
     def _review_instance(self, request: CertificateRequest) -> Verdict:
-        """Find the instance that a joining machine's request names, and return the verdict on the request.
+        """Find the instance that a client CSR names, and return the verdict on the CSR.
 
-        The instance is first looked up in the daemon's cached list, and read again from EC2 before any approval.
-        Lookups of unlisted instances are rate-limited. If that limit is reached, the verdict is to wait.
+        The cached instance list is enough for a denial. Before an approval, the instance is read again from EC2.
         """
-        name, look = asked_name(request), self._listing()
-        listed = self._find_instance(name, look)
+        node_name = asked_name(request)
+        listing = self._get_listing()
+        listed = self._find_instance(node_name, listing)
         if listed is None:
-            if _is_list_conclusive(request, look):
+            if _is_listing_conclusive(request, listing):
                 return self._review_against(request, None)
-            if not self._may_look_up():
-                return wait(f"{name} is not among the cluster's instances yet; asking again")
-            return self._review_against(request, self._fetch_instance(name))
-        # An instance that was launched moments ago is listed without its profile.
-        verdict = self._review_against(request, listed) if listed.instance_profile or not listed.alive else None
-        if verdict is not None and verdict.decision != "approve":
+            if not self._try_acquire_lookup():
+                return wait(f"{node_name} is not among the cluster's instances yet; asking again")
+            return self._review_against(request, self._fetch_instance(node_name))
+
+        # An instance that was launched moments ago is listed without its profile, so the list cannot decide.
+        if listed.alive and not listed.instance_profile:
+            return self._review_against(request, self._ec2.machine(listed.id))
+
+        verdict = self._review_against(request, listed)
+        if verdict.decision != "approve":
             return verdict
-        fresh = self._ec2.machine(listed.id)
-        return verdict if verdict is not None and fresh == listed else self._review_against(request, fresh)
+        current = self._ec2.machine(listed.id)
+        return verdict if current == listed else self._review_against(request, current)
 
-    def _review_against(self, request: CertificateRequest, machine: Machine | None) -> Verdict:
-        """Return the verdict on a request. ``machine`` is the instance that it names, or None if there is none.
-
-        Some machines must prove their identity with a signed STS call. Without valid proof, they are denied.
-        """
-        attested = self._callers is not None and must_prove(request, machine, attested_only=self._attested_only)
-        evidence = replace(self._cached_evidence(), machine=machine, attested=attested)
+    def _review_against(self, request: CertificateRequest, instance: Machine | None) -> Verdict:
+        """Return the verdict on a CSR. ``instance`` is the instance that it names, or None if there is none."""
+        needs_proof = self._verifier is not None and must_prove(request, instance, attested_only=self._attested_only)
+        evidence = replace(self._cached_evidence(), machine=instance, attested=needs_proof)
         verdict = review(request, evidence)
-        if verdict.decision != "approve" or machine is None or self._callers is None or not attested:
+        # STS is called only for a CSR that has passed every other check.
+        if verdict.decision != "approve" or instance is None or self._verifier is None or not needs_proof:
             return verdict
-        refusal = "" if is_proven(request, evidence.requests) else _why_unproven(request, machine, self._callers)
-        return deny(request, refusal) if refusal else verdict
+        # A key that already has a certificate needs no second proof.
+        if is_proven(request, evidence.requests):
+            return verdict
+        denial_message = _verify_sender(request, instance, self._verifier)
+        return deny(request, denial_message) if denial_message else verdict
 
     def _cached_evidence(self) -> Evidence:
-        """Return the evidence for a review from the caches alone. EC2 is not asked, so ``machine`` is None."""
+        """Return the evidence for a review from the caches alone. It does not include the instance."""
         return Evidence(
             now=self._clock(),
             cluster=self._cluster,
-            token_ids=frozenset(t.id for t in self._cache.items("tokens")),
+            token_ids=frozenset(token.id for token in self._cache.items("tokens")),
             machine=None,
             nodes=self._cache.items("nodes"),
             claims=self._cache.items("nodeclaims"),
             requests=self._cache.items("certificatesigningrequests"),
-            approved=self._approved,
-            node_name=self._node_name,
+            approved=self._approved_uids,
+            node_name=self._node_naming,
         )
 
-    def _find_instance(self, name: str, look: InstanceListing) -> Machine | None:
+    def _find_instance(self, node_name: str, listing: InstanceListing) -> Machine | None:
         """Return the listed instance with this node name, or None.
 
-        Several instances can match, because EC2 reuses private DNS names. A living instance is preferred then.
+        Several instances can match, because EC2 reuses private DNS names. One that is alive is preferred then.
         """
-        named = (machine for machine in look.machines or () if node_name_of(machine, self._node_name) == name)
-        return max(named, key=lambda machine: machine.alive, default=None)
+        instances = listing.machines or ()
+        matches = (instance for instance in instances if node_name_of(instance, self._node_naming) == node_name)
+        return max(matches, key=lambda instance: instance.alive, default=None)
 
-    def _may_look_up(self) -> bool:
-        """Return whether EC2 may be asked about one more unlisted name now, and count the call if so."""
+    def _try_acquire_lookup(self) -> bool:
+        """Return whether the rate limit allows one more EC2 lookup of an unlisted name, and count the lookup if so."""
         now = self._clock()
         with self._lock:
-            if len(self._lookups) == UNLISTED_LOOKUPS and now - self._lookups[0] < UNLISTED_WINDOW:
+            if len(self._lookup_times) == UNLISTED_LOOKUPS and now - self._lookup_times[0] < _LOOKUP_WINDOW:
                 return False
-            self._lookups.append(now)
+            self._lookup_times.append(now)
             return True
 
-    def _fetch_instance(self, name: str) -> Machine | None:
-        if INSTANCE_ID.fullmatch(name):
-            return self._ec2.machine(name)
-        return self._find_instance(name, InstanceListing(None, self._ec2.machines()))
+    def _fetch_instance(self, node_name: str) -> Machine | None:
+        """Ask EC2 for the instance with this node name, which is an instance ID or a private DNS name."""
+        if INSTANCE_ID.fullmatch(node_name):
+            return self._ec2.machine(node_name)
+        return self._find_instance(node_name, InstanceListing(None, self._ec2.machines()))
 
 
-def _is_list_conclusive(request: CertificateRequest, look: InstanceListing) -> bool:
-    """Return whether the instance list is recent enough that it must include the sender of the request.
+def _is_listing_conclusive(request: CertificateRequest, listing: InstanceListing) -> bool:
+    """Return whether the instance list is recent enough that it must include the sender of the CSR.
 
-    EC2 shows new instances late, so the list must have been read over ``VISIBLE_SECONDS`` after the request was made.
+    EC2 shows new instances late, so the list must have been read over ``VISIBLE_SECONDS`` after the CSR was created.
     """
-    created = request.meta.created_at
-    if look.machines is None or look.at is None or created is None:
+    created_at = request.meta.created_at
+    if listing.machines is None or listing.at is None or created_at is None:
         return False
-    return look.at - created > timedelta(seconds=VISIBLE_SECONDS)
+    return listing.at - created_at > timedelta(seconds=VISIBLE_SECONDS)
 
 
-def _why_unproven(request: CertificateRequest, machine: Machine, callers: Callers) -> str:
-    """Check with STS that this instance sent the request. Return "" if it did, otherwise the reason for a denial."""
+def _verify_sender(request: CertificateRequest, instance: Machine, verifier: Callers) -> str:
+    """Check with STS that this instance sent the CSR. Return "" if it did, otherwise the reason for a denial."""
     signature = read_signature(request.meta.annotations.get(names.CALLER_IDENTITY, ""))
     if signature is None:
-        return f"it does not prove that instance {machine.id} has sent it (annotation {names.CALLER_IDENTITY})"
-    if refusal := signature_time_fault(request, signature.date):
-        return refusal
+        return f"it does not prove that instance {instance.id} has sent it (annotation {names.CALLER_IDENTITY})"
+    if time_error := signature_time_fault(request, signature.date):
+        return time_error
     try:
-        caller = callers.caller(signature, request.public_key)
+        caller = verifier.caller(signature, request.public_key)
     except NotAccepted as error:
         return f"AWS does not accept its signature for this key and cluster: {error}"
-    return callers.refusal(caller, machine)
+    return verifier.refusal(caller, instance)
 
 
 class AdmissionHealth:
-    """Watches the AWS services that are needed to verify the identity of joining machines (``admission: attested``).
+    """Monitors the AWS services that ``admission: attested`` needs, so that no instance is launched that cannot join.
 
-    STS confirms each machine's signature. IAM reports the role of each instance profile.
+    STS verifies each instance's signature. IAM reports the role of each instance profile.
     """
 
     def __init__(self, callers: Callers, *, attested_only: bool) -> None:
-        self._callers = callers
+        self._verifier = callers
         self._attested_only = attested_only
-        self._fault = ""
+        self._sts_error = ""
+        """The first error of the current STS outage, or "" if STS responds."""
         self._probed = threading.Event()
-        self._proves_itself = lru_cache(maxsize=256)(proves_itself)
+        """Set once the first probe has finished."""
+        self._can_prove_identity = lru_cache(maxsize=256)(proves_itself)
+        """Returns whether a rendered userData signs its CSR. Cached, because every cycle asks."""
 
     def probe(self, wake: Callable[[], None]) -> bool:
-        """Make a test call to STS, and return whether it answered. Calls ``wake`` if an outage has begun or ended."""
-        fault = ""
-        for _ in range(_ATTEMPTS):
-            try:
-                self._callers.probe()
-            except AwsError as error:
-                fault = str(error)
-            else:
-                fault = ""
-                break
-        # An outage keeps its first message, so that statuses are not written again and again.
-        if bool(fault) != bool(self._fault):
-            self._fault = fault
-            if fault:
-                log.warning("admission.unavailable", error=fault)
+        """Make a test call to STS, and return whether it responded. Calls ``wake`` if an outage has begun or ended."""
+        error = self._call_sts()
+        # An outage keeps its first message, so that the EC2NodeClasses' statuses are not written again and again.
+        if bool(error) != bool(self._sts_error):
+            self._sts_error = error
+            if error:
+                log.warning("admission.unavailable", error=error)
             else:
                 log.info("admission.available")
             wake()
         self._probed.set()
-        return not fault
+        return not error
+
+    def _call_sts(self) -> str:
+        """Return "" as soon as a test call succeeds, or the last error if all attempts fail."""
+        last_error = ""
+        for _ in range(_PROBE_ATTEMPTS):
+            try:
+                self._verifier.probe()
+            except AwsError as error:
+                last_error = str(error)
+            else:
+                return ""
+        return last_error
 
     def wait_for_first_probe(self) -> None:
-        """Wait up to a minute for the first probe of STS to finish, so that no node is bought before it."""
-        self._probed.wait(_FIRST_PROBE_SECONDS)
+        """Wait up to a minute for the first probe of STS to finish, so that no node is launched before it."""
+        self._probed.wait(_FIRST_PROBE_TIMEOUT_SECONDS)
 
-    def learn_roles(self, classes: Iterable[NodeClass], machines: Iterable[Machine] | None) -> None:
-        """Ask IAM for the role of each instance profile in use, so that it is cached before a machine joins."""
-        living = (machine.instance_profile for machine in machines or () if machine.alive)
-        self._callers.roles.refresh({*living, *(node_class.instance_profile for node_class in classes)})
+    def learn_roles(self, classes: Iterable[NodeClass], instances: Iterable[Machine] | None) -> None:
+        """Ask IAM for the role of each instance profile in use, so that it is cached before an instance joins."""
+        profiles = {instance.instance_profile for instance in instances or () if instance.alive}
+        profiles.update(node_class.instance_profile for node_class in classes)
+        self._verifier.roles.refresh(profiles)
 
     def obstacle(self, profile: str, user_data: str) -> str:
-        """Return why machines with this instance profile and userData would be refused, or "" if they can join."""
-        if not self._proves_itself(user_data):
-            why = "its machines cannot prove which instance they are, and attestedOnly is set"
-            return why if self._attested_only else ""
-        if self._fault:
-            return f"no machine can be admitted while STS does not answer: {self._fault}"
-        doubt = self._callers.doubt(profile)
-        return f"its machines cannot be admitted: {doubt}" if doubt else ""
+        """Return why instances with this instance profile and userData would be denied, or "" if they can join."""
+        if not self._can_prove_identity(user_data):
+            if self._attested_only:
+                return "its machines cannot prove which instance they are, and attestedOnly is set"
+            return ""  # they are exempt from the proof, so they need neither STS nor IAM
+        if self._sts_error:
+            return f"no machine can be admitted while STS does not answer: {self._sts_error}"
+        role_problem = self._verifier.doubt(profile)
+        return f"its machines cannot be admitted: {role_problem}" if role_problem else ""

@@ -1,4 +1,8 @@
-"""Watches for a descheduler whose policy takes Services down beside Joinery."""
+"""Warns about a Kubernetes descheduler whose policy can take Services down when it runs alongside Joinery.
+
+``migration.descheduler`` finds such policies. A periodic job repeats that check, so that the result appears among the
+daemon's problems in `joinery status`.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -13,19 +17,19 @@ from agent.report.status_document import Trouble
 log = structlog.get_logger(__name__)
 
 DESCHEDULER_SECONDS: Final = 300.0
-"""The interval of the job."""
+"""How often ``Deschedulers.read`` runs."""
 
 
 class Deschedulers:
-    """Remembers what was last found in the deschedulers' policies."""
+    """Remembers the conflicts that were last found in the deschedulers' policies."""
 
     def __init__(self, api: KubeApi, namespace: str) -> None:
         self._api = api
         self._namespace = namespace
-        self._conflicts = list[Conflict]()
+        self._conflicts: list[Conflict] = []
 
     def read(self) -> bool:
-        """Read the policies, and return whether that worked."""
+        """Read the policies, and return whether that worked. After a failure, the previous conflicts are kept."""
         try:
             self._conflicts = conflicts(self._api, self._namespace)
         except KubeError as error:
@@ -34,8 +38,13 @@ class Deschedulers:
         return True
 
     def troubles(self) -> Iterator[Trouble]:
-        """Yield a trouble for each conflict. One that nobody can end by an edit or a right needs no action."""
-        for one in self._conflicts:
-            title = f"the descheduler {one.name} {one.headline}"
-            message = f"{one.message}; {one.remedy}"
-            yield Trouble("Descheduler", one.name, "DeschedulerEvicts", message, title, handled=not one.needs_action)
+        """Yield a problem for each conflict.
+
+        A conflict that the user cannot fix by an edit or a permission is marked as needing no action.
+        """
+        for conflict in self._conflicts:
+            title = f"the descheduler {conflict.name} {conflict.headline}"
+            message = f"{conflict.message}; {conflict.remedy}"
+            yield Trouble(
+                "Descheduler", conflict.name, "DeschedulerEvicts", message, title, handled=not conflict.needs_action
+            )

@@ -1,7 +1,14 @@
-"""Leader election: a thread that keeps the Lease, and the fence that every effect checks before it writes.
+"""Elects one leader among the daemons on the control-plane nodes, so that only one of them changes the cluster.
 
-A process that loses the Lease stands by instead of exiting. Its caches stay warm, and it may become the leader again.
-A leader that is unfit (see ``health``) gives the Lease to a standby that is fit.
+A thread acquires and renews a Kubernetes Lease. Every action calls ``Leadership.fence`` just before it writes, which
+stops the action if the Lease has been lost. A process that loses the Lease becomes a standby instead of exiting. Its
+caches stay warm, and it may become the leader again.
+
+A leader that is *unfit* cannot read enough to launch nodes (see ``health``). It passes the Lease on in three steps:
+
+1. The leader asks for a successor, in an annotation on the Lease.
+2. A standby that is fit volunteers, by writing its name there.
+3. The leader releases the Lease. Without a volunteer, it remains the leader.
 """
 
 import threading
@@ -18,25 +25,25 @@ log = structlog.get_logger(__name__)
 
 
 class Leadership:
-    """Acquires, renews and, at the end, releases the Lease."""
+    """Acquires, renews and finally releases the Lease. Calls ``on_change`` whenever this daemon's role changes."""
 
-    def __init__(self, lease: LeaseLock, changed: Callable[[], None], health: Health | None = None) -> None:
+    def __init__(self, lease: LeaseLock, on_change: Callable[[], None], health: Health | None = None) -> None:
         self._lease = lease
         self._health = health
-        self._wake = changed
+        self._on_change = on_change
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
         self._has_competed = False
-        self._role = ""
-        """The description of this daemon's role that was logged last."""
+        self._last_logged_role = ""
         self.failed: BaseException | None = None
+        """The exception that ended the election thread, if any. The daemon then exits."""
 
     def start(self) -> None:
         """Begin to compete for the Lease."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop renewing and hand the Lease over, so that a standby need not wait for it to run out."""
+        """Stop renewing and release the Lease, so that a standby need not wait for it to expire."""
         self._stopped.set()
         if self._thread.is_alive():
             self._thread.join(timeout=2.0)
@@ -58,37 +65,43 @@ class Leadership:
         if not self._has_competed:
             return "starting, and changing nothing yet"
         holder = self._lease.holder
-        is_known = holder and self._lease.fault is None  # after an error, the last holder may be this very daemon
-        leader = f"the Lease is held by {holder}" if is_known else "the Lease could not be taken"
-        return f"standing by, and changing nothing: {leader}"
+        # After an error, the last known holder is outdated, and may be this very daemon.
+        is_holder_known = holder and self._lease.fault is None
+        explanation = f"the Lease is held by {holder}" if is_holder_known else "the Lease could not be taken"
+        return f"standing by, and changing nothing: {explanation}"
 
     def fence(self) -> None:
-        """Raise ``Fenced`` unless this process leads at this moment."""
+        """Raise ``Fenced`` unless this process is the leader at this moment."""
         if not self.leading():
             raise Fenced(f"the Lease is held by {self._lease.holder or 'nobody'}")
 
     def compete(self) -> float:
-        """Try once to renew or acquire the Lease, and return the seconds until the next try.
-
-        If the role has changed, logs it and calls the ``changed`` callback.
-        """
+        """Try once to renew or acquire the Lease, and return the seconds until the next try."""
         fitness = self._health.fitness() if self._health is not None else "unsettled"
         self._lease.wants_successor = fitness == "unfit"
         if self._lease.held():
             self._lease.renew()
-        elif not self._lease.try_acquire() and fitness == "fit" and self._lease.fault is None:
-            self._lease.volunteer()
-        pause = self._lease.pause_seconds()
+        else:
+            is_acquired = self._lease.try_acquire()
+            if not is_acquired and fitness == "fit" and self._lease.fault is None:
+                self._lease.volunteer()  # does nothing unless the leader has asked for a successor
+
+        pause_seconds = self._lease.pause_seconds()
         if self._lease.held() and (successor := self._lease.successor()):
             log.warning("lease.yielded", successor=successor, why="this daemon cannot do its work, and that one can")
             self._lease.release()
-            pause = self._lease.duration_seconds  # the time for the successor to take it
+            pause_seconds = self._lease.duration_seconds  # gives the successor time to acquire the Lease
+
         self._has_competed = True
-        if (role := self.role()) != self._role:
+        self._announce_role_change()
+        return pause_seconds
+
+    def _announce_role_change(self) -> None:
+        role = self.role()
+        if role != self._last_logged_role:
             log.info("lease.leading" if self._lease.held() else "lease.standby", holder=self._lease.holder, why=role)
-            self._role = role
-            self._wake()
-        return pause
+            self._last_logged_role = role
+            self._on_change()
 
     def _run(self) -> None:
         """Compete for the Lease until stopped. An exception is stored in ``failed`` and ends the thread."""
@@ -96,9 +109,9 @@ class Leadership:
         try:
             while not self._stopped.is_set():
                 with progress.working("the leader election"):
-                    pause = self.compete()
-                self._stopped.wait(pause)
+                    pause_seconds = self.compete()
+                self._stopped.wait(pause_seconds)
         except BaseException as error:
             self.failed = error
-            self._wake()
+            self._on_change()  # wakes the control loop, which checks ``failed``
             raise

@@ -1,7 +1,15 @@
-"""Resolves each EC2NodeClass against AWS: its selector terms, its rendered userData and its conditions.
+"""Resolves each EC2NodeClass against AWS, and caches the result.
 
-This takes several calls to AWS, so a job does it and cycles use the last result. A class is resolved at once when it
-changes, and otherwise every minute.
+Resolving turns the selector terms into subnets, security groups, AMIs and capacity reservations, and renders the launch
+template with its userData. That takes several calls to AWS, so a periodic job does it, and the control loop uses the
+last result. An EC2NodeClass is resolved at once when it changes, and otherwise every minute.
+
+Two terms are used here:
+
+* The *join facts* are what a node needs to join the cluster: its endpoint, CA and Kubernetes version.
+* The AMIs in ``status.amis`` are *pinned*: an EC2NodeClass keeps them when newer ones are published. They change when
+  its ``amiRefresh`` schedule fires, or when somebody else writes other AMIs to the status. An edit of the selector
+  terms can change them too.
 """
 
 import threading
@@ -36,30 +44,34 @@ from agent.wire import conditions, with_condition
 
 log = structlog.get_logger(__name__)
 
-RESOLVE_EVERY = timedelta(minutes=1)
+_RESOLVE_INTERVAL = timedelta(minutes=1)
+_NOT_READY_RETRY_INTERVAL = timedelta(seconds=5)
+_IPV6_FAMILY = 6
 
 
 class ClassResolution(msgspec.Struct, frozen=True):
-    """The last result of resolving one class. ``content`` is None if the class is not ready."""
+    """The last result of resolving one EC2NodeClass."""
 
     manifest: ParsedNodeClass
+    """The EC2NodeClass as it was when it was resolved."""
     resolved: ResolvedClass
     content: TemplateContent | None
+    """The launch template, or None if the EC2NodeClass is not ready."""
     at: datetime
     facts: JoinFacts | None = None
     """The join facts that ``content`` was rendered with."""
 
-    def is_moved(self, status: tuple[Image, ...]) -> bool:
-        """Return whether somebody else has pinned other images since the class was resolved.
-
-        Pass the images from the class's current status as ``status``. If there are none, the result is False.
-        """
-        pinned = _image_ids(status)
-        return bool(pinned) and pinned not in (_image_ids(self.manifest.pinned), _image_ids(self.resolved.images))
+    def is_repinned(self, status_images: tuple[Image, ...]) -> bool:
+        """Return whether somebody else has written other images to the status since this resolution."""
+        pinned_ids = _image_ids(status_images)
+        if not pinned_ids:
+            return False
+        # The status may still have the images that this resolution started from, or already have its result.
+        return pinned_ids not in (_image_ids(self.manifest.pinned), _image_ids(self.resolved.images))
 
 
 class Classes:
-    """Keeps every EC2NodeClass resolved against AWS: its subnets, security groups, images and launch template."""
+    """Keeps every EC2NodeClass resolved against AWS. One job calls ``refresh``, and any thread may read."""
 
     def __init__(
         self,
@@ -69,28 +81,34 @@ class Classes:
         clock: Callable[[], datetime],
         workloads: Callable[[], tuple[Iterable[Pod], Iterable[DaemonSet]]] = lambda: ((), ()),
     ) -> None:
-        self._workloads = workloads
-        self._ecr_usage: Condition | None = None
         self._resolver = resolver
-        self._manifests = manifests
-        self._options = options
+        self._get_manifests = manifests
+        self._get_workloads = workloads
+        self._render_options = options
         self._clock = clock
+
         self._lock = threading.Lock()
-        self._by_name: dict[ClassName, ClassResolution] = {}
-        self._logged_reasons: dict[str, str] = {}
-        self._ami_refreshed_until: dict[str, datetime] = {}
-        """For each class, the time up to which its amiRefresh schedule has been handled."""
+        self._resolutions: dict[ClassName, ClassResolution] = {}
         self._facts: JoinFacts | None = None
+        self._ecr_usage: Condition | None = None
+        """The condition that records that the cluster pulls images from ECR. None until that is first seen."""
+
+        self._logged_messages: dict[str, str] = {}
+        """For each EC2NodeClass: why it was last not ready, or "" if it was ready."""
+        self._ami_refreshed_until: dict[str, datetime] = {}
+        """For each EC2NodeClass: the time up to which its amiRefresh schedule has been handled."""
+
+        # Other parts of the daemon set the following attributes.
         self.cluster_tags: dict[str, str] = {}
-        """The tag by which the cloud controller finds the cluster's instances, as its other machines have it."""
+        """The tag by which the cloud controller manager finds instances, copied from the cluster's existing ones."""
         self.kubelet = KubeletSettings()
         """The cluster's own kubelet configuration."""
         self.admission_obstacle: Callable[[str, str], str] = lambda _profile, _user_data: ""
-        """Returns why machines with this instance profile and userData would not be admitted; empty if they would."""
+        """Returns why instances with this instance profile and userData could not join, or "" if they could."""
 
     @property
     def facts(self) -> JoinFacts | None:
-        """The public join facts, or None until they have been read. No class is ready without them."""
+        """The join facts, or None until they have been read. No EC2NodeClass is ready without them."""
         return self._facts
 
     @facts.setter
@@ -99,199 +117,235 @@ class Classes:
         with self._lock:
             self._facts = ecr_credential_provider.with_usage(facts, self._ecr_usage)
 
-    def _notice_ecr_usage(self) -> None:
-        """Add to the facts that the cluster uses ECR, if that shows now for the first time."""
-        if (
-            self._ecr_usage is None
-            and (used := ecr_credential_provider.usage(self._manifests(), *self._workloads())) is not None
-        ):
-            with self._lock:
-                self._ecr_usage = used
-                self._facts = self._facts and ecr_credential_provider.with_usage(self._facts, used)
+    def _detect_ecr_usage(self) -> None:
+        """Record in the join facts when the cluster first uses ECR, so that new nodes get its credential provider."""
+        if self._ecr_usage is not None:
+            return
+        usage = ecr_credential_provider.usage(self._get_manifests(), *self._get_workloads())
+        if usage is None:
+            return
+        with self._lock:
+            self._ecr_usage = usage
+            if self._facts is not None:
+                self._facts = ecr_credential_provider.with_usage(self._facts, usage)
+
+    def _manifests_by_name(self) -> dict[ClassName, ParsedNodeClass]:
+        return {ClassName(manifest.meta.name): manifest for manifest in self._get_manifests()}
 
     def refresh(self) -> bool:
-        """Resolve the classes that are new, changed or due, and drop deleted ones. Return whether anything changed."""
-        self._notice_ecr_usage()
+        """Resolve the new, changed and due EC2NodeClasses, and drop deleted ones. Return whether anything changed."""
+        self._detect_ecr_usage()
         now = self._clock()
-        manifests = {ClassName(m.meta.name): m for m in self._manifests()}
-        changed = False
+        manifests = self._manifests_by_name()
+
+        has_changed = False
         for name, manifest in manifests.items():
-            held = self._by_name.get(name)
-            if held is not None and not self._is_due(held, manifest, now):
+            previous = self._resolutions.get(name)
+            if previous is not None and not self._is_due(previous, manifest, now):
                 continue
-            fresh = self._resolve_class(manifest, held, now)
-            is_news = held is None or (held.resolved, held.content) != (fresh.resolved, fresh.content)
-            changed = changed or is_news or _is_resolving(held, manifest)
+            current = self._resolve_class(manifest, previous, now)
+            is_new_result = (
+                previous is None or previous.resolved != current.resolved or previous.content != current.content
+            )
+            # Launches wait while an EC2NodeClass is resolving, so finishing is a change even with the same result.
+            if is_new_result or _is_resolving(previous, manifest):
+                has_changed = True
             with self._lock:
-                self._by_name[name] = fresh
+                self._resolutions[name] = current
+
         with self._lock:
-            gone = self._by_name.keys() - manifests.keys()
-            self._by_name = {n: h for n, h in self._by_name.items() if n not in gone}
-        return changed or bool(gone)
+            deleted = self._resolutions.keys() - manifests.keys()
+            self._resolutions = {name: entry for name, entry in self._resolutions.items() if name not in deleted}
+        return has_changed or bool(deleted)
 
     def resolved(self) -> bool:
-        """Return whether every class has been resolved since it was created or last changed."""
-        known = dict(self._by_name)
-        return not any(_is_resolving(known.get(ClassName(m.meta.name)), m) for m in self._manifests())
+        """Return whether every EC2NodeClass has been resolved since it was created or last changed."""
+        resolutions = dict(self._resolutions)
+        for manifest in self._get_manifests():
+            if _is_resolving(resolutions.get(ClassName(manifest.meta.name)), manifest):
+                return False
+        return True
 
     def outdated(self) -> bool:
-        """Return whether a class was created, changed or deleted since the last refresh."""
-        known, manifests = dict(self._by_name), {ClassName(m.meta.name): m for m in self._manifests()}
-        return known.keys() != manifests.keys() or any(_is_changed(known[n], m) for n, m in manifests.items())
+        """Return whether an EC2NodeClass was created, changed or deleted since the last refresh."""
+        resolutions = dict(self._resolutions)
+        manifests = self._manifests_by_name()
+        if resolutions.keys() != manifests.keys():
+            return True
+        return any(_is_changed(resolutions[name], manifest) for name, manifest in manifests.items())
 
     def blueprint(self, node_class: ClassName, reservation: str, kubelet: KubeletValues = ()) -> TemplateContent:
-        """Return the content of the class's current launch template.
+        """Return the content of an EC2NodeClass's current launch template.
 
         Args:
-            node_class: The name of the class.
-            reservation: The ID of the capacity reservation to launch into, or empty.
-            kubelet: The kubelet settings that the class computes from the instance type, already evaluated.
+            node_class: The name of the EC2NodeClass.
+            reservation: The ID of the capacity reservation to launch into, or "" for none.
+            kubelet: The values of the kubelet settings that are computed from the instance type.
 
         Raises:
-            Invalid: the class is not ready.
+            Invalid: the EC2NodeClass is not ready.
         """
-        self._notice_ecr_usage()  # the pod that this launch is for may be the first to use it
+        self._detect_ecr_usage()  # the pod that this launch is for may be the first to use ECR
         with self._lock:
-            held = self._by_name.get(node_class)
-        content = held.content if held is not None else None
-        if held is not None and content is not None and (kubelet or held.facts != self.facts):
-            content, _ = self._render_template(held.manifest, held.resolved, kubelet)
-        if held is None or content is None:
+            resolution = self._resolutions.get(node_class)
+
+        content = None
+        if resolution is not None and resolution.content is not None:
+            content = resolution.content
+            # The cached template has no values for a specific instance type, and may have outdated join facts.
+            if kubelet or resolution.facts != self.facts:
+                content, _ = self._render_template(resolution.manifest, resolution.resolved, kubelet)
+        if resolution is None or content is None:
             message = f"EC2NodeClass {node_class} is not ready; its conditions say why"
             raise Invalid(message, code="NodeClassNotReady", operation="ec2:CreateLaunchTemplate")
-        return _with_reservation(content, reservation, held.resolved.reservations)
+        return _with_reservation(content, reservation, resolution.resolved.reservations)
 
     def resolutions(self) -> dict[ClassName, tuple[ParsedNodeClass, ClassResolution | None]]:
-        """Return each class's current manifest and its resolution, which is None while the class is being resolved."""
+        """Return each EC2NodeClass's current manifest and its resolution, which is None while it is being resolved."""
         with self._lock:
-            held = dict(self._by_name)
-        pairs = ((manifest, held.get(ClassName(manifest.meta.name))) for manifest in self._manifests())
-        return {ClassName(m.meta.name): (m, None if _is_resolving(known, m) else known) for m, known in pairs}
+            cached = dict(self._resolutions)
+        result = {}
+        for name, manifest in self._manifests_by_name().items():
+            resolution = cached.get(name)
+            result[name] = (manifest, None if _is_resolving(resolution, manifest) else resolution)
+        return result
 
     def troubles(self) -> Iterator[Trouble]:
-        """Yield a trouble for each class that launches nodes without a subnet or security group that it names."""
-        for name, (manifest, held) in sorted(self.resolutions().items()):
-            if held is not None and (ids := held.resolved.unmatched_ids(manifest.spec)):
-                yield not_found(name, ids)
+        """Yield a problem for each EC2NodeClass that still works, but names a missing subnet or security group."""
+        for name, (manifest, resolution) in sorted(self.resolutions().items()):
+            if resolution is not None and (missing_ids := resolution.resolved.unmatched_ids(manifest.spec)):
+                yield not_found(name, missing_ids)
 
     def reservations_at(self) -> datetime | None:
-        """Return when the capacity reservations were last read, or None if no class selects reservations.
+        """Return when the capacity reservations were last read, or None if no EC2NodeClass selects any.
 
-        Each class is read at its own time. The earliest of these times is returned.
+        Each EC2NodeClass is resolved at its own time. The earliest of these times is returned.
         """
         with self._lock:
-            held = list(self._by_name.values())
-        asked = (h.at for h in held if h.manifest.spec and h.manifest.spec.capacity_reservation_selector_terms)
-        return min(asked, default=None)
+            resolutions = list(self._resolutions.values())
+        read_times = []
+        for resolution in resolutions:
+            spec = resolution.manifest.spec
+            if spec is not None and spec.capacity_reservation_selector_terms:
+                read_times.append(resolution.at)
+        return min(read_times, default=None)
 
     def contents(self) -> frozenset[str]:
-        """Return the hashes of the launch templates that the classes use now, including those for reservations."""
+        """Return the hashes of the launch templates in use: one per EC2NodeClass and capacity type or reservation."""
         with self._lock:
-            held = [(h.content, h.resolved.reservations) for h in self._by_name.values() if h.content is not None]
-        used = list[TemplateContent]()
-        for content, reservations in held:
-            used += [for_capacity_type(content, "spot"), for_capacity_type(content, "on-demand")]
+            resolutions = list(self._resolutions.values())
+        templates: list[TemplateContent] = []
+        for resolution in resolutions:
+            content = resolution.content
+            if content is None:
+                continue
+            templates += [for_capacity_type(content, "spot"), for_capacity_type(content, "on-demand")]
+            reservations = resolution.resolved.reservations
             for reservation in reservations:
-                used.append(for_capacity_type(_with_reservation(content, reservation.id, reservations), "reserved"))
-        return frozenset(content.hash for content in used)
+                reserved_content = _with_reservation(content, reservation.id, reservations)
+                templates.append(for_capacity_type(reserved_content, "reserved"))
+        return frozenset(template.hash for template in templates)
 
     def models(self) -> tuple[NodeClass, ...]:
-        """Return every class with its resolved values, sorted by name.
+        """Return every EC2NodeClass with its resolved values, sorted by name.
 
-        A class that has changed since it was resolved keeps the old values, and has ``resolving`` set.
+        One that has changed since it was resolved keeps the old values, and has ``resolving`` set.
         """
         with self._lock:
-            held = dict(self._by_name)
-        found = []
-        for manifest in sorted(self._manifests(), key=lambda m: m.meta.name):
-            known = held.get(ClassName(manifest.meta.name))
-            resolved = self._with_admission_state(known) if known is not None else ResolvedClass()
+            resolutions = dict(self._resolutions)
+        models = []
+        for manifest in sorted(self._get_manifests(), key=lambda manifest: manifest.meta.name):
+            resolution = resolutions.get(ClassName(manifest.meta.name))
+            resolved = self._with_admission_state(resolution) if resolution is not None else ResolvedClass()
             model = resolved.of(node_class(manifest, self.kubelet))
-            found.append(msgspec.structs.replace(model, resolving=_is_resolving(known, manifest)))
-        return tuple(found)
+            models.append(msgspec.structs.replace(model, resolving=_is_resolving(resolution, manifest)))
+        return tuple(models)
 
     def statuses(self) -> tuple[Action, ...]:
-        """Return a status write for each class whose stored status or hash annotation is out of date.
+        """Return a status write for each EC2NodeClass whose stored status or hash annotation is out of date.
 
-        Skips classes that are being deleted, or that have changed since they were resolved.
+        Skips those that are being deleted, or that have changed since they were resolved.
         """
         with self._lock:
-            held = list(self._by_name.values())
-        current = {m.meta.name: m for m in self._manifests()}
+            resolutions = list(self._resolutions.values())
+        manifests = self._manifests_by_name()
+
         actions = []
-        for known in held:
-            manifest = current.get(known.manifest.meta.name)
-            if manifest is None or manifest.meta.deleted_at is not None or _is_changed(known, manifest):
+        for resolution in resolutions:
+            manifest = manifests.get(ClassName(resolution.manifest.meta.name))
+            if manifest is None or manifest.meta.deleted_at is not None or _is_changed(resolution, manifest):
                 continue
-            status = self._wanted_status(manifest, self._with_admission_state(known))
-            stamped = manifest.meta.annotations.get(names.NODECLASS_HASH) == manifest.hash
-            if _status_differs(manifest.status, status) or not stamped:
+            status = self._desired_status(manifest, self._with_admission_state(resolution))
+            has_current_hash = manifest.meta.annotations.get(names.NODECLASS_HASH) == manifest.hash
+            if _status_differs(manifest.status, status) or not has_current_hash:
                 actions.append(
                     WriteClassStatus(
                         reason=Reason("StatusChanged", f"EC2NodeClass {manifest.meta.name} was resolved"),
                         node_class=Target(manifest.meta.name, manifest.meta.uid, manifest.meta.resource_version),
                         status=status,
-                        hash="" if stamped else manifest.hash,
+                        hash="" if has_current_hash else manifest.hash,
                         hash_version=manifest.hash_version,
                     )
                 )
         return tuple(actions)
 
-    def _with_admission_state(self, held: ClassResolution) -> ResolvedClass:
-        """Return the resolved class, marked as not ready if its machines would not be admitted to the cluster now."""
-        content = held.content
-        if content is None or not (why := self.admission_obstacle(content.instance_profile, content.user_data)):
-            return held.resolved
-        return _mark_not_ready(held.resolved, Condition("ValidationSucceeded", "False", "AdmissionUnavailable", why))
+    def _with_admission_state(self, resolution: ClassResolution) -> ResolvedClass:
+        """Return the resolved values, marked as not ready if new instances could not join the cluster now."""
+        content = resolution.content
+        if content is None:
+            return resolution.resolved
+        message = self.admission_obstacle(content.instance_profile, content.user_data)
+        if not message:
+            return resolution.resolved
+        condition = Condition("ValidationSucceeded", "False", "AdmissionUnavailable", message)
+        return _mark_not_ready(resolution.resolved, condition)
 
-    def _is_due(self, held: ClassResolution, manifest: ParsedNodeClass, now: datetime) -> bool:
-        """Return whether the class must be resolved again.
+    def _is_due(self, previous: ClassResolution, manifest: ParsedNodeClass, now: datetime) -> bool:
+        """Return whether the EC2NodeClass must be resolved again."""
+        if _is_changed(previous, manifest) or previous.facts != self.facts:
+            return True
+        interval = _RESOLVE_INTERVAL if previous.resolved.ready else _NOT_READY_RETRY_INTERVAL
+        return now - previous.at >= interval
 
-        That is the case after a change of the class or the join facts, and otherwise every minute. A class that is not
-        ready is retried after 5 s.
-        """
-        retried = not held.resolved.ready and now - held.at >= timedelta(seconds=5)
-        return _is_changed(held, manifest) or held.facts != self.facts or retried or now - held.at >= RESOLVE_EVERY
-
-    def _resolve_class(self, manifest: ParsedNodeClass, held: ClassResolution | None, now: datetime) -> ClassResolution:
-        """Resolve one class against AWS and render its launch template. Log a warning if it is not ready."""
+    def _resolve_class(
+        self, manifest: ParsedNodeClass, previous: ClassResolution | None, now: datetime
+    ) -> ClassResolution:
+        """Resolve one EC2NodeClass against AWS and render its launch template. Log a warning if it is not ready."""
         facts = self.facts
-        previous = held.resolved if held is not None and _version(held.manifest) == _version(manifest) else None
-        resolved = self._resolver.resolve(
-            manifest.spec, self._images_to_pin(manifest, held, now), manifest.faults, previous
-        )
-        resolved = msgspec.structs.replace(resolved, reservations=tuple(r.at(now) for r in resolved.reservations))
-        content, fault = self._render_template(manifest, resolved)
-        if fault is not None:
-            resolved = _mark_not_ready(resolved, fault)
+        # The resolver may fall back on the previous values, but only if they were resolved from the same spec.
+        fallback = None
+        if previous is not None and _version(previous.manifest) == _version(manifest):
+            fallback = previous.resolved
+        pinned_images = self._images_to_pin(manifest, previous, now)
+        resolved = self._resolver.resolve(manifest.spec, pinned_images, manifest.faults, fallback)
+        reservations = tuple(reservation.at(now) for reservation in resolved.reservations)
+        resolved = msgspec.structs.replace(resolved, reservations=reservations)
+
+        content, failed_condition = self._render_template(manifest, resolved)
+        if failed_condition is not None:
+            resolved = _mark_not_ready(resolved, failed_condition)
         self._log_if_not_ready(manifest.meta.name, resolved)
         return ClassResolution(manifest, resolved, content, now, facts)
 
     def _images_to_pin(
-        self, manifest: ParsedNodeClass, held: ClassResolution | None, now: datetime
+        self, manifest: ParsedNodeClass, previous: ClassResolution | None, now: datetime
     ) -> tuple[Image, ...]:
-        """Return the images that the class should keep using, even if newer ones exist.
+        """Return the images that the EC2NodeClass should use, even if newer ones exist.
 
-        Normally these are the images that this process resolved last. If somebody has pinned other images in the
-        class's status, those win. If the class's amiRefresh schedule has just fired, the newest images are fetched from
-        AWS instead.
+        If its amiRefresh schedule has fired since the last call, these are the newest images in AWS.
         """
-        pinned = manifest.pinned
-        known = held is not None and held.manifest.meta.uid == manifest.meta.uid and not held.is_moved(pinned)
-        if held is not None and known:
-            pinned = held.resolved.images or pinned
-        name, until = manifest.meta.name, now.replace(microsecond=0)
+        pinned = _currently_pinned(manifest, previous)
+        name = manifest.meta.name
+        spec = manifest.spec
+        until = now.replace(microsecond=0)
         since = self._ami_refreshed_until.setdefault(name, until)
-        if (
-            manifest.spec is not None
-            and manifest.spec.ami_refresh
-            and _fires_between(manifest.spec.ami_refresh, since, until)
-        ):
+
+        if spec is not None and spec.ami_refresh and _fires_between(spec.ami_refresh, since, until):
             try:
-                newest = self._resolver.newest(manifest.spec)
+                newest = self._resolver.newest(spec)
             except AwsError as error:
                 log.warning("images.not_refreshed", node_class=name, error=str(error))
-                return pinned
+                return pinned  # the schedule is not marked as handled, so the next call tries again
             if newest and _image_ids(newest) != _image_ids(pinned):
                 log.info(
                     "images.refreshed",
@@ -300,146 +354,174 @@ class Classes:
                     before=sorted(_image_ids(pinned)),
                 )
             pinned = newest or pinned
+
         self._ami_refreshed_until[name] = until
         return pinned
 
     def _log_if_not_ready(self, name: str, resolved: ResolvedClass) -> None:
-        """Log a warning if the class is not ready, unless the reason is the same as last time."""
-        cause = next((c for c in resolved.conditions if c.type == "Ready" and c.status != "True"), None)
-        sentence = cause.message if cause is not None else ""
-        if sentence and self._logged_reasons.get(name) != sentence:
-            log.warning("class.not_ready", node_class=name, why=sentence)
-        self._logged_reasons[name] = sentence
+        """Log a warning if the EC2NodeClass is not ready, unless the reason is the same as last time."""
+        message = ""
+        for condition in resolved.conditions:
+            if condition.type == "Ready" and condition.status != "True":
+                message = condition.message
+                break
+        if message and self._logged_messages.get(name) != message:
+            log.warning("class.not_ready", node_class=name, why=message)
+        self._logged_messages[name] = message
 
     def _render_template(
         self, manifest: ParsedNodeClass, resolved: ResolvedClass, kubelet: KubeletValues = ()
     ) -> tuple[TemplateContent | None, Condition | None]:
-        """Render the class's launch template, and return ``(content, None)``.
+        """Render the launch template, and return ``(content, None)``.
 
         If rendering fails, returns ``(None, condition)``, where the condition gives the reason. Returns
-        ``(None, None)`` if the class is already invalid or not ready.
+        ``(None, None)`` if the EC2NodeClass is already invalid or not ready.
         """
         if manifest.spec is None or not resolved.ready:
             return None, None
         if self.facts is None:
             message = "the cluster's join facts (kube-public/cluster-info) have not been read yet"
             return None, Condition("ValidationSucceeded", "Unknown", "JoinFactsUnknown", message)
+
         name = ClassName(manifest.meta.name)
         spec = manifest.spec.model_copy(update={"kubelet": with_values(manifest.spec.kubelet, kubelet)})
         try:
-            user_data = render(spec, self.facts, manifest.meta.annotations, self._options)
-            ipv6 = 6 in self.facts.families  # noqa: PLR2004 - IPv6
-            content = template_content(manifest.spec, resolved, name, user_data, ipv6=ipv6)
+            user_data = render(spec, self.facts, manifest.meta.annotations, self._render_options)
+            has_ipv6 = _IPV6_FAMILY in self.facts.families
+            content = template_content(manifest.spec, resolved, name, user_data, ipv6=has_ipv6)
         except (TemplateFault, Invalid) as error:
             return None, Condition("ValidationSucceeded", "False", "UserDataInvalid", str(error))
-        tags = self.cluster_tags if len(content.tags) <= MOST_CLASS_TAGS else {}
-        return msgspec.structs.replace(content, tags=tags | content.tags), None
 
-    def _wanted_status(self, manifest: ParsedNodeClass, resolved: ResolvedClass) -> dict[str, object]:
-        """Return the status to write on the EC2NodeClass, with the resolved conditions merged into its old ones."""
-        merged = manifest.conditions
-        for condition in (*resolved.conditions, *filter(None, [self._ecr_usage])):
-            current = msgspec.structs.replace(condition, observed_generation=manifest.meta.generation)
-            merged = with_condition(merged, current, self._clock())
-        order = {c.type: n for n, c in enumerate(resolved.conditions)}
-        ranked = tuple(sorted(merged, key=lambda c: (order.get(c.type, len(order)), c.type)))
+        # The cluster's tag is left out if it would exceed EC2's limit of 50 tags on an instance.
+        cluster_tags = self.cluster_tags if len(content.tags) <= MOST_CLASS_TAGS else {}
+        return msgspec.structs.replace(content, tags=cluster_tags | content.tags), None
+
+    def _desired_status(self, manifest: ParsedNodeClass, resolved: ResolvedClass) -> dict[str, object]:
+        """Return the status to write on the EC2NodeClass."""
+        merged_conditions = self._merge_conditions(manifest, resolved)
+        security_groups = sorted(resolved.security_group_names.items())
         return {
-            "subnets": [{"id": s.id, "zone": s.zone, "zoneID": s.zone_id} for s in resolved.subnets],
-            "securityGroups": [{"id": g, "name": n} for g, n in sorted(resolved.security_group_names.items())],
+            "subnets": [
+                {"id": subnet.id, "zone": subnet.zone, "zoneID": subnet.zone_id} for subnet in resolved.subnets
+            ],
+            "securityGroups": [{"id": group_id, "name": name} for group_id, name in security_groups],
             "amis": ami_statuses(resolved.images),
-            "capacityReservations": [_reservation_status(r) for r in resolved.reservations],
+            "capacityReservations": [_reservation_status(reservation) for reservation in resolved.reservations],
             "placementGroup": _placement_group_status(resolved.placement_group),
             "instanceProfile": resolved.instance_profile,
-            "conditions": conditions(ranked),
+            "conditions": conditions(merged_conditions),
             "observedGeneration": manifest.meta.generation,
         }
+
+    def _merge_conditions(self, manifest: ParsedNodeClass, resolved: ResolvedClass) -> tuple[Condition, ...]:
+        """Return the stored conditions, updated with the resolved ones. Those come first, and the others by type."""
+        updates = list(resolved.conditions)
+        if self._ecr_usage is not None:
+            updates.append(self._ecr_usage)
+
+        merged = manifest.conditions
+        for condition in updates:
+            current = msgspec.structs.replace(condition, observed_generation=manifest.meta.generation)
+            merged = with_condition(merged, current, self._clock())
+
+        ranks = {condition.type: index for index, condition in enumerate(resolved.conditions)}
+        return tuple(sorted(merged, key=lambda condition: (ranks.get(condition.type, len(ranks)), condition.type)))
 
 
 def _image_ids(images: Iterable[Image]) -> frozenset[str]:
     return frozenset(image.id for image in images)
 
 
-def _is_changed(held: ClassResolution, manifest: ParsedNodeClass) -> bool:
-    """Return whether the class or its pinned images have changed since it was resolved."""
-    return _version(held.manifest) != _version(manifest) or held.is_moved(manifest.pinned)
+def _currently_pinned(manifest: ParsedNodeClass, previous: ClassResolution | None) -> tuple[Image, ...]:
+    """Return the images that this process resolved last, unless somebody has pinned others in the status."""
+    # Another UID means that the EC2NodeClass was deleted and created again.
+    if previous is None or previous.manifest.meta.uid != manifest.meta.uid or previous.is_repinned(manifest.pinned):
+        return manifest.pinned
+    return previous.resolved.images or manifest.pinned
+
+
+def _is_changed(resolution: ClassResolution, manifest: ParsedNodeClass) -> bool:
+    """Return whether the EC2NodeClass or its pinned images have changed since it was resolved."""
+    return _version(resolution.manifest) != _version(manifest) or resolution.is_repinned(manifest.pinned)
 
 
 def _version(manifest: ParsedNodeClass) -> tuple[str, int, str]:
-    """Return a key that changes whenever the class changes: its UID, generation and hash.
+    """Return a key that changes whenever the EC2NodeClass changes: its UID, generation and hash.
 
     The hash is needed because it also covers an annotation, and editing annotations does not raise the generation.
     """
     return manifest.meta.uid, manifest.meta.generation, manifest.hash
 
 
-def _is_resolving(held: ClassResolution | None, manifest: ParsedNodeClass) -> bool:
-    return held is None or _is_changed(held, manifest)
+def _is_resolving(resolution: ClassResolution | None, manifest: ParsedNodeClass) -> bool:
+    """Return whether the current version of the EC2NodeClass has not been resolved yet."""
+    return resolution is None or _is_changed(resolution, manifest)
 
 
 def _fires_between(schedule: str, after: datetime, until: datetime) -> bool:
     """Return whether the cron schedule fires in the interval ``(after, until]``. The schedule is in UTC."""
+    # This reuses the cron logic of disruption budgets: a window that lasts as long as the interval is open at its end
+    # exactly if the schedule fired within it.
     budget = Budget("0", schedule=schedule, duration_seconds=int((until - after).total_seconds()))
     return bool(window_open(budget, until))
 
 
 def _with_reservation(
-    content: TemplateContent, reservation: str, found: Iterable[CapacityReservation]
+    content: TemplateContent, reservation_id: str, reservations: Iterable[CapacityReservation]
 ) -> TemplateContent:
-    """Return the template content for launching into the reservation with this ID; unchanged if the ID is empty."""
-    if not reservation:
+    """Return the template content for launching into this reservation; unchanged if the ID is empty."""
+    if not reservation_id:
         return content
-    market = next((one.market for one in found if one.id == reservation), "")
-    return msgspec.structs.replace(content, reservation=reservation, market=market or UNSET)
+    market = next((reservation.market for reservation in reservations if reservation.id == reservation_id), "")
+    return msgspec.structs.replace(content, reservation=reservation_id, market=market or UNSET)
 
 
-def _reservation_status(found: CapacityReservation) -> dict[str, object]:
-    """Return the reservation as an entry of the class's ``status.capacityReservations``."""
+def _reservation_status(reservation: CapacityReservation) -> dict[str, object]:
+    """Return the reservation as an entry of ``status.capacityReservations``."""
     status: dict[str, object] = {
-        "id": found.id,
-        "availabilityZone": found.zone,
-        "instanceType": found.instance_type,
-        "instanceMatchCriteria": found.match_criteria,
-        "ownerID": found.owner,
-        "reservationType": found.kind,
-        "state": found.state,
-        "interruptible": found.interruptible,
+        "id": reservation.id,
+        "availabilityZone": reservation.zone,
+        "instanceType": reservation.instance_type,
+        "instanceMatchCriteria": reservation.match_criteria,
+        "ownerID": reservation.owner,
+        "reservationType": reservation.kind,
+        "state": reservation.state,
+        "interruptible": reservation.interruptible,
     }
-    return status | ({"endTime": f"{found.ends_at:%Y-%m-%dT%H:%M:%SZ}"} if found.ends_at is not None else {})
+    if reservation.ends_at is not None:
+        status["endTime"] = f"{reservation.ends_at:%Y-%m-%dT%H:%M:%SZ}"
+    return status
 
 
-def _placement_group_status(found: PlacementGroup | None) -> dict[str, object] | None:
-    """Return the value for the class's ``status.placementGroup``.
+def _placement_group_status(group: PlacementGroup | None) -> dict[str, object] | None:
+    """Return the value for ``status.placementGroup``.
 
     Without a placement group it is None, which removes the field in a merge patch.
     """
-    if found is None:
+    if group is None:
         return None
-    status: dict[str, object] = {"id": found.id, "name": found.name, "strategy": found.strategy}
-    return status | ({"partitionCount": found.partitions} if found.partitions else {})
+    status: dict[str, object] = {"id": group.id, "name": group.name, "strategy": group.strategy}
+    if group.partitions:
+        status["partitionCount"] = group.partitions
+    return status
 
 
-def _status_differs(held: dict[str, object], wanted: dict[str, object]) -> bool:
-    """Return whether any field of ``wanted`` has another value in the stored status ``held``.
-
-    The order of subnets is ignored, because it changes with their free addresses.
-    """
-
-    def comparable(status: dict[str, object]) -> dict[str, object]:
-        subnets = status.get("subnets") or []
-        assert isinstance(subnets, list)
-        ordered = sorted(subnets, key=lambda s: str(s.get("id")))
-        return {k: v for k, v in (status | {"subnets": ordered}).items() if v or k in wanted}
-
+def _status_differs(stored: dict[str, object], desired: dict[str, object]) -> bool:
+    """Return whether any field of the desired status has another value in the stored status."""
     # The CRD of 0.13.0 prunes observedGeneration. Waiting for it to appear would repeat the write in every cycle.
-    mine = {"observedGeneration": wanted["observedGeneration"]} | comparable(held)
-    return any(mine.get(k) != v for k, v in comparable(wanted).items())
+    stored = {"observedGeneration": desired["observedGeneration"]} | _with_sorted_subnets(stored)
+    return any(stored.get(field) != value for field, value in _with_sorted_subnets(desired).items())
 
 
-def _mark_not_ready(resolved: ResolvedClass, fault: Condition) -> ResolvedClass:
-    """Return a copy of the resolved class with the condition ``fault`` set.
+def _with_sorted_subnets(status: dict[str, object]) -> dict[str, object]:
+    """Return the status with its subnets sorted by ID. Their usual order changes with their free addresses."""
+    subnets = status.get("subnets") or []
+    assert isinstance(subnets, list)
+    return status | {"subnets": sorted(subnets, key=lambda subnet: str(subnet.get("id")))}
 
-    The Ready condition gets the same status, reason and message.
-    """
-    kept = tuple(c for c in resolved.conditions if c.type not in {fault.type, "Ready"})
-    ready = Condition("Ready", fault.status, fault.reason, fault.message)
-    return msgspec.structs.replace(resolved, conditions=(*kept, fault, ready))
+
+def _mark_not_ready(resolved: ResolvedClass, failed: Condition) -> ResolvedClass:
+    """Return a copy with the ``failed`` condition set, and a Ready condition of the same status, reason and message."""
+    others = tuple(condition for condition in resolved.conditions if condition.type not in {failed.type, "Ready"})
+    ready = Condition("Ready", failed.status, failed.reason, failed.message)
+    return msgspec.structs.replace(resolved, conditions=(*others, failed, ready))

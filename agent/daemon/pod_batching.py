@@ -1,7 +1,8 @@
-"""Collects pending pods for a short time, so that one decision covers all of them.
+"""Collects pending pods for a short time, so that one decision covers a whole burst.
 
-The window opens with the first pending pod. It closes when no new pod has come for the idle time, or after the longest
-time at the latest. So a burst becomes one decision, and a steady trickle does not wait forever.
+Launching a node for each pod as it appears would give many small nodes. As in Karpenter, a window opens with the first
+pending pod, and delays provisioning. It closes when no new pod has arrived for the idle time. It also has a maximum
+duration, so that a steady trickle of pods does not wait forever.
 """
 
 from collections.abc import Iterable
@@ -11,43 +12,48 @@ from datetime import datetime, timedelta
 
 @dataclass
 class BatchWindow:
-    """Karpenter's batch window, which delays provisioning while new pending pods keep arriving.
+    """Delays provisioning while new pending pods keep arriving.
 
-    It tracks UIDs. A node whose pods have to move counts like a pending pod.
+    It tracks opaque keys. Most are pod UIDs, but the caller may add others, such as nodes whose pods need new nodes.
     """
 
     idle: timedelta
+    """The window closes this long after the last new key."""
     longest: timedelta
-    _seen: frozenset[str] = field(default=frozenset())
-    _opened: datetime | None = None
-    _last_new: datetime | None = None
+    """The window closes this long after it opened, at the latest."""
+    _previous_keys: frozenset[str] = field(default=frozenset())
+    _opened_at: datetime | None = None
+    _last_arrival_at: datetime | None = None
 
     def offer(self, pending: Iterable[str], now: datetime) -> bool:
-        """Record the UIDs that are pending now, and return whether provisioning may go ahead.
+        """Record the keys that are pending now, and return whether provisioning may go ahead.
 
-        A new UID opens or extends the window. The result is False only while the window is open.
+        A new key opens or extends the window. The result is False only while the window is open.
         """
-        uids = frozenset(pending)
-        new = uids - self._seen
-        self._seen = uids
-        if not uids:
-            self._opened = self._last_new = None
+        keys = frozenset(pending)
+        new_keys = keys - self._previous_keys
+        self._previous_keys = keys
+        if not keys:
+            self._reset()
             return True
-        if new:
-            self._opened = self._opened or now
-            self._last_new = now
-        return self.closes_at() is None or now >= self.closes_at_or(now)
+
+        if new_keys:
+            if self._opened_at is None:
+                self._opened_at = now
+            self._last_arrival_at = now
+        closing_time = self.closes_at()
+        return closing_time is None or now >= closing_time
 
     def closes_at(self) -> datetime | None:
-        """Return when the window closes if no new pod comes, or None if it is not open."""
-        if self._opened is None or self._last_new is None:
+        """Return when the window closes if no new key arrives, or None if it is not open."""
+        if self._opened_at is None or self._last_arrival_at is None:
             return None
-        return min(self._last_new + self.idle, self._opened + self.longest)
-
-    def closes_at_or(self, now: datetime) -> datetime:
-        """Return when the window closes, or ``now`` if it is not open."""
-        return self.closes_at() or now
+        return min(self._last_arrival_at + self.idle, self._opened_at + self.longest)
 
     def decided(self) -> None:
-        """Close the window after a decision. The next new pod opens it again."""
-        self._opened = self._last_new = None
+        """Close the window after a provisioning decision. Pods that stay pending do not open it again."""
+        self._reset()
+
+    def _reset(self) -> None:
+        self._opened_at = None
+        self._last_arrival_at = None

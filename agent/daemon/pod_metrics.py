@@ -1,4 +1,8 @@
-"""Keeps what the pods use at present, and the pods that kubelets have just evicted."""
+"""Collects evidence of how much memory pods really need, because their requests are often too low.
+
+There are two sources: the current usage from the metrics API, and the pods that kubelets have recently evicted.
+Both go into each snapshot, from which ``core.memory_usage`` computes the memory that a pod counts for.
+"""
 
 from collections import deque
 from collections.abc import Iterable
@@ -18,39 +22,44 @@ from agent.snapshot.watched_kinds import PODS
 log = structlog.get_logger(__name__)
 
 USE_SECONDS: Final = 60.0
-MOST_EVICTED: Final = 200
+"""How often the metrics API is read."""
+_MAX_EVICTED_PODS: Final = 200
 
 
 class MemoryUse:
-    """The last reading of the metrics API, and the last evictions."""
+    """The last reading of the metrics API, and the most recently evicted pods."""
 
     def __init__(self, api: KubeApi) -> None:
         self._api = api
         self.error: KubeError | None = None
-        """Why the last reading has failed, if it has."""
-        self.used = dict[PodKey, int]()
-        """The bytes that each pod uses. Empty if the last reading failed; decisions then go by the known peaks."""
-        self.evicted = deque[Pod](maxlen=MOST_EVICTED)
+        """Why the last reading failed, or None if it succeeded."""
+        self.used: dict[PodKey, int] = {}
+        """The bytes that each pod uses. Empty if the last reading failed; decisions then use the known peaks."""
+        self.evicted: deque[Pod] = deque(maxlen=_MAX_EVICTED_PODS)
 
     def refresh(self) -> None:
-        """Read the metrics API again. Many clusters have none, so that is no fault."""
+        """Read the metrics API again. An error is stored in ``error``, not raised."""
         try:
-            self.used, self.error = read_used_memory(self._api), None
+            self.used = read_used_memory(self._api)
+            self.error = None
         except KubeError as error:
+            # Many clusters have no metrics API, so NotFound is not worth a warning.
             if str(error) != str(self.error) and not isinstance(error, NotFound):
                 log.warning("memory.unread", error=str(error))
-            self.used, self.error = {}, error
+            self.used = {}
+            self.error = error
 
-    def noting_evictions(self, kinds: Iterable[Watched]) -> tuple[Watched, ...]:
-        """Return the kinds, with a watch of pods that notes the evicted ones.
+    def noting_evictions(self, watches: Iterable[Watched]) -> tuple[Watched, ...]:
+        """Return the watches, with the pod watch changed so that it records evicted pods in ``evicted``.
 
-        A StatefulSet deletes its evicted pod at once, so that pod is rarely in any snapshot.
+        This has to happen in the watch: a StatefulSet deletes its evicted pod at once, so cycles rarely see that pod.
         """
         return tuple(
-            msgspec.structs.replace(one, decode=self._decode) if one.name == PODS.key else one for one in kinds
+            msgspec.structs.replace(watch, decode=self._decode_and_record) if watch.name == PODS.key else watch
+            for watch in watches
         )
 
-    def _decode(self, raw: bytes | msgspec.Raw) -> Pod:
+    def _decode_and_record(self, raw: bytes | msgspec.Raw) -> Pod:
         pod: Pod = PODS.decode(raw)
         if pod.eviction:
             self.evicted.append(pod)

@@ -1,4 +1,8 @@
-"""Publishes the leader's status in the cluster, for commands on other computers."""
+"""Publishes the leader's status in a ConfigMap, for commands that run on other computers.
+
+Such a command, like `joinery status` on a laptop, can reach the API server but not the daemon's port. To keep writes
+rare, only significant changes, such as a new problem, are written at once. Details are written once a minute.
+"""
 
 import math
 import time
@@ -19,16 +23,23 @@ from agent.settings import Settings
 log = structlog.get_logger(__name__)
 
 PUBLISH_SECONDS: Final = 5.0
+"""How often ``StatusPublisher.publish`` runs."""
 DETAILS_SECONDS: Final = 60.0
-"""How long a change waits that leaves the gist as it is."""
+"""The minimum time between writes if only details have changed, such as a duration in a message."""
 CURRENT_SECONDS: Final = 60.0
 """How long the published status counts as current after it was last compared with the daemon's."""
-REST_FACTOR: Final = 20
-"""The status of a large cluster takes long to make. The publisher rests this many times as long, up to a limit."""
+_PAUSE_FACTOR: Final = 20
+"""Building a large cluster's status is expensive, so the publisher pauses for this multiple of the CPU time it took."""
+_MAX_PAUSE_SECONDS: Final = CURRENT_SECONDS / 2
+"""The pause must end while the published status still counts as current."""
+_NEVER: Final = -math.inf
 
 
 class StatusPublisher:
-    """Keeps the status ConfigMap equal to the leader's status. Nothing else depends on whether that works."""
+    """Keeps the status ConfigMap equal to the leader's status. Autoscaling does not depend on whether that works.
+
+    ``latest`` returns the last cycle's snapshot, plan and status document, or None before the first cycle.
+    """
 
     def __init__(
         self,
@@ -38,42 +49,62 @@ class StatusPublisher:
         latest: Callable[[], tuple[Snapshot, Plan, Fleet] | None],
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._api, self._namespace, self._digest = api, settings.namespace, digest(settings)
-        self._leading, self._latest, self._monotonic = leading, latest, monotonic
-        self._compared_at = self._written_at = self._rests_until = -math.inf
-        self._error = ""
+        self._api = api
+        self._namespace = settings.namespace
+        self._settings_digest = digest(settings)
+        self._is_leader = leading
+        self._get_latest_cycle = latest
+        self._monotonic = monotonic
+        self._compared_at = _NEVER
+        self._written_at = _NEVER
+        self._paused_until = _NEVER
+        self._last_error = ""
 
     def is_current(self) -> bool:
-        """Return whether the published status is this daemon's. That ends by itself if ``publish`` fails or hangs."""
+        """Return whether the published status was recently confirmed to be this daemon's.
+
+        This becomes False by itself if ``publish`` fails or hangs.
+        """
         return self._monotonic() - self._compared_at < CURRENT_SECONDS
 
     def publish(self) -> None:
-        """Write the status if it differs from the published one. A periodic job, which logs each new error."""
-        began = self._monotonic()
-        if not self._leading():
-            self._compared_at = -math.inf
-        elif began >= self._rests_until:
-            try:
-                self._compare_and_write(began)
-            except KubeError as error:
-                if str(error) != self._error:
-                    log.warning("status.not_published", error=str(error))
-                self._error, self._compared_at = str(error), -math.inf
-            else:
-                self._error = ""
-
-    def _compare_and_write(self, began: float) -> None:
-        stored = decode(read_status(self._api, self._namespace))
-        worked_from = time.thread_time()
-        if (latest := self._latest()) is None:
+        """Write the status if it differs from the published one. This runs as a periodic job, and logs new errors."""
+        started_at = self._monotonic()
+        if not self._is_leader():
+            self._compared_at = _NEVER
             return
-        text = encode(leader_status(latest[0], latest[2], self._digest))
-        self._rests_until = began + min(REST_FACTOR * (time.thread_time() - worked_from), CURRENT_SECONDS / 2)
-        wanted = decode(text)
-        assert wanted is not None
-        stored = stored and stored.at(wanted.fleet.at)
-        is_news = stored is None or stored.gist != wanted.gist
-        if is_news or (stored != wanted and began - self._written_at >= DETAILS_SECONDS):
+        if started_at < self._paused_until:
+            return
+
+        try:
+            self._compare_and_write(started_at)
+        except KubeError as error:
+            if str(error) != self._last_error:
+                log.warning("status.not_published", error=str(error))
+            self._last_error = str(error)
+            self._compared_at = _NEVER
+        else:
+            self._last_error = ""
+
+    def _compare_and_write(self, started_at: float) -> None:
+        stored = decode(read_status(self._api, self._namespace))  # None if it is missing or damaged
+
+        cpu_start = time.thread_time()
+        latest_cycle = self._get_latest_cycle()
+        if latest_cycle is None:
+            return
+        snapshot, _, status_document = latest_cycle
+        text = encode(leader_status(snapshot, status_document, self._settings_digest))
+        cpu_seconds = time.thread_time() - cpu_start
+        self._paused_until = started_at + min(_PAUSE_FACTOR * cpu_seconds, _MAX_PAUSE_SECONDS)
+
+        # Decode our own text, so that both sides of the comparison have been through the same encoding.
+        desired = decode(text)
+        assert desired is not None
+        if stored is not None:
+            stored = stored.at(desired.fleet.at)  # a newer timestamp alone is not a change
+        has_significant_change = stored is None or stored.gist != desired.gist
+        if has_significant_change or (stored != desired and started_at - self._written_at >= DETAILS_SECONDS):
             write_status(self._api, self._namespace, text)
-            self._written_at = began
-        self._compared_at = began
+            self._written_at = started_at
+        self._compared_at = started_at

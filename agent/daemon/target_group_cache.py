@@ -1,12 +1,16 @@
-"""Keeps a view of the target groups that the node classes name, or that nodes are still in.
+"""Caches which instances are registered in the load balancer target groups that Joinery manages.
 
-Elastic Load Balancing shows a change only after some seconds, so this process's own changes are overlaid until then.
+An EC2NodeClass names its target groups in an annotation. NodeClaims have the same annotation, so a group is still read
+while nodes remain in it.
+
+Elastic Load Balancing shows a change only after some seconds. Until then, this process's own registrations and
+deregistrations are overlaid on the last reading, so that the control loop does not repeat them.
 """
 
 import threading
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,81 +22,117 @@ from agent.model.names import InstanceId
 from agent.model.target_groups import TargetGroup, target_groups_in
 
 TARGETS_SECONDS: Final = 15.0
-"""The time between two readings of a group while instances join or leave it, or EC2 is about to take one."""
-AT_REST: Final = timedelta(minutes=1)
-"""The same while none do."""
-SHOWN_WITHIN: Final = timedelta(seconds=10)
-TRUSTED_FOR: Final = timedelta(minutes=5)
-"""How long the last reading of a group counts while it cannot be read."""
+"""How often ``Targets.refresh`` runs. A group is read this often while it changes, or a member is being interrupted."""
+_IDLE_INTERVAL: Final = timedelta(minutes=1)
+"""How often a group is read otherwise."""
+_WRITE_VISIBLE_WITHIN: Final = timedelta(seconds=10)
+"""A reading that begins this long after a write is assumed to show it."""
+_MAX_READING_AGE: Final = timedelta(minutes=5)
+"""How long the last reading of a group is still used while the group cannot be read."""
+
+
+class _Reading(NamedTuple):
+    read_at: datetime
+    group: TargetGroup
+
+
+class _Write(NamedTuple):
+    written_at: datetime
+    is_registration: bool
+    """False for a deregistration."""
 
 
 class Targets:
-    """The instances in the target groups. Any thread may use it."""
+    """The instances in the target groups. Thread-safe."""
 
     def __init__(
         self,
         api: TargetGroups,
-        naming: Callable[[], Iterable[ParsedNodeClass | NodeClaim]],
+        get_annotated_objects: Callable[[], Iterable[ParsedNodeClass | NodeClaim]],
         clock: Callable[[], datetime],
     ) -> None:
         self._api = api
-        self._naming = naming
-        """Returns the classes and claims, whose annotations name groups."""
+        self._get_annotated_objects = get_annotated_objects
+        """Returns the EC2NodeClasses and NodeClaims, whose annotations name the groups to read."""
         self._clock = clock
         self._lock = threading.Lock()
-        self._read: dict[str, tuple[datetime, TargetGroup]] = {}
-        self._written: dict[tuple[str, InstanceId], tuple[datetime, bool]] = {}
-        """By group and instance: when this process registered it (True) or deregistered it (False)."""
+        self._readings: dict[str, _Reading] = {}
+        """The latest reading of each group, by ARN."""
+        self._own_writes: dict[tuple[str, InstanceId], _Write] = {}
+        """The writes that the readings may not show yet, by group ARN and instance."""
 
     def view(self) -> dict[str, TargetGroup]:
         """Return the groups that have been read, by ARN, with this process's recent changes."""
         with self._lock:
-            return {arn: self._overlaid(arn, group) for arn, (_, group) in self._read.items()}
+            return {arn: self._with_own_writes(arn, reading.group) for arn, reading in self._readings.items()}
 
     def refresh(self) -> bool:
         """Read the groups that are due, and return whether the view has changed."""
-        before = self.view()
-        naming = list(self._naming())
-        named = sorted({arn for one in naming for arn in target_groups_in(one.meta)})
-        interrupted = (one for one in naming if isinstance(one, NodeClaim) and one.interruption is not None)
-        urgent = {arn for claim in interrupted for arn in target_groups_in(claim.meta)}
-        read = {arn: self._reading(arn, is_urgent=arn in urgent) for arn in named}
+        previous_view = self.view()
+        arns: set[str] = set()
+        urgent_arns: set[str] = set()
+        for annotated in self._get_annotated_objects():
+            named_arns = target_groups_in(annotated.meta)
+            arns.update(named_arns)
+            if isinstance(annotated, NodeClaim) and annotated.interruption is not None:
+                urgent_arns.update(named_arns)
+
+        readings = {arn: self._read_if_due(arn, is_urgent=arn in urgent_arns) for arn in sorted(arns)}
         with self._lock:
-            self._read = read
-            self._written = {
-                (arn, instance): (at, joins)
-                for (arn, instance), (at, joins) in self._written.items()
-                if arn in read and read[arn][0] < at + SHOWN_WITHIN
+            self._readings = readings
+            self._own_writes = {
+                (arn, instance): write
+                for (arn, instance), write in self._own_writes.items()
+                if arn in readings and readings[arn].read_at < write.written_at + _WRITE_VISIBLE_WITHIN
             }
-        return self.view() != before
+        return self.view() != previous_view
 
     def change(self, arn: str, instance: InstanceId, *, joins: bool) -> None:
-        """Register the instance in the group, or deregister it. Raises ``AwsError``."""
-        (self._api.register if joins else self._api.deregister)(arn, instance)
+        """Register the instance in the group if ``joins`` is set, otherwise deregister it. Raises ``AwsError``."""
+        if joins:
+            self._api.register(arn, instance)
+        else:
+            self._api.deregister(arn, instance)
         with self._lock:
-            self._written[arn, instance] = (self._clock(), joins)
+            self._own_writes[arn, instance] = _Write(self._clock(), is_registration=joins)
 
-    def _reading(self, arn: str, *, is_urgent: bool) -> tuple[datetime, TargetGroup]:
-        """Return the time and the result of the group's latest reading, after a new one if that is due."""
+    def _read_if_due(self, arn: str, *, is_urgent: bool) -> _Reading:
+        """Return a new reading of the group if one is due, otherwise the last one."""
         now = self._clock()
         with self._lock:
-            last, is_changing = self._read.get(arn), any(group == arn for group, _ in self._written)
-        if last is not None and now - last[0] < AT_REST and not (is_urgent or is_changing or last[1].draining):
-            return last
-        try:
-            return now, self._api.targets(arn)
-        except AwsError as error:
-            is_gone = isinstance(error, Gone)
-            if last is not None and not last[1].fault and not is_gone and now - last[0] < TRUSTED_FOR:
+            last = self._readings.get(arn)
+            has_own_writes = any(written_arn == arn for written_arn, _ in self._own_writes)
+        if last is not None:
+            is_changing = is_urgent or has_own_writes or last.group.draining
+            if not is_changing and now - last.read_at < _IDLE_INTERVAL:
                 return last
-            return now, TargetGroup(fault=str(error), is_gone=is_gone)
 
-    def _overlaid(self, arn: str, group: TargetGroup) -> TargetGroup:
-        changes = {instance: joins for (of, instance), (_, joins) in self._written.items() if of == arn}
+        try:
+            return _Reading(now, self._api.targets(arn))
+        except AwsError as error:
+            is_deleted = isinstance(error, Gone)
+            # During a short outage, keep using the last successful reading.
+            if last is not None and not last.group.fault and not is_deleted and now - last.read_at < _MAX_READING_AGE:
+                return last
+            return _Reading(now, TargetGroup(fault=str(error), is_gone=is_deleted))
+
+    def _with_own_writes(self, arn: str, group: TargetGroup) -> TargetGroup:
+        """Return the group as it will look once it shows this process's writes. The caller holds the lock."""
+        changes = {
+            instance: write.is_registration
+            for (written_arn, instance), write in self._own_writes.items()
+            if written_arn == arn
+        }
         if not changes:
             return group
-        states = dict.fromkeys(group.draining, False) | dict.fromkeys(group.registered, True) | changes
-        registered, draining = (tuple(sorted(i for i, state in states.items() if state == s)) for s in (True, False))
-        healthy = tuple(instance for instance in group.healthy if instance not in changes)
-        unhealthy = tuple(instance for instance in group.unhealthy if instance not in changes)
-        return replace(group, registered=registered, draining=draining, healthy=healthy, unhealthy=unhealthy)
+
+        # A deregistered instance is draining, and the health of a changed instance is not known yet.
+        is_registered = dict.fromkeys(group.draining, False) | dict.fromkeys(group.registered, True) | changes
+        instances = sorted(is_registered)
+        return replace(
+            group,
+            registered=tuple(instance for instance in instances if is_registered[instance]),
+            draining=tuple(instance for instance in instances if not is_registered[instance]),
+            healthy=tuple(instance for instance in group.healthy if instance not in changes),
+            unhealthy=tuple(instance for instance in group.unhealthy if instance not in changes),
+        )

@@ -14,7 +14,15 @@ import pytest
 
 from agent.core.consolidation.validation import extract_consolidation
 from agent.core.decide import decide
-from agent.daemon.consolidation_runner import AGAIN, FAILED_REST, REST, Consolidating, SearchFailed, SearchProcess, _why
+from agent.daemon.consolidation_runner import (
+    AGAIN,
+    FAILED_REST,
+    REST,
+    Consolidating,
+    SearchFailed,
+    SearchProcess,
+    _describe_failure,
+)
 from agent.daemon.consolidation_subprocess_main import search
 from agent.model.plan import Consolidated, Plan, Snapshot
 from tests.build import NOW
@@ -41,7 +49,8 @@ def test_a_process_that_needs_too_much_memory_ends_and_says_so() -> None:
     large = msgspec.msgpack.encode(FLEET) * 50
     done = subprocess.run([sys.executable, "-c", code], input=large, capture_output=True, cwd=SOURCE, check=False)
     assert (
-        _why(done.returncode, done.stderr.decode()) == "memory ran out: it needs more than 512 MiB, or there was less"
+        _describe_failure(done.returncode, done.stderr.decode())
+        == "memory ran out: it needs more than 512 MiB, or there was less"
     )
 
 
@@ -64,7 +73,7 @@ def test_the_process_does_not_outlive_a_daemon_that_was_killed() -> None:
     """A process that would look for minutes, begun by one that is killed."""
     begun = (
         "import subprocess, sys, time\n"
-        "code = 'from agent.daemon import consolidation_subprocess_main as search; search._hold_back()'\n"
+        "code = 'from agent.daemon import consolidation_subprocess_main as search; search._limit_resources()'\n"
         "code += '; print(1, flush=True)\\nwhile True: pass'\n"
         "child = subprocess.Popen([sys.executable, '-c', code], stdout=subprocess.PIPE)\n"
         "child.stdout.readline(); print(child.pid, flush=True); time.sleep(600)\n"
