@@ -1,1 +1,13 @@
-"""Indexes a snapshot, and derives what every part of the decision reads, such as which nodes are leaving."""
+"""Indexes a snapshot, and derives the facts that all other parts of a decision share.
+
+A snapshot is the state of the cluster and of EC2 at one instant, mostly as flat lists. Start with ``cluster``, whose
+``ClusterState`` links the snapshot's NodeClaims, Nodes, instances and pods. Nearly every function in ``core`` takes it.
+
+* Nodes: ``leaving_nodes`` says why and by when a node is removed, ``closed_nodes`` who cordoned it, and
+  ``node_health`` whether it needs repair.
+* Data: ``local_volumes`` finds the data on nodes' disks, and ``disposable_marks`` the data that may be lost.
+* Pods: ``pod_owners`` finds a pod's workload, ``failing_pods`` the pods that cannot start, and ``kubelet_evictions``
+  those that were stopped because their node ran out of memory or another resource.
+* Time: ``backoffs`` delays retries, ``cron_windows`` evaluates schedules, and ``future_timestamps`` corrects
+  impossible times.
+"""

@@ -1,6 +1,12 @@
-"""Reads the one mark that says whose a node's cordon is, and what Joinery has closed the node for.
+"""Tells who cordoned a node and, if it was Joinery, why.
 
-``core/lifecycle/openness.py`` writes it. A cordon without the mark is somebody else's, such as a person's or kured's.
+``spec.unschedulable`` does not say who set it, and Joinery must never lift the cordon of a user or of a tool such as
+kured. So whenever Joinery wants a node cordoned, it writes the reason to the annotation joinery.sh/closed-for:
+
+    drain                   Joinery cordoned the node to drain it.
+    drain,without-cordon    Joinery is draining the node, but any cordon on it is somebody else's.
+
+This module only reads the annotation. ``core/lifecycle/openness.py`` writes it.
 """
 
 from datetime import datetime
@@ -11,25 +17,27 @@ from agent.model import names
 from agent.model.kubernetes import Node, NodeClaim
 from agent.model.times import parse_time
 
-_WITHOUT_CORDON: Final = ",without-cordon"
+_WITHOUT_CORDON_SUFFIX: Final = ",without-cordon"
 
 
 class Purpose(StrEnum):
-    """What a node is closed for. If several rules want it closed, the first of these counts."""
+    """Why Joinery wants a node cordoned. If several reasons apply, the one that is listed first is recorded."""
 
     DRAIN = "drain"
     SWITCHOVER = "switchover"
-    """An operator is to move its pods."""
+    """The cordon asks an operator, such as CloudNativePG, to move its pods off the node."""
     RETURN = "return"
-    """A pod that cannot start there is to go back to its old node."""
+    """A rescheduled pod cannot start on this node, and is being rolled back to its old one."""
     REPLACE = "replace"
-    """`joinery replace` has chosen it, and its drain has not begun, or rests."""
+    """`joinery replace` has chosen the node, and its drain has not begun or is paused."""
     BOOKING = "booking"
+    """The node is reserved for the pods of a ProvisioningRequest."""
     START = "start"
+    """The node is new, and is reserved until the pods that it was launched for can be bound to it."""
 
 
 class Mark(NamedTuple):
-    """The value of the annotation ``names.CLOSED_FOR``."""
+    """The parsed value of the annotation joinery.sh/closed-for."""
 
     purpose: Purpose
     has_cordon: bool = True
@@ -37,58 +45,88 @@ class Mark(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The mark as it is stored."""
-        return self.purpose + ("" if self.has_cordon else _WITHOUT_CORDON)
+        """The value as it is stored in the annotation."""
+        suffix = "" if self.has_cordon else _WITHOUT_CORDON_SUFFIX
+        return self.purpose + suffix
 
 
-_MARKS: Final = {mark.text: mark for one in Purpose for mark in (Mark(one), Mark(one, has_cordon=False))}
+def _valid_annotations() -> dict[str, Mark]:
+    """Return every valid value of the annotation, by its stored text."""
+    annotations = {}
+    for reason in Purpose:
+        for has_cordon in (True, False):
+            annotation = Mark(reason, has_cordon)
+            annotations[annotation.text] = annotation
+    return annotations
+
+
+_ANNOTATIONS_BY_TEXT: Final = _valid_annotations()
 
 
 def mark_of(node: Node, claim: NodeClaim | None) -> Mark | None:
-    """Return the node's mark, or None if Joinery has not closed the node."""
-    notes = node.meta.annotations
-    if names.CLOSED_FOR not in notes:
-        return _mark_of_earlier_release(node, claim)
-    mark = _MARKS.get(notes[names.CLOSED_FOR])
-    if mark == Mark(Purpose.START) and names.STARTING not in notes:
-        return Mark(Purpose.START, has_cordon=False)  # by removing that annotation, a person takes the cordon over
-    return mark
+    """Return the node's cordon annotation, or None if it has none or its value is unknown.
+
+    ``claim`` is the node's NodeClaim, or None if Joinery did not launch the node.
+    """
+    annotations = node.meta.annotations
+    if names.CLOSED_FOR not in annotations:
+        return _infer_from_old_release(node, claim)
+    annotation = _ANNOTATIONS_BY_TEXT.get(annotations[names.CLOSED_FOR])
+    # A user can take over the cordon of a new node by removing the annotation joinery.sh/starting.
+    if annotation == Mark(Purpose.START) and names.STARTING not in annotations:
+        return Mark(Purpose.START, has_cordon=False)
+    return annotation
 
 
-def _mark_of_earlier_release(node: Node, claim: NodeClaim | None) -> Mark | None:
-    """Return the mark that follows from what releases up to 0.12 wrote beside a cordon, or None."""
-    notes = node.meta.annotations
+def _infer_from_old_release(node: Node, claim: NodeClaim | None) -> Mark | None:
+    """Return the equivalent annotation for a node that Joinery 0.12 or older cordoned, or None for any other node.
+
+    Those releases wrote a different label or annotation for each reason.
+    """
+    annotations = node.meta.annotations
     is_draining = claim is not None and claim.condition("Drained") is not None and node.is_disrupted
     if is_draining or is_excluded_by_drain(node):
-        return Mark(Purpose.DRAIN, node.unschedulable)
-    if names.CLOSED_FOR_RETURN in notes:
+        return Mark(Purpose.DRAIN, has_cordon=node.unschedulable)
+    if names.CLOSED_FOR_RETURN in annotations:
         return Mark(Purpose.RETURN)
-    if names.CORDONED_AT in notes:
-        return Mark(Purpose.DRAIN if claim is None or claim.meta.deleted_at else Purpose.SWITCHOVER)
+    if names.CORDONED_AT in annotations:
+        is_being_removed = claim is None or claim.meta.deleted_at is not None
+        return Mark(Purpose.DRAIN if is_being_removed else Purpose.SWITCHOVER)
+    # An old `joinery replace` on a user's laptop can still write this after the daemon was upgraded.
     if node.meta.labels.get(names.REPLACE) == "":
-        return Mark(Purpose.REPLACE)  # also from such a release's `joinery replace` on a laptop
-    if names.STARTING in notes:
+        return Mark(Purpose.REPLACE)
+    if names.STARTING in annotations:
         return Mark(Purpose.START)
-    return Mark(Purpose.BOOKING) if claim is not None and names.BOOKED_FOR in claim.meta.annotations else None
+    if claim is not None and names.BOOKED_FOR in claim.meta.annotations:
+        return Mark(Purpose.BOOKING)
+    return None
 
 
 def closed_for(node: Node, claim: NodeClaim | None) -> Purpose | None:
-    """Return what Joinery has closed the node for, or None. A person may have uncordoned it since."""
-    mark = mark_of(node, claim)
-    return mark.purpose if mark is not None else None
+    """Return why Joinery cordoned the node, or None if it did not. A user may have uncordoned the node since."""
+    annotation = mark_of(node, claim)
+    return annotation.purpose if annotation is not None else None
 
 
-def closed_at(node: Node, claim: NodeClaim | None, purpose: Purpose) -> datetime | None:
-    """Return when the node was closed for this purpose, or None if it was not, or no valid time is noted."""
-    return parse_time(node.meta.annotations.get(names.CORDONED_AT, "")) if closed_for(node, claim) is purpose else None
+def closed_at(node: Node, claim: NodeClaim | None, reason: Purpose) -> datetime | None:
+    """Return when Joinery cordoned the node for this reason, or None if it did not or recorded no valid time."""
+    if closed_for(node, claim) is not reason:
+        return None
+    return parse_time(node.meta.annotations.get(names.CORDONED_AT, ""))
 
 
 def is_cordoned_by_other(node: Node, claim: NodeClaim | None) -> bool:
-    """Return whether the node has a cordon that is not Joinery's, and that Joinery therefore never lifts."""
-    return node.unschedulable and ((mark := mark_of(node, claim)) is None or not mark.has_cordon)
+    """Return whether the node has a cordon that Joinery did not set, and therefore never lifts."""
+    if not node.unschedulable:
+        return False
+    annotation = mark_of(node, claim)
+    return annotation is None or not annotation.has_cordon
 
 
 def is_excluded_by_drain(node: Node) -> bool:
-    """Return whether Joinery has taken the node out of load balancers, for more than being idle."""
-    label = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS)
-    return names.EXCLUDED_AT in node.meta.annotations and label != names.IDLE
+    """Return whether Joinery has taken the node out of load balancers to drain it.
+
+    Joinery also excludes idle nodes, but gives their exclusion label the value "idle".
+    """
+    label_value = node.meta.labels.get(names.EXCLUDE_FROM_LOAD_BALANCERS)
+    return names.EXCLUDED_AT in node.meta.annotations and label_value != names.IDLE

@@ -1,4 +1,9 @@
-"""Tells pods that fail from pods that are only slow."""
+"""Tells pods that are failing from pods that are only slow to start.
+
+The Ready condition does not show the difference. A pod may be unready for minutes while it pulls a large image, and a
+pod without a readiness probe is Ready between its crashes. So this module also looks at the errors that the kubelet
+reports, and at how long each state has lasted.
+"""
 
 from datetime import datetime, timedelta
 from typing import Final
@@ -6,40 +11,47 @@ from typing import Final
 from agent.model.kubernetes import Pod
 
 AFTER_AN_ERROR: Final = timedelta(minutes=2)
-"""How long a pod may wait with an error. A registry that throttles, or a Secret that comes late, takes less."""
+"""How long after its start a pod may have an error. A throttling registry or a late Secret takes less than this."""
 STEADY: Final = timedelta(minutes=2)
-"""How long a pod must be ready to count as working. Without a probe, a pod is ready between its crashes."""
+"""How long a pod must have been Ready to count as working, and not merely as being between two crashes."""
 BETWEEN_CRASHES: Final = timedelta(minutes=7)
-"""A container whose last crash is older than this has left its crash loop. The kubelet waits five minutes at most."""
+"""A crash loop is over if its last crash is older than this. The kubelet's restart delay is five minutes at most."""
 
 
 def works(pod: Pod, now: datetime) -> bool:
-    """Return whether the pod has been ready for ``STEADY``."""
+    """Return whether the pod has been Ready for at least ``STEADY``, or since an unknown time."""
     return pod.ready and (pod.ready_since is None or now - pod.ready_since >= STEADY)
 
 
 def has_start_error(pod: Pod) -> bool:
-    """Return whether the kubelet gives an error for a container that has not started. A slow pull has none."""
+    """Return whether the kubelet reports an error for a container that has not started."""
+    # ``Pod.waiting`` is "Reason: message" for an error, and only "Reason" for an ordinary wait, such as a slow pull.
     return ":" in pod.waiting
 
 
 def is_crash_looping(pod: Pod, now: datetime) -> bool:
-    """Return whether a container of the pod crashes again and again. That is also so while it runs between crashes."""
-    is_recent = pod.crashed_at is None or now - pod.crashed_at < BETWEEN_CRASHES
-    return bool(pod.crash) and is_recent and not works(pod, now)
+    """Return whether a container of the pod keeps crashing. This is also true while it runs between two crashes."""
+    if not pod.crash:
+        return False
+    has_crashed_recently = pod.crashed_at is None or now - pod.crashed_at < BETWEEN_CRASHES
+    return has_crashed_recently and not works(pod, now)
 
 
-def failure(pod: Pod, now: datetime, without_an_error: timedelta) -> str:
-    """Return the kubelet's words on why the pod does not come to work on its node, or "" if it may only be slow.
+def failure(pod: Pod, now: datetime, slow_start_timeout: timedelta) -> str:
+    """Return the kubelet's message on why the pod is failing, or "" if it is fine or may only be slow.
 
-    A pod that waits without an error fails once it has waited for ``without_an_error``.
+    A pod with an error counts as failing ``AFTER_AN_ERROR`` after its start. One that waits without an error counts as
+    failing after ``slow_start_timeout``.
     """
-    if not (pod.waiting or pod.crash) or pod.started_at is None or pod.is_finished or pod.meta.deleted_at is not None:
+    if not (pod.waiting or pod.crash):
         return ""
+    if pod.started_at is None or pod.is_finished or pod.meta.deleted_at is not None:
+        return ""
+
     if is_crash_looping(pod, now):
-        words, limit = pod.crash, AFTER_AN_ERROR
-    elif has_start_error(pod):
-        words, limit = pod.waiting, AFTER_AN_ERROR
+        message = pod.crash
+        timeout = AFTER_AN_ERROR
     else:
-        words, limit = pod.waiting, without_an_error
-    return words if now - pod.started_at >= limit else ""
+        message = pod.waiting
+        timeout = AFTER_AN_ERROR if has_start_error(pod) else slow_start_timeout
+    return message if now - pod.started_at >= timeout else ""

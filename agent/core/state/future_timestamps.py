@@ -1,7 +1,11 @@
-"""Corrects the times in the far future that a pod or a Node reports about its past.
+"""Corrects timestamps of past events that lie in the far future.
 
-The API server accepts any time in a status or an annotation. A wait that counts from such a time would never end, and
-a record of it would never expire. A node that is not ready would use up its pool's disruption budget for ever.
+The API server accepts any time in a status or an annotation, so a kubelet with a wrong clock can report that its node
+became NotReady in the year 2099. A timeout that counts from then would never end, and a record of it would never
+expire. That node would use up its NodePool's disruption budget forever.
+
+So each such time in a pod or a Node is replaced by the object's creation time, which the API server itself has set.
+Only Joinery's in-memory copy (the snapshot) is changed.
 """
 
 from datetime import datetime, timedelta
@@ -14,53 +18,81 @@ from agent.model.kubernetes import Meta, Node, Pod
 from agent.model.plan import Snapshot
 from agent.model.times import parse_time, rfc3339
 
-CLOCKS_DIFFER: Final = timedelta(days=1)
-"""How far a time may lie ahead. A clock that is set to the wrong time zone stays within that."""
-_DATED: Final = (names.CORDONED_AT, names.DRAINED_AT, names.EXCLUDED_AT, names.FINISHING_SINCE, names.HANDED_OVER)
+_MAX_CLOCK_SKEW: Final = timedelta(days=1)
+"""How far ahead a time may be and still count as plausible. A clock in the wrong time zone stays within this."""
+_POD_TIME_FIELDS: Final = ("ready_since", "started_at", "running_since", "crashed_at")
+_TIME_ANNOTATIONS: Final = (
+    names.CORDONED_AT,
+    names.DRAINED_AT,
+    names.EXCLUDED_AT,
+    names.FINISHING_SINCE,
+    names.HANDED_OVER,
+)
+"""Joinery's annotations on pods and Nodes that record when something happened."""
 
 
 def without_future_times(snapshot: Snapshot) -> Snapshot:
-    """Return the snapshot with each such time replaced by its object's creation, which the API server has dated."""
-    latest = snapshot.now + CLOCKS_DIFFER
+    """Return a copy of the snapshot in which the implausible times of pods and Nodes are corrected."""
+    latest_plausible = snapshot.now + _MAX_CLOCK_SKEW
     return replace(
         snapshot,
-        pods=tuple(_corrected_pod(pod, latest) for pod in snapshot.pods),
-        evicted_pods=tuple(_corrected_pod(pod, latest) for pod in snapshot.evicted_pods),
-        nodes=tuple(_corrected_node(node, latest) for node in snapshot.nodes),
+        pods=tuple(_corrected_pod(pod, latest_plausible) for pod in snapshot.pods),
+        evicted_pods=tuple(_corrected_pod(pod, latest_plausible) for pod in snapshot.evicted_pods),
+        nodes=tuple(_corrected_node(node, latest_plausible) for node in snapshot.nodes),
     )
 
 
-def _corrected_pod(pod: Pod, latest: datetime) -> Pod:
-    created = pod.meta.created_at
-    if created is None:
+def _corrected_pod(pod: Pod, latest_plausible: datetime) -> Pod:
+    # This runs for every pod in every cycle, so it copies a pod only if something is wrong.
+    created_at = pod.meta.created_at
+    if created_at is None:
         return pod
-    for field in ("ready_since", "started_at", "running_since", "crashed_at"):
-        if (time := getattr(pod, field)) is not None and time > latest:
-            pod = replace(pod, **{field: created})
-    if pod.oom_kill is not None and pod.oom_kill[0] > latest:
-        pod = replace(pod, oom_kill=(created, pod.oom_kill[1]))
-    if pod.meta.annotations and (meta := _corrected_annotations(pod.meta, created, latest)) is not pod.meta:
-        return replace(pod, meta=meta)
-    return pod
+
+    for field in _POD_TIME_FIELDS:
+        time = getattr(pod, field)
+        if time is not None and time > latest_plausible:
+            pod = replace(pod, **{field: created_at})
+
+    if pod.oom_kill is not None:
+        killed_at, limit_bytes = pod.oom_kill
+        if killed_at > latest_plausible:
+            pod = replace(pod, oom_kill=(created_at, limit_bytes))
+
+    if not pod.meta.annotations:
+        return pod
+    meta = _corrected_annotations(pod.meta, created_at, latest_plausible)
+    return pod if meta is pod.meta else replace(pod, meta=meta)
 
 
-def _corrected_node(node: Node, latest: datetime) -> Node:
-    created = node.meta.created_at
-    if created is None:
+def _corrected_node(node: Node, latest_plausible: datetime) -> Node:
+    created_at = node.meta.created_at
+    if created_at is None:
         return node
-    if (node.ready_since or latest) > latest:
-        node = replace(node, ready_since=created)
-    if any((one.last_transition or latest) > latest for one in node.problems):
-        problems = (
-            replace(one, last_transition=created) if (one.last_transition or latest) > latest else one
-            for one in node.problems
-        )
-        node = replace(node, problems=tuple(problems))
-    meta = _corrected_annotations(node.meta, created, latest)
+
+    if node.ready_since is not None and node.ready_since > latest_plausible:
+        node = replace(node, ready_since=created_at)
+
+    if any(_is_after(condition.last_transition, latest_plausible) for condition in node.problems):
+        conditions = []
+        for condition in node.problems:
+            is_implausible = _is_after(condition.last_transition, latest_plausible)
+            conditions.append(replace(condition, last_transition=created_at) if is_implausible else condition)
+        node = replace(node, problems=tuple(conditions))
+
+    meta = _corrected_annotations(node.meta, created_at, latest_plausible)
     return node if meta is node.meta else replace(node, meta=meta)
 
 
-def _corrected_annotations(meta: Meta, created: datetime, latest: datetime) -> Meta:
-    given = meta.annotations
-    future = [key for key in _DATED if key in given and (parse_time(given[key]) or latest) > latest]
-    return replace(meta, annotations=given | dict.fromkeys(future, rfc3339(created))) if future else meta
+def _corrected_annotations(meta: Meta, created_at: datetime, latest_plausible: datetime) -> Meta:
+    """Return the metadata with its implausible times corrected, or the very same object if it has none."""
+    corrections = {}
+    for key in _TIME_ANNOTATIONS:
+        if key in meta.annotations and _is_after(parse_time(meta.annotations[key]), latest_plausible):
+            corrections[key] = rfc3339(created_at)
+    if not corrections:
+        return meta
+    return replace(meta, annotations=meta.annotations | corrections)
+
+
+def _is_after(time: datetime | None, limit: datetime) -> bool:
+    return time is not None and time > limit

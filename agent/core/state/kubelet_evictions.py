@@ -1,4 +1,14 @@
-"""Remembers which pods the kubelets have evicted."""
+"""Remembers the pods that were stopped because their node ran short of memory or another resource.
+
+There are two ways in which that happens: the kubelet evicts the pod, or the kernel's OOM killer kills one of its
+containers. This module calls both evictions. Joinery uses them to warn the user, and to plan more memory for the
+workload. The pods disappear with their node, so the records are kept in the daemon's in-process state
+(``snapshot.memory``), and ``recent_evictions`` updates them in each cycle.
+
+The hard part is how much memory the pod used. A *reading* is a pod's usage from the metrics API
+(``snapshot.used_memory``), and it misses a fast rise. So for a workload that runs out of memory repeatedly, the usage
+is inferred instead: the pod must have used all that the node's other pods left free.
+"""
 
 import re
 from collections import defaultdict
@@ -18,117 +28,183 @@ from agent.model.plan import KubeletEviction, Snapshot
 from agent.model.quantity import parse_amount
 
 EVICTIONS_WITHIN: Final = timedelta(hours=1)
-"""Evictions that are less than this apart are a series."""
-OUT_OF_MEMORY_AGAIN_WITHIN: Final = timedelta(hours=25)
-"""How long an eviction for memory is remembered, so that a daily peak counts as a repetition."""
+"""Evictions that are less than this apart belong to one series."""
 READ_WITHIN: Final = timedelta(seconds=75)
-"""How long it takes until readings show a pod's growth. Until then, a victim may only be the neighbour of that pod."""
-FAR_MORE: Final = 1.5
-"""A kubelet's figure for an evicted pod counts as stale if its neighbours left it this many times as much."""
+"""How long readings take to show a pod's growth. Evictions that are closer together than this count as one incident,
+in which a pod may have been stopped only because its neighbor grew."""
 OOM_KILLED: Final = "OOMKilled"
-MEMORY_PRESSURE: Final = "node.kubernetes.io/memory-pressure"
+"""The ``KubeletEviction.message`` of a kill by the kernel."""
+
+_RETENTION: Final = 2 * EVICTIONS_WITHIN
+_RETENTION_FOR_MEMORY: Final = timedelta(hours=25)
+"""Evictions for memory are remembered for over a day, so that a daily peak counts as a repetition."""
+_STALE_USAGE_FACTOR: Final = 1.5
+"""The usage in a kubelet's eviction message is taken to be stale if the inferred usage is this many times as high."""
+_MEMORY_PRESSURE_TAINT: Final = "node.kubernetes.io/memory-pressure"
 _QUANTITY: Final = r"[0-9]{1,15}(?:[KMG]i|[mkMG]|e[0-9])?"
-_USING: Final = re.compile(rf"(Pod|Container) \S+ was using ({_QUANTITY}), request is ({_QUANTITY}),")
+_USAGE_PATTERN: Final = re.compile(rf"(Pod|Container) \S+ was using ({_QUANTITY}), request is ({_QUANTITY}),")
+"""Matches, for example, "Container app was using 900Mi, request is 256Mi,"."""
 
 
 def usable_bytes(node: Node) -> int:
-    """Return the memory that a node's pods can have. kubeadm reserves none for the system, which needs some anyway."""
-    return min(node.allocatable.memory_bytes, node.capacity.memory_bytes - (SYSTEM_MEMORY_MIB << 20))
+    """Return the memory that a node's pods can really use.
+
+    That can be less than the allocatable memory, because kubeadm reserves none for the system, which needs some anyway.
+    """
+    system_bytes = SYSTEM_MEMORY_MIB << 20
+    return min(node.allocatable.memory_bytes, node.capacity.memory_bytes - system_bytes)
+
+
+def has_run_out(eviction: KubeletEviction) -> bool:
+    """Return whether a running pod was stopped because its node ran out of memory."""
+    return eviction.message == OOM_KILLED or "resource: memory" in eviction.message
+
+
+def is_for_memory(eviction: KubeletEviction) -> bool:
+    """Return whether the node was short of memory, as opposed to disk space or process IDs.
+
+    Unlike ``has_run_out``, this includes a new pod that the kubelet rejected under memory pressure.
+    """
+    return has_run_out(eviction) or "MemoryPressure" in eviction.message
+
+
+def victims_by_workload(snapshot: Snapshot) -> dict[str, list[KubeletEviction]]:
+    """Return the remembered evictions of pods that ran out of memory, by ``workload_key``, oldest first."""
+    evictions = [eviction for eviction in snapshot.memory.kubelet_evictions.values() if has_run_out(eviction)]
+    evictions.sort(key=lambda eviction: eviction.at)
+    by_workload: dict[str, list[KubeletEviction]] = {}
+    for eviction in evictions:
+        by_workload.setdefault(eviction.workload_key, []).append(eviction)
+    return by_workload
 
 
 def recent_evictions(snapshot: Snapshot) -> dict[str, KubeletEviction]:
-    """Return the recent evictions and kills, by the pod's UID. They outlast the pods, which go with their node."""
-    found, nodes = dict(snapshot.memory.kubelet_evictions), {node.name: node for node in snapshot.nodes}
-    new = list[str]()
+    """Return the remembered evictions by pod UID, with the snapshot's new ones added and expired ones dropped."""
+    evictions = dict(snapshot.memory.kubelet_evictions)
+    nodes = {node.name: node for node in snapshot.nodes}
+
+    new_uids = []
     for pod in (*snapshot.evicted_pods, *snapshot.pods):
         if pod.node_name is None or not (pod.eviction or pod.oom_kill):
             continue
-        at, message = pod.ready_since, pod.eviction
-        if pod.oom_kill is not None and not pod.eviction:
-            at, limit_bytes = pod.oom_kill
-            message = OOM_KILLED if _is_killed_for_node(nodes.get(pod.node_name), limit_bytes) else ""
-        known = found.get(pod.meta.uid)
-        if not message or at is None or (known is not None and (known.at, known.message) == (at, message)):
-            continue
-        if snapshot.now - at < 2 * EVICTIONS_WITHIN:  # the last reading says nothing about an older one
-            found[pod.meta.uid] = _with_node(_eviction_of(snapshot, pod, at, message, known), nodes.get(pod.node_name))
-            new.append(pod.meta.uid)
-    running = defaultdict[str | None, list[Pod]](list)
-    for pod in snapshot.pods if new else ():
-        if pod.phase == "Running":
-            running[pod.node_name].append(pod)
-    for uid in new:
-        one, node = found[uid], nodes.get(NodeName(found[uid].node))
-        if node is not None and _is_again(one, found.values()):
-            unseen = _unseen_use(snapshot, one, node, running[node.name], found.values())
-            if unseen > one.used_bytes * (1 if one.message == OOM_KILLED else FAR_MORE):
-                found[uid] = replace(one, used_bytes=unseen)
-    return {uid: one for uid, one in found.items() if snapshot.now - one.at < _remembered_for(one)}
+        eviction = _new_eviction(snapshot, pod, nodes.get(pod.node_name), evictions.get(pod.meta.uid))
+        if eviction is not None:
+            evictions[pod.meta.uid] = eviction
+            new_uids.append(pod.meta.uid)
+
+    # This is a second pass, because it needs all evictions of an incident.
+    if new_uids:
+        _raise_to_inferred_usage(snapshot, nodes, evictions, new_uids)
+    return {uid: eviction for uid, eviction in evictions.items() if not _has_expired(eviction, snapshot.now)}
 
 
-def _with_node(eviction: KubeletEviction, node: Node | None) -> KubeletEviction:
-    if node is None:
-        return eviction
-    size = node.meta.labels.get(names.INSTANCE_MEMORY, "")
-    return replace(eviction, node_joined_at=node.meta.created_at, node_mib=size)
+def _has_expired(eviction: KubeletEviction, now: datetime) -> bool:
+    retention = _RETENTION_FOR_MEMORY if is_for_memory(eviction) else _RETENTION
+    return now - eviction.at >= retention
 
 
-def _is_again(victim: KubeletEviction, others: Iterable[KubeletEviction]) -> bool:
-    """Return whether the victim, or an earlier pod of its workload, ran out of memory some minutes before."""
-    if not has_run_out(victim):
-        return False
-    earlier = (one for one in others if one.workload_key == victim.workload_key and has_run_out(one))
-    return victim.is_repeated or any(READ_WITHIN <= victim.at - one.at < EVICTIONS_WITHIN for one in earlier)
+# Recording a new eviction
 
 
-def _remembered_for(eviction: KubeletEviction) -> timedelta:
-    return OUT_OF_MEMORY_AGAIN_WITHIN if is_for_memory(eviction) else 2 * EVICTIONS_WITHIN
+def _new_eviction(
+    snapshot: Snapshot, pod: Pod, node: Node | None, previous: KubeletEviction | None
+) -> KubeletEviction | None:
+    """Return a record of the pod's eviction, or None if that is already recorded, too old, or not the node's fault.
 
-
-def _eviction_of(
-    snapshot: Snapshot, pod: Pod, at: datetime, message: str, before: KubeletEviction | None
-) -> KubeletEviction:
-    """Return the record of a new eviction or kill. ``before`` is the last kill of the same pod, if any."""
-    used = max(_reported_use(message, pod), snapshot.used_memory.get(pod.key, 0), before.used_bytes if before else 0)
-    if not used and message == OOM_KILLED:
-        used = _known_use(snapshot, pod)
-    owner, key = top_owner(snapshot, pod).uid, workload_key(snapshot, pod)
-    new = KubeletEviction(
-        at, pod.node_name or "", pod.key, owner, message, key, used, pod.requested_bytes, pod.limit_bytes
-    )
-    new = replace(new, revision=revision_of(pod))
-    if message != OOM_KILLED:
-        return new
-    first_at = at if before is None else before.first_at or before.at
-    # A crash loop that began before this process did is known only by the pod's restarts.
-    is_old_loop = before is None and bool(pod.crash) and not works(pod, snapshot.now) and pod.crashed_at == at
-    is_repeated = at - first_at >= READ_WITHIN or is_old_loop or (before is not None and before.is_repeated)
-    return replace(new, first_at=first_at, is_repeated=is_repeated)
-
-
-def _unseen_use(
-    snapshot: Snapshot, victim: KubeletEviction, node: Node, running: Iterable[Pod], others: Collection[KubeletEviction]
-) -> int:
-    """Return what the victim's neighbours leave of its node, or 0 if that is not known or another victim is larger.
-
-    A pod that runs out of memory again has used that much. No reading sees a fast rise, and on real nodes even the
-    kubelet's message gave the use of some seconds before.
+    ``previous`` is the existing record of the same pod. A pod survives an OOM kill, so it can have several.
     """
-    beside = [one for one in others if one.node == victim.node and abs(one.at - victim.at) < READ_WITHIN]
-    used = {one.pod: one.used_bytes for one in beside if has_run_out(one)}
-    if max((amount, key) for key, amount in used.items())[1] != victim.pod:
+    if pod.oom_kill is not None and not pod.eviction:
+        evicted_at: datetime | None
+        evicted_at, container_limit_bytes = pod.oom_kill
+        if not _was_killed_because_node_was_full(node, container_limit_bytes):
+            return None
+        message = OOM_KILLED
+    else:
+        evicted_at = pod.ready_since  # when it became unready
+        message = pod.eviction
+
+    if evicted_at is None:
+        return None
+    if previous is not None and previous.at == evicted_at and previous.message == message:
+        return None
+    if snapshot.now - evicted_at >= _RETENTION:
+        return None  # the current readings say nothing about so old an eviction
+
+    eviction = KubeletEviction(
+        at=evicted_at,
+        node=pod.node_name or "",
+        pod=pod.key,
+        workload=top_owner(snapshot, pod).uid,
+        message=message,
+        workload_key=workload_key(snapshot, pod),
+        used_bytes=_highest_observed_usage(snapshot, pod, message, previous),
+        requested_bytes=pod.requested_bytes,
+        limit_bytes=pod.limit_bytes,
+        node_joined_at=node.meta.created_at if node is not None else None,
+        node_mib=node.meta.labels.get(names.INSTANCE_MEMORY, "") if node is not None else "",
+        revision=revision_of(pod),
+    )
+    if message == OOM_KILLED:
+        return _with_kill_history(eviction, previous, pod, snapshot.now)
+    return eviction
+
+
+def _was_killed_because_node_was_full(node: Node | None, container_limit_bytes: int) -> bool:
+    """Return False if the container probably just hit its own limit. Its status says OOMKilled in both cases."""
+    if not container_limit_bytes:
+        return True
+    if node is None:
+        return False
+    is_limit_out_of_reach = container_limit_bytes >= node.allocatable.memory_bytes
+    return is_limit_out_of_reach or node.has_taint(_MEMORY_PRESSURE_TAINT)
+
+
+def _with_kill_history(
+    kill: KubeletEviction, previous: KubeletEviction | None, pod: Pod, now: datetime
+) -> KubeletEviction:
+    """Return the record of an OOM kill, with when the pod was first killed and whether that keeps happening."""
+    if previous is None:
+        # A crash loop that began before the daemon started has no record, and shows only in the pod's restarts.
+        is_in_crash_loop = bool(pod.crash) and not works(pod, now) and pod.crashed_at == kill.at
+        return replace(kill, first_at=kill.at, is_repeated=is_in_crash_loop)
+    first_at = previous.first_at or previous.at
+    is_separate_incident = kill.at - first_at >= READ_WITHIN
+    return replace(kill, first_at=first_at, is_repeated=is_separate_incident or previous.is_repeated)
+
+
+def _highest_observed_usage(snapshot: Snapshot, pod: Pod, message: str, previous: KubeletEviction | None) -> int:
+    """Return the most bytes that any source shows the pod to have used, or 0 if none does."""
+    used_bytes = max(
+        _usage_in_message(message, pod),
+        snapshot.used_memory.get(pod.key, 0),
+        previous.used_bytes if previous else 0,
+    )
+    if not used_bytes and message == OOM_KILLED:
+        return _reading_or_peak(snapshot, pod)
+    return used_bytes
+
+
+def _usage_in_message(message: str, pod: Pod) -> int:
+    """Return the bytes that the pod used according to the kubelet's eviction message, or 0 if that gives no figure.
+
+    See evictionMessage in https://github.com/kubernetes/kubernetes/blob/v1.34.0/pkg/kubelet/eviction/helpers.go
+    """
+    figures = [
+        (kind, parse_amount(usage), parse_amount(request)) for kind, usage, request in _USAGE_PATTERN.findall(message)
+    ]
+    if not figures or "resource: memory" not in message:
         return 0
-    for pod in running:
-        if pod.key not in used:
-            used[pod.key] = _known_use(snapshot, pod) or pod.requested_bytes
-            if not (used[pod.key] or pod.goes_with_node):
-                return 0
-    left = usable_bytes(node) - sum(amount for key, amount in used.items() if key != victim.pod)
-    return min(left, victim.limit_bytes or left)
+    # If the pod has a pod-level request, the message begins with the usage of the whole pod.
+    first_kind, first_usage, _first_request = figures[0]
+    if first_kind == "Pod":
+        return first_usage
+    # The message names only the containers that exceeded their request. The others count for their request.
+    excess_bytes = sum(usage - request for _kind, usage, request in figures)
+    return pod.requested_bytes + excess_bytes
 
 
-def _known_use(snapshot: Snapshot, pod: Pod) -> int:
-    """Return the pod's last reading, or else its workload's peak, or 0. A pod in a crash loop has no reading."""
+def _reading_or_peak(snapshot: Snapshot, pod: Pod) -> int:
+    """Return the pod's last reading in bytes, or else its workload's peak, or 0. A crashing pod has no reading."""
     if pod.key in snapshot.used_memory:
         return snapshot.used_memory[pod.key]
     key = workload_key(snapshot, pod)
@@ -136,43 +212,72 @@ def _known_use(snapshot: Snapshot, pod: Pod) -> int:
     return peaks[0].used_mib << 20 if peaks else 0
 
 
-def _is_killed_for_node(node: Node | None, limit_bytes: int) -> bool:
-    """Return whether a container with this limit was killed because its node was full, not because of that limit.
+# Inferring the usage that readings have missed
 
-    Its status says OOMKilled in both cases.
-    """
-    if not limit_bytes:
+
+def _raise_to_inferred_usage(
+    snapshot: Snapshot, nodes: dict[NodeName, Node], evictions: dict[str, KubeletEviction], new_uids: list[str]
+) -> None:
+    """Raise ``used_bytes`` in ``evictions`` for each new eviction whose workload keeps running out of memory."""
+    running_by_node: dict[str | None, list[Pod]] = defaultdict(list)
+    for pod in snapshot.pods:
+        if pod.phase == "Running":
+            running_by_node[pod.node_name].append(pod)
+
+    for uid in new_uids:
+        eviction = evictions[uid]
+        node = nodes.get(NodeName(eviction.node))
+        if node is None or not _has_run_out_before(eviction, evictions.values()):
+            continue
+        inferred_bytes = _inferred_usage(snapshot, eviction, node, running_by_node[node.name], evictions.values())
+        # The kubelet's message gives a figure of its own, which is trusted unless it is far too low. On real nodes,
+        # that figure was some seconds old. An OOM kill comes with no figure.
+        factor = 1 if eviction.message == OOM_KILLED else _STALE_USAGE_FACTOR
+        if inferred_bytes > eviction.used_bytes * factor:
+            evictions[uid] = replace(eviction, used_bytes=inferred_bytes)
+
+
+def _has_run_out_before(eviction: KubeletEviction, all_evictions: Iterable[KubeletEviction]) -> bool:
+    """Return whether the pod ran out of memory, and it or another pod of its workload did so in an earlier incident."""
+    if not has_run_out(eviction):
+        return False
+    if eviction.is_repeated:
         return True
-    return node is not None and (limit_bytes >= node.allocatable.memory_bytes or node.has_taint(MEMORY_PRESSURE))
+    for other in all_evictions:
+        is_same_problem = other.workload_key == eviction.workload_key and has_run_out(other)
+        if is_same_problem and READ_WITHIN <= eviction.at - other.at < EVICTIONS_WITHIN:
+            return True
+    return False
 
 
-def _reported_use(message: str, pod: Pod) -> int:
-    """Return the bytes that the pod used by the kubelet's message, or 0 if that gives no figure.
+def _inferred_usage(
+    snapshot: Snapshot,
+    eviction: KubeletEviction,
+    node: Node,
+    running_pods: Iterable[Pod],
+    all_evictions: Collection[KubeletEviction],
+) -> int:
+    """Return the bytes that the node's other pods left for the evicted one, at most its limit.
 
-    The message begins with the whole pod if that has a request of its own. It then names only the containers that
-    exceeded their request, so the others count for theirs:
-    https://github.com/kubernetes/kubernetes/blob/v1.34.0/pkg/kubelet/eviction/helpers.go (evictionMessage)
+    Returns 0 if a larger pod was evicted in the same incident, or if another pod's usage is unknown.
     """
-    named = [(kind, parse_amount(used), parse_amount(request)) for kind, used, request in _USING.findall(message)]
-    if not named or "resource: memory" not in message:
+    usage_by_pod = {}
+    for other in all_evictions:  # they include ``eviction`` itself
+        is_same_incident = other.node == eviction.node and abs(other.at - eviction.at) < READ_WITHIN
+        if is_same_incident and has_run_out(other):
+            usage_by_pod[other.pod] = other.used_bytes
+    largest_pod = max(usage_by_pod, key=lambda pod_key: (usage_by_pod[pod_key], pod_key))
+    if largest_pod != eviction.pod:
         return 0
-    kind, used, _ = named[0]
-    return used if kind == "Pod" else pod.requested_bytes + sum(used - request for _, used, request in named)
 
+    for pod in running_pods:
+        if pod.key in usage_by_pod:
+            continue
+        used_bytes = _reading_or_peak(snapshot, pod) or pod.requested_bytes
+        if not used_bytes and not pod.goes_with_node:
+            return 0
+        usage_by_pod[pod.key] = used_bytes
 
-def has_run_out(eviction: KubeletEviction) -> bool:
-    """Return whether a running pod was stopped for memory. A kubelet under pressure also turns new pods away."""
-    return eviction.message == OOM_KILLED or "resource: memory" in eviction.message
-
-
-def victims_by_workload(snapshot: Snapshot) -> dict[str, list[KubeletEviction]]:
-    """Return the last day's evictions and kills for memory by workload, the oldest first."""
-    victims = dict[str, list[KubeletEviction]]()
-    for one in sorted(filter(has_run_out, snapshot.memory.kubelet_evictions.values()), key=lambda one: one.at):
-        victims.setdefault(one.workload_key, []).append(one)
-    return victims
-
-
-def is_for_memory(eviction: KubeletEviction) -> bool:
-    """Return whether the node was short of memory, and not of disk space or process IDs."""
-    return has_run_out(eviction) or "MemoryPressure" in eviction.message
+    used_by_others = sum(amount for pod_key, amount in usage_by_pod.items() if pod_key != eviction.pod)
+    free_bytes = usable_bytes(node) - used_by_others
+    return min(free_bytes, eviction.limit_bytes) if eviction.limit_bytes else free_bytes

@@ -1,4 +1,9 @@
-"""Finds the workload that a pod belongs to."""
+"""Finds the workload that a pod belongs to.
+
+Pods come and go, and a pod's own controller is often short-lived too: a Deployment has a new ReplicaSet for each
+rollout, and a CronJob has a new Job for each run. Messages and records need something that lasts, so this module
+follows the owner references up to the topmost owner that the snapshot (Joinery's view of the cluster) contains.
+"""
 
 from typing import NamedTuple
 
@@ -16,36 +21,49 @@ class TopOwner(NamedTuple):
     name: str
 
     def __str__(self) -> str:
-        """Return the kind and ``namespace/name``."""
         return f"{self.kind} {self.namespace}/{self.name}"
 
 
 def top_owner(snapshot: Snapshot, pod: Pod) -> TopOwner:
-    """Return the pod's topmost owner. One that Joinery does not read gets the pod's name without its suffix."""
+    """Return the pod's topmost known owner. For a pod without a controller, that is the pod, with the kind "pod"."""
     namespace = pod.meta.namespace
-    if (job := snapshot.jobs.get(pod.owner_uid)) is not None:
-        return TopOwner(
-            job.owner_uid or job.meta.uid, job.owner_kind or "Job", namespace, job.owner_name or job.meta.name
-        )
-    if (workload := snapshot.workloads.get(pod.owner_uid)) is not None:
-        workload = snapshot.workloads.get(workload.owner_uid, workload)
+
+    job = snapshot.jobs.get(pod.owner_uid)
+    if job is not None:
+        # A Job's owner, such as a CronJob, is known from the Job's owner reference.
+        uid = job.owner_uid or job.meta.uid
+        kind = job.owner_kind or "Job"
+        name = job.owner_name or job.meta.name
+        return TopOwner(uid, kind, namespace, name)
+
+    controller = snapshot.workloads.get(pod.owner_uid)
+    if controller is not None:
+        workload = snapshot.workloads.get(controller.owner_uid, controller)  # a ReplicaSet's Deployment, if it has one
         return TopOwner(workload.meta.uid, workload.kind, namespace, workload.meta.name)
+
     if not pod.owner_uid:
         return TopOwner(pod.meta.uid or pod.key, "pod", namespace, pod.meta.name)
-    return TopOwner(pod.owner_uid, pod.owner_kind, namespace, pod.meta.name.rpartition("-")[0] or pod.meta.name)
+
+    # The snapshot lacks the controller, so guess its name: "db" for the pod "db-0".
+    guessed_name = pod.meta.name.rpartition("-")[0] or pod.meta.name
+    return TopOwner(pod.owner_uid, pod.owner_kind, namespace, guessed_name)
 
 
 def workload_key(snapshot: Snapshot, pod: Pod) -> str:
-    """Return the kind and ``namespace/name`` of the pod's workload, which stay the same through deploys.
-
-    A ReplicaSet of an unknown owner, such as an Argo Rollout, counts as a Deployment of its name without the hash.
-    """
+    """Return a key such as "Deployment shop/web", which stays the same through rollouts."""
     owner = top_owner(snapshot, pod)
     if owner.kind == "ReplicaSet":
-        owner = owner._replace(kind="Deployment", name=owner.name.rpartition("-")[0] or owner.name)
+        # Its owner is unknown, as with an Argo Rollout. The hash at the end of its name changes with each rollout.
+        name_without_hash = owner.name.rpartition("-")[0] or owner.name
+        owner = owner._replace(kind="Deployment", name=name_without_hash)
     return str(owner)
 
 
 def revision_of(pod: Pod) -> tuple[str, str]:
-    """Return a key that the pods of one template share. StatefulSets and DaemonSets own pods of several."""
-    return pod.owner_uid or pod.key, pod.meta.labels.get(names.CONTROLLER_REVISION_HASH, "")
+    """Return a key that is shared by the pods of one pod template: their controller's UID and their revision hash.
+
+    The UID alone is not enough, because a StatefulSet or a DaemonSet owns the pods of all its revisions.
+    """
+    controller = pod.owner_uid or pod.key
+    revision_hash = pod.meta.labels.get(names.CONTROLLER_REVISION_HASH, "")
+    return controller, revision_hash
