@@ -1,7 +1,11 @@
-"""The causes that decide what a move does to a workload, each with the edit that lifts it.
+"""Lists the causes for which moving a pod to another node takes its workload down, or is not possible at all.
 
-An edit must be safe for every workload that has its cause. So a store and a pod that cannot run twice have causes
-of their own, which never advise a second replica.
+Reports show each workload with its cause, and with advice on how to remove that cause. The advice must be safe for
+every workload that has the cause. That is why a database and a pod that must not run twice have causes of their own:
+they must never be advised to run a second replica.
+
+Several causes are about the *hand-over*, in which Joinery starts the replacement of a single replica before it evicts
+the old pod. The end of the module finds the causes that come from PodDisruptionBudgets (PDBs).
 """
 
 from enum import Enum
@@ -15,14 +19,22 @@ from agent.model import names
 from agent.model.kubernetes import Pod, PodDisruptionBudget
 
 WINDOW: Final = "choose the time of its restart with a maintenance window"
+"""The advice for a workload whose downtime cannot be avoided."""
 
 
 class Cause(Enum):
-    """Why a move treats a pod as it does: a word for tables and JSON, a clause, and what helps against it alone.
+    """What decides how a pod is affected by the removal of its node.
 
-    A pod may have further causes, so people are shown ``MoveEffect.remedy``, which covers them all.
+    Each value has three parts, which become these attributes:
+
+    * ``word``: a short code for tables and JSON. Users' programs read it, so do not change it.
+    * ``why``: the explanation, in which "it" is the workload.
+    * ``remedy``: advice against this cause alone, or "" if there is none. If it is an ``Edit``, it is also in ``edit``.
+
+    A pod may have several causes. So users are shown ``MoveEffect.remedy``, which covers them all.
     """
 
+    # A single replica that is not handed over
     NO_PROBE = (
         "no-probe",
         "it has no readiness probe, so its successor would get requests before it listens",
@@ -32,12 +44,16 @@ class Cause(Enum):
     NO_HAND_OVER = "no-hand-over", "it has one replica, and the setting handOver is off", Edit.TURN_ON
     OPTED_IN = "opted-in", "its annotation allows a hand-over, but the setting handOver is off", Edit.TURN_ON
     NO_RIGHT = "no-right", "the daemon may not patch pods, which handOver needs", Edit.GRANT
+
+    # Data that would be lost with the pod
     EMPTY_DIR = "emptyDir", "it has an emptyDir that looks like data", Edit.GIVE_UP
     STORE = (
         "store",
         "its image or port is that of a database, a cache or a broker, and it has no volume",
         Edit.GIVE_UP,
     )
+
+    # A single replica for which a hand-over is not needed, not possible or not allowed
     NO_SERVICE = (
         "no-service",
         "it has one replica and no Service with users, so it is simply evicted",
@@ -55,10 +71,14 @@ class Cause(Enum):
     )
     UNREADY = "unready", "its only pod is not ready, or a hand-over of it has failed", ""
     PRIMARY = "primary", "a Service has only one of its pods, and is down while that moves", WINDOW
+
+    # PodDisruptionBudgets
     BUDGET = "budget", "its PodDisruptionBudget allows no eviction", Edit.OPEN_BUDGET
     OPERATOR_BUDGET = "operator", "its operator's PodDisruptionBudget allows no eviction", Edit.INSTANCE
     SWITCHOVER = "switchover", "its operator is asked for a switchover, and the node stays if none comes", ""
     BUDGETS = "two-budgets", "it has several PodDisruptionBudgets", Edit.ONE_BUDGET
+
+    # A pod that is bound to its node, or cannot be evicted safely by itself
     NODE_DISK = "node-disk", "its data is on its node's disk", Edit.NETWORK_VOLUME
     LOCAL_VOLUME = "local-volume", "its disposable volume ends with its node, and its claim must then be deleted", ""
     PINNED = "pinned", "it may run only on one node", Edit.UNPIN
@@ -71,16 +91,22 @@ class Cause(Enum):
     ANNOTATED = "annotation", "an annotation such as do-not-disrupt protects it", ""
     TIED = "tied", "a shared volume, an affinity or their tolerations let its pods leave a node only together", ""
     GANG = "gang", "its pods are a gang, which restarts as a whole", ""
+
+    # Settings of the NodePool or the daemon
     DEADLINE = "deadline", "its pool's terminationGracePeriod ends its protection", ""
     EXPENDABLE = "expendable", "no node is bought or kept for it, and it may not run again", ""
     AT_ONCE = "all-at-once", "the setting handOverSeconds is 0, so its pods are evicted without a wait", ""
     POOL = "pool", "its NodePool does not remove nodes in use for this reason", ""
+
+    # Pods that run to completion
     WORK = "runs-once", "nothing would run it again, so its node waits for it", ""
     RETRIED = (
         "retries",
         "its Job runs it again; consolidation waits for it after ten minutes, unless the Job ignores evictions",
         f'if it must not begin again, annotate its pod template {names.DO_NOT_DISRUPT}: "true"',
     )
+
+    # Workloads that have no downtime at present
     YOUNG = (
         "new-pod",
         "after a day it keeps its node, since it may have state in its memory",
@@ -89,43 +115,53 @@ class Cause(Enum):
     SURGE = "", "its new pod is ready before the old one stops", ""
     REPLICAS = "", "its other replicas serve meanwhile", ""
 
-    def __init__(self, word: str, why: str, remedy: str) -> None:
-        self.word = word
-        self.why = why
-        self.remedy = str(remedy)
-        self.edit = remedy if isinstance(remedy, Edit) else None
+    def __init__(self, code: str, explanation: str, advice: str) -> None:
+        self.word = code
+        self.why = explanation
+        self.remedy = str(advice)
+        self.edit = advice if isinstance(advice, Edit) else None
 
 
 BY_BUDGETS: Final = frozenset({Cause.BUDGET, Cause.OPERATOR_BUDGET, Cause.BUDGETS})
+"""The causes that ``budget_cause`` returns."""
+
+_BUILT_IN_OWNER_KINDS: Final = frozenset({"", "ReplicaSet", "ReplicationController", "Job", "DaemonSet"})
+"""A pod with any other owner kind, except StatefulSet, is taken to be an operator's. "" is a pod without an owner."""
 
 
 def budget_cause(cluster: ClusterState, pod: Pod) -> Cause | None:
-    """Return how PodDisruptionBudgets keep the pod from being evicted now, or None if they do not."""
-    budgets = budgets_refusing_eviction(cluster, pod)
-    if len(budgets) != 1:
-        return Cause.BUDGETS if budgets else None
-    return Cause.OPERATOR_BUDGET if belongs_to_operator(cluster, budgets[0]) else Cause.BUDGET
+    """Return in which way PDBs block the pod's eviction now, or None if they do not."""
+    pdbs = budgets_refusing_eviction(cluster, pod)
+    if not pdbs:
+        return None
+    if len(pdbs) > 1:
+        return Cause.BUDGETS  # the Eviction API rejects any pod that has several
+    return Cause.OPERATOR_BUDGET if belongs_to_operator(cluster, pdbs[0]) else Cause.BUDGET
 
 
-def edits_to_open(cluster: ClusterState, budget: PodDisruptionBudget) -> Remedy:
-    """Return the edits after which a closed PodDisruptionBudget allows an eviction."""
-    if budget.max_unavailable is not None and not budget.blocks:
+def edits_to_open(cluster: ClusterState, pdb: PodDisruptionBudget) -> Remedy:
+    """Return the edits after which a PDB that blocks evictions allows one."""
+    # A maxUnavailable above zero blocks only because pods are unavailable, so the PDB itself needs no change.
+    if pdb.max_unavailable is not None and not pdb.blocks:
         return (Edit.READY,)
-    return (Edit.READY, Edit.OPEN_BUDGET) if cluster.once(_is_short, budget.key) else (Edit.OPEN_BUDGET,)
+    if cluster.once(_has_unready_pod, pdb.key):
+        return (Edit.READY, Edit.OPEN_BUDGET)
+    return (Edit.OPEN_BUDGET,)
 
 
-def _is_short(cluster: ClusterState, budget_key: str) -> bool:
-    return any(not (pod.ready or pod.is_finished) for pod in pods_of_budget(cluster, budget_key))
+def _has_unready_pod(cluster: ClusterState, pdb_key: str) -> bool:
+    return any(not pod.ready and not pod.is_finished for pod in pods_of_budget(cluster, pdb_key))
 
 
-def belongs_to_operator(cluster: ClusterState, budget: PodDisruptionBudget) -> bool:
-    """Return whether an operator maintains the budget, so that nobody should be advised to edit it.
-
-    Not every operator owns its budget. Such a budget guards a primary: an operator's pod, or one of a StatefulSet's.
-    """
-    pods = pods_of_budget(cluster, budget.key)
-    if budget.is_owned or not pods:
-        return budget.is_owned
-    if pods[0].owner_kind == "StatefulSet":
-        return len(pods) == 1 and len(replicas_of(cluster, pods[0].owner_uid).pods) > 1
-    return len(pods) == 1 and pods[0].owner_kind not in {"", "ReplicaSet", "ReplicationController", "Job", "DaemonSet"}
+def belongs_to_operator(cluster: ClusterState, pdb: PodDisruptionBudget) -> bool:
+    """Return whether an operator maintains the PDB, so that the user should not be advised to edit it."""
+    pods = pods_of_budget(cluster, pdb.key)
+    if pdb.is_owned:
+        return True
+    # Not every operator sets an owner reference. Such a PDB is recognized by selecting just one pod, the primary.
+    if len(pods) != 1:
+        return False
+    primary = pods[0]
+    if primary.owner_kind == "StatefulSet":
+        return len(replicas_of(cluster, primary.owner_uid).pods) > 1
+    return primary.owner_kind not in _BUILT_IN_OWNER_KINDS

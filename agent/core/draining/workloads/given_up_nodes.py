@@ -1,4 +1,9 @@
-"""Tells whether a person has asked for a node to go, and has given up its data."""
+"""Tells whether the user has agreed to lose the data on a node.
+
+Deleting a Node or a NodeClaim does not make Joinery terminate an instance with data, because the user may not know
+that the data is there. The annotation ``joinery.sh/disposable: "true"`` on one of the two says that it may be lost.
+Together, the deletion and the annotation override every protection of the node's data.
+"""
 
 from agent.core.state.cluster import ClusterState
 from agent.core.state.disposable_marks import is_marked
@@ -7,11 +12,16 @@ from agent.model.kubernetes import Node, NodeClaim
 
 
 def is_deleted_by_person(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
-    """Return whether a person has deleted this very Node or claim. The garbage collector does not count."""
-    departure = cluster.departure(claim)
-    return node.meta.deleted_at is not None or (departure is not None and departure.reason.code == DELETED)
+    """Return whether a user has deleted this Node or its NodeClaim.
+
+    It does not count if Joinery deleted the NodeClaim, or if the garbage collector did so along with its NodePool.
+    """
+    disruption = cluster.departure(claim)
+    is_claim_deleted_by_user = disruption is not None and disruption.reason.code == DELETED
+    return node.meta.deleted_at is not None or is_claim_deleted_by_user
 
 
 def is_given_up(cluster: ClusterState, claim: NodeClaim, node: Node) -> bool:
-    """Return whether a person has both deleted the Node or its claim, and marked one of them as disposable."""
-    return (is_marked(node.meta) or is_marked(claim.meta)) and is_deleted_by_person(cluster, claim, node)
+    """Return whether a user has both deleted the Node or its NodeClaim, and annotated one of them as disposable."""
+    is_disposable = is_marked(node.meta) or is_marked(claim.meta)
+    return is_disposable and is_deleted_by_person(cluster, claim, node)

@@ -1,7 +1,11 @@
-"""Finds the workloads that read a directory of a fixed worker, and reports their pods on nodes that lack it.
+"""Warns of pods that run on a node which lacks the hostPath directory that they read.
 
-Joinery launches no node for such a pod (``provisioning.worker_directories``). But kube-scheduler may bind it to a node
-that was launched for other pods, where it can be Ready and serve an empty directory.
+A fixed worker, which is a node that Joinery did not launch, often has files that somebody copied there by hand. A pod
+that mounts them read-only finds an empty directory on a new node, and may be Ready and serve nothing.
+
+Joinery launches no node for such a pod (see ``provisioning.worker_directories``). But kube-scheduler may still bind it
+to a node that was launched for other pods. A new node is taken to have the directory only if the userData of its
+EC2NodeClass mentions that path.
 """
 
 from collections.abc import Iterator
@@ -19,7 +23,8 @@ from agent.model.plan import Notice
 from agent.model.reasons import Reason
 from agent.model.userdata_paths import digest_of_path
 
-_KIND: Final = BackoffKind.MISSING_DIRECTORY
+_RECORD_KIND: Final = BackoffKind.MISSING_DIRECTORY
+"""Records are stored as back-offs, which survive a restart of the daemon. Their subject is ``WORKER/READER``."""
 
 
 class Reader(NamedTuple):
@@ -34,57 +39,92 @@ class Reader(NamedTuple):
 
 
 def with_missing_directories(cluster: ClusterState, current: Backoffs) -> Backoffs:
-    """Return the back-offs with a record of the workers whose directory a pod on one of Joinery's nodes lacks.
+    """Return the back-offs with a record of each fixed worker that has a directory which a pod elsewhere lacks.
 
-    A rollout can remove the last pod from those workers. Only the record then shows that the files are there.
+    A rollout can remove the last pod from those workers. Only the record then shows that the files are there. It is
+    dropped once no pod of the workload lacks the directory.
     """
     misplaced_readers = cluster.once(_misplaced_pods)
     stored_forms = {str(reader) for reader in misplaced_readers}
     updated = dict(current)
-    for subject in backoffs.of_kind(current, _KIND):
-        if subject.partition("/")[2] not in stored_forms:
-            del updated[_KIND.key(subject)]
+    for subject in backoffs.of_kind(current, _RECORD_KIND):
+        _worker_name, _, stored_reader = subject.partition("/")
+        if stored_reader not in stored_forms:
+            del updated[_RECORD_KIND.key(subject)]
+
     for reader in misplaced_readers:
         for worker in cluster.once(workers_of_readers).get(reader, ()):
-            reason = Reason(_KIND.code, f"{reader.owner} reads {reader.directory} on node {worker.name}")
-            record = backoffs.after_failure(cluster, _KIND, None, reason)
-            updated.setdefault(_KIND.key(f"{worker.name}/{reader}"), record)
+            reason = Reason(_RECORD_KIND.code, f"{reader.owner} reads {reader.directory} on node {worker.name}")
+            record = backoffs.after_failure(cluster, _RECORD_KIND, None, reason)
+            updated.setdefault(_RECORD_KIND.key(f"{worker.name}/{reader}"), record)
     return updated
 
 
 def notices(cluster: ClusterState) -> Iterator[Notice]:
     """Yield a warning for each workload that has a pod on a node without its directory."""
-    records = backoffs.of_kind(backoffs.stored(cluster.snapshot), _KIND)
+    records = backoffs.of_kind(backoffs.stored(cluster.snapshot), _RECORD_KIND)
     if not records:
         return
     for reader, pod in cluster.once(_misplaced_pods).items():
         workers = [node for node in cluster.snapshot.nodes if f"{node.name}/{reader}" in records]
-        if not workers:
-            continue
-        hostnames = sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in workers)
-        if len(hostnames) == 1:
-            constraint = f"the nodeSelector {names.HOSTNAME}={hostnames[0]}"
-        else:
-            constraint = f"a required node affinity for {names.HOSTNAME} In [{', '.join(hostnames)}]"
-        message = (
-            f"pod {pod.key} reads {reader.directory} on node {pod.node_name}, which probably lacks the files that "
-            f"fixed worker {min(node.name for node in workers)} has there; to keep it off new nodes, give the pod "
-            f"template of {reader.owner} {constraint}; or create {reader.directory} in the EC2NodeClass's userData; "
-            f"{other_source_advice(cluster, pod)}"
-        )
-        owner = top_owner(cluster.snapshot, pod)
-        yield Notice(owner.kind, owner.name, Reason(_KIND.code, message), owner.namespace, owner.uid)
+        if workers:
+            yield _missing_directory_warning(cluster, reader, pod, workers)
+
+
+def _missing_directory_warning(cluster: ClusterState, reader: Reader, pod: Pod, workers: list[Node]) -> Notice:
+    hostnames = sorted(node.meta.labels.get(names.HOSTNAME, node.name) for node in workers)
+    if len(hostnames) == 1:
+        constraint = f"the nodeSelector {names.HOSTNAME}={hostnames[0]}"
+    else:
+        constraint = f"a required node affinity for {names.HOSTNAME} In [{', '.join(hostnames)}]"
+    message = (
+        f"pod {pod.key} reads {reader.directory} on node {pod.node_name}, which probably lacks the files that "
+        f"fixed worker {min(node.name for node in workers)} has there; to keep it off new nodes, give the pod "
+        f"template of {reader.owner} {constraint}; or create {reader.directory} in the EC2NodeClass's userData; "
+        f"{other_source_advice(cluster, pod)}"
+    )
+    owner = top_owner(cluster.snapshot, pod)
+    return Notice(owner.kind, owner.name, Reason(_RECORD_KIND.code, message), owner.namespace, owner.uid)
+
+
+def other_source_advice(cluster: ClusterState, pod: Pod) -> str:
+    """Return advice on how to tell Joinery that the pod can run on new nodes after all."""
+    return f"if new nodes get the files in another way, or need none: {mark_of_read_directory(pod, cluster.marks)}"
 
 
 def reader_of(cluster: ClusterState, pod: Pod) -> Reader | None:
-    """Return the pod's workload and directory, or None if it reads none, serves its node or is marked as disposable."""
+    """Return the pod's workload and the directory that it reads, or None if no such directory matters.
+
+    It does not matter for a pod that only serves its node, such as a DaemonSet's, or if the user has annotated the
+    workload as disposable, which here means that it does not need the files.
+    """
     if not pod.read_folder or pod.goes_with_node or cluster.marks.names_pod(pod):
         return None
     return Reader(cluster.marks.owner_of(pod), pod.read_folder)
 
 
+def workers_of_readers(cluster: ClusterState) -> dict[Reader, list[Node]]:
+    """Return, for each reader, the fixed workers on which its pods read the directory. A worker may be listed twice."""
+    workers_by_reader: dict[Reader, list[Node]] = {}
+    for pod, node, reader in cluster.once(_reading_pods):
+        if needs_directory_of(pod, node, cluster.marks):
+            workers_by_reader.setdefault(reader, []).append(node)
+    return workers_by_reader
+
+
+def pools_without(cluster: ClusterState, directory: str) -> dict[str, NodePool]:
+    """Return, by name, the NodePools whose EC2NodeClass's userData does not mention the directory."""
+    digest = digest_of_path(directory)  # a snapshot has only digests of the paths in userData
+    pools: dict[str, NodePool] = {}
+    for pool in cluster.snapshot.pools:
+        node_class = cluster.node_class.get(pool.node_class)
+        if node_class is not None and digest not in node_class.user_data_paths:
+            pools[pool.name] = pool
+    return pools
+
+
 def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, Reader]]:
-    """Return each bound pod that only reads a hostPath directory, with its node."""
+    """Return each bound pod that only reads a hostPath directory, with its node and reader, sorted by pod."""
     pods = [pod for pod in cluster.bound if pod.read_folder]
     if not pods:
         return []
@@ -97,35 +137,12 @@ def _reading_pods(cluster: ClusterState) -> list[tuple[Pod, Node, Reader]]:
     return reading_pods
 
 
-def workers_of_readers(cluster: ClusterState) -> dict[Reader, list[Node]]:
-    """Return the fixed workers that each workload keeps because it reads a directory there."""
-    workers_by_reader: dict[Reader, list[Node]] = {}
-    for pod, node, reader in cluster.once(_reading_pods):
-        if needs_directory_of(pod, node, cluster.marks):
-            workers_by_reader.setdefault(reader, []).append(node)
-    return workers_by_reader
-
-
 def _misplaced_pods(cluster: ClusterState) -> dict[Reader, Pod]:
-    """Return, for each workload, one pod that runs on a node whose class does not create the pod's directory."""
+    """Return, for each reader, one pod that runs on a node whose EC2NodeClass does not create the directory."""
     misplaced_pods: dict[Reader, Pod] = {}
     for pod, node, reader in cluster.once(_reading_pods):
-        lacks_directory = node.meta.labels.get(names.NODEPOOL) in cluster.once(pools_without, reader.directory)
+        pool_name = node.meta.labels.get(names.NODEPOOL)
+        lacks_directory = pool_name in cluster.once(pools_without, reader.directory)
         if lacks_directory and not pod.is_finished:
             misplaced_pods.setdefault(reader, pod)
     return misplaced_pods
-
-
-def pools_without(cluster: ClusterState, directory: str) -> dict[str, NodePool]:
-    """Return, by name, the pools whose class's userData does not name the directory."""
-    digest = digest_of_path(directory)
-    pools: dict[str, NodePool] = {}
-    for pool in cluster.snapshot.pools:
-        node_class = cluster.node_class.get(pool.node_class)
-        if node_class is not None and digest not in node_class.user_data_paths:
-            pools[pool.name] = pool
-    return pools
-
-
-def other_source_advice(cluster: ClusterState, pod: Pod) -> str:
-    return f"if new nodes get the files in another way, or need none: {mark_of_read_directory(pod, cluster.marks)}"

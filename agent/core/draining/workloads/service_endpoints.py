@@ -1,4 +1,13 @@
-"""Finds the Services that send requests to a pod, and says from when on a new pod gets its share of them."""
+"""Says how requests reach a pod, and from when on a new pod receives them.
+
+A drain evicts a replica only once another can take its requests, and being Ready does not prove that. kube-proxy and
+ingress controllers need some seconds to learn of a new endpoint.
+
+It is harder if load balancers reach a pod only through the pod's own node, as with a host port or a Service with
+``externalTrafficPolicy: Local``. A replacement pod then gets requests only if its node is in the same load balancers as
+the old node. For the target groups that an EC2NodeClass lists, Joinery reads the targets' health from AWS. For other
+load balancers, it waits for the setting loadBalancerSeconds; 0 turns both checks off.
+"""
 
 from datetime import datetime, timedelta
 from typing import Final
@@ -20,17 +29,17 @@ def services_of(cluster: ClusterState, pod: Pod) -> tuple[Service, ...]:
 
 
 def _service_index(cluster: ClusterState) -> SelectorIndex[Service]:
-    # Unlike a budget, a Service with an empty selector selects no pod.
+    # Unlike a PodDisruptionBudget, a Service with an empty selector selects no pod.
     return index_of(service for service in cluster.snapshot.services if service.selector)
 
 
 def has_node_ports(cluster: ClusterState) -> bool:
-    """Return whether any Service has a node port, so that load balancers may use any node."""
+    """Return whether any Service has a node port, so that load balancers may send requests to any node."""
     return any(service.has_node_port for service in cluster.snapshot.services)
 
 
 def is_served_by_node(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether load balancers reach the pod only through its own node: by a ``Local`` Service or a host port."""
+    """Return whether load balancers reach the pod only through its own node: by a host port or a ``Local`` Service."""
     if pod.host_ports:
         # A host port counts only if the cluster shows some sign of a load balancer.
         has_target_groups = any(node_class.target_groups for node_class in cluster.snapshot.classes)
@@ -41,109 +50,127 @@ def is_served_by_node(cluster: ClusterState, pod: Pod) -> bool:
 
 def is_cut_off(cluster: ClusterState, pod: Pod) -> bool:
     """Return whether load balancers reach the pod only through its node, which Joinery has taken out of them."""
-    return pod.node_name in cluster.once(_excluded_nodes) and is_served_by_node(cluster, pod)
+    return pod.node_name in cluster.once(_nodes_excluded_by_joinery) and is_served_by_node(cluster, pod)
 
 
 def target_groups_of(cluster: ClusterState, pod: Pod) -> dict[str, TargetGroup]:
-    """Return, by ARN, the target groups that may reach the pod through its own node.
-
-    A group is left out only if its ports and those of the pod are known, and differ.
-    """
+    """Return, by ARN, the target groups that may send requests to the pod through its own node."""
     if not is_served_by_node(cluster, pod):
         return {}
-    ports = {host_port.port for host_port in pod.host_ports}
+    pod_ports = {host_port.port for host_port in pod.host_ports}
     for service in services_of(cluster, pod):
         if service.is_local:
-            ports.update(service.node_ports)
-    groups = dict[str, TargetGroup]()
+            pod_ports.update(service.node_ports)
+
+    groups: dict[str, TargetGroup] = {}
     for arn, group in (cluster.snapshot.target_groups or {}).items():
-        if not ports or not group.ports or ports.intersection(group.ports):
+        are_ports_unknown = not pod_ports or not group.ports
+        if are_ports_unknown or pod_ports.intersection(group.ports):
             groups[arn] = group
     return groups
 
 
-def nodes_out_of_reach(cluster: ClusterState, pod: Pod, old: Node) -> list[tuple[Node, str]]:
-    """Return the nodes on which the pod would miss a load balancer that reaches it on the ``old`` node.
-
-    Each comes with a clause that says why, such as "is not in target group web".
-    """
-    if not cluster.snapshot.settings.load_balancer_seconds:
-        return []
-    instance = cluster.instance_of(old.name)
-    arns = tuple(arn for arn, group in target_groups_of(cluster, pod).items() if instance in group.healthy)
-    return cluster.once(_nodes_outside, arns, _has_controller_balancer(cluster, pod, old))
+# When a new pod receives requests
 
 
-def _nodes_outside(cluster: ClusterState, arns: tuple[str, ...], heeds_label: bool) -> list[tuple[Node, str]]:
-    """Return the nodes that one of the target groups lacks, and with ``heeds_label`` also those excluded by label."""
-    groups = cluster.snapshot.target_groups or {}
-    outside = list[tuple[Node, str]]()
-    for node in cluster.snapshot.nodes:
-        if heeds_label and node.name in cluster.once(_nodes_excluded_by_others):
-            outside.append((node, f"has the label {names.EXCLUDE_FROM_LOAD_BALANCERS}"))
-            continue
-        claim = cluster.claim_of(node.name)
-        will_join = cluster.target_groups_of(claim) if claim is not None else ()
-        for arn in arns:
-            if arn not in will_join and cluster.instance_of(node.name) not in groups[arn].registered:
-                outside.append((node, f"is not in target group {group_name(arn)}"))
-                break
-    return outside
+def available_at(cluster: ClusterState, pod: Pod, old_node: Node) -> datetime | None:
+    """Return from when on the pod can take the requests of a replica on ``old_node``. That may be in the future.
 
-
-def _has_controller_balancer(cluster: ClusterState, pod: Pod, old: Node) -> bool:
-    """Return whether a ``Local`` Service of type LoadBalancer reaches such a pod on the ``old`` node."""
-    if old.name in cluster.once(_nodes_excluded_by_others):
-        return False
-    return any(service.is_local and service.is_load_balancer for service in services_of(cluster, pod))
-
-
-def available_at(cluster: ClusterState, pod: Pod, old: Node) -> datetime | None:
-    """Return from when on the pod can stand in for a replica on the ``old`` node, or None if it does not serve.
-
-    That is minReadySeconds after it became ready, and not before requests reach it. If they come through its own node,
-    that must be healthy in the pod's target groups in which the old one is. Other load balancers get a timer.
+    Returns None if the pod is not Ready, is terminating, or is not reached by the old node's load balancers.
     """
     snapshot = cluster.snapshot
     if not (pod.ready and is_active(pod)):
         return None
-    is_local = bool(snapshot.settings.load_balancer_seconds) and is_served_by_node(cluster, pod)
-    if is_local and not _is_reached(cluster, pod, old):
+    depends_on_node = bool(snapshot.settings.load_balancer_seconds) and is_served_by_node(cluster, pod)
+    if depends_on_node and not _is_reached_like_old_node(cluster, pod, old_node):
         return None
     if pod.ready_since is None:
         return snapshot.now
-    owner = snapshot.workloads.get(pod.owner_uid)
-    seconds = owner.min_ready_seconds if owner is not None else 0
+
+    controller = snapshot.workloads.get(pod.owner_uid)
+    delay_seconds = controller.min_ready_seconds if controller is not None else 0
     if services_of(cluster, pod):
-        seconds = max(seconds, ENDPOINTS_SPREAD_SECONDS)
-    if is_local:
-        seconds = max(seconds, snapshot.settings.load_balancer_seconds)
-    return pod.ready_since + timedelta(seconds=seconds)
+        delay_seconds = max(delay_seconds, ENDPOINTS_SPREAD_SECONDS)
+    if depends_on_node:
+        delay_seconds = max(delay_seconds, snapshot.settings.load_balancer_seconds)
+    return pod.ready_since + timedelta(seconds=delay_seconds)
 
 
-def _is_reached(cluster: ClusterState, pod: Pod, old: Node) -> bool:
-    """Return whether the pod's node is in every load balancer that reaches its replicas on the ``old`` node."""
-    if pod.node_name != old.name and is_cut_off(cluster, pod):
+def _is_reached_like_old_node(cluster: ClusterState, pod: Pod, old_node: Node) -> bool:
+    """Return whether the pod's node is in every load balancer that reaches the pod's replicas on ``old_node``."""
+    if pod.node_name != old_node.name and is_cut_off(cluster, pod):
         return False
-    if pod.node_name in cluster.once(_nodes_excluded_by_others) and _has_controller_balancer(cluster, pod, old):
+    has_exclusion_label = pod.node_name in cluster.once(_nodes_excluded_by_others)
+    if has_exclusion_label and _is_reached_by_service_load_balancer(cluster, pod, old_node):
         return False
-    instance = cluster.instance_of(pod.node_name)
-    if not instance:
-        return True  # target groups cannot be asked about it, so only the timer applies
+
+    instance_id = cluster.instance_of(pod.node_name)
+    if not instance_id:
+        return True  # its health in target groups cannot be looked up, so only loadBalancerSeconds applies
     for group in target_groups_of(cluster, pod).values():
-        if cluster.instance_of(old.name) in group.healthy and instance not in group.healthy:
+        if cluster.instance_of(old_node.name) in group.healthy and instance_id not in group.healthy:
             return False
     return True
 
 
-def _excluded_nodes(cluster: ClusterState) -> set[str]:
+# Nodes on which a pod would receive no requests
+
+
+def nodes_out_of_reach(cluster: ClusterState, pod: Pod, old_node: Node) -> list[tuple[Node, str]]:
+    """Return the nodes that are missing from a load balancer which reaches the pod on ``old_node``.
+
+    Each comes with the part of a message that says why, such as "is not in target group web".
+    """
+    if not cluster.snapshot.settings.load_balancer_seconds:
+        return []
+    old_instance_id = cluster.instance_of(old_node.name)
+    required_arns = tuple(
+        arn for arn, group in target_groups_of(cluster, pod).items() if old_instance_id in group.healthy
+    )
+    exclusion_label_matters = _is_reached_by_service_load_balancer(cluster, pod, old_node)
+    return cluster.once(_nodes_outside_load_balancers, required_arns, exclusion_label_matters)
+
+
+def _nodes_outside_load_balancers(
+    cluster: ClusterState, required_arns: tuple[str, ...], exclusion_label_matters: bool
+) -> list[tuple[Node, str]]:
+    groups = cluster.snapshot.target_groups or {}
+    nodes_outside: list[tuple[Node, str]] = []
+    for node in cluster.snapshot.nodes:
+        if exclusion_label_matters and node.name in cluster.once(_nodes_excluded_by_others):
+            nodes_outside.append((node, f"has the label {names.EXCLUDE_FROM_LOAD_BALANCERS}"))
+            continue
+        # Joinery registers its own nodes in their EC2NodeClass's target groups, so those count even before it has.
+        claim = cluster.claim_of(node.name)
+        arns_of_class = cluster.target_groups_of(claim) if claim is not None else ()
+        for arn in required_arns:
+            if arn not in arns_of_class and cluster.instance_of(node.name) not in groups[arn].registered:
+                nodes_outside.append((node, f"is not in target group {group_name(arn)}"))
+                break
+    return nodes_outside
+
+
+def _is_reached_by_service_load_balancer(cluster: ClusterState, pod: Pod, node: Node) -> bool:
+    """Return whether a ``Local`` Service of type LoadBalancer would reach the pod if it ran on this node.
+
+    The controller of such a load balancer leaves out the nodes with the exclusion label.
+    """
+    if node.name in cluster.once(_nodes_excluded_by_others):
+        return False
+    return any(service.is_local and service.is_load_balancer for service in services_of(cluster, pod))
+
+
+def _nodes_excluded_by_joinery(cluster: ClusterState) -> set[str]:
     """Return the names of the nodes that Joinery has taken out of load balancers."""
     return {node.name for node in cluster.snapshot.nodes if names.EXCLUDED_AT in node.meta.annotations}
 
 
 def _nodes_excluded_by_others(cluster: ClusterState) -> set[str]:
-    """Return the names of the other nodes with the exclusion label. kubeadm puts it on the control plane."""
-    labelled = {
-        str(node.name) for node in cluster.snapshot.nodes if names.EXCLUDE_FROM_LOAD_BALANCERS in node.meta.labels
+    """Return the names of the nodes on which somebody else has set the exclusion label.
+
+    That label is node.kubernetes.io/exclude-from-external-load-balancers. kubeadm puts it on the control plane.
+    """
+    labeled: set[str] = {
+        node.name for node in cluster.snapshot.nodes if names.EXCLUDE_FROM_LOAD_BALANCERS in node.meta.labels
     }
-    return labelled - cluster.once(_excluded_nodes)
+    return labeled - cluster.once(_nodes_excluded_by_joinery)
