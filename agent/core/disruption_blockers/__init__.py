@@ -1,1 +1,13 @@
-"""Finds the candidates for disruption, and what keeps each of them: budgets, data, work and annotations."""
+"""Finds the nodes that could be disrupted, and what blocks the disruption of each.
+
+``core.disruption`` and ``core.consolidation`` decide which nodes should be removed. This package says which of them
+must not be, and why, in words that are shown to the user.
+
+Start with ``candidates``, which lists the nodes with their pods. Then read ``blocking_rules``, whose table ``RULES``
+has everything that can block a single node.
+
+* Used by those rules: ``unmovable_pods``, ``unused_local_volumes``, ``recently_moved_pods`` and ``repeated_repairs``.
+* Limits across several nodes: ``nodepool_budgets`` and ``running_gangs``.
+* ``colocated_replicas`` finds the Services whose replicas all share one node.
+* ``pdb_status`` computes the status of a PodDisruptionBudget when no cluster provides it.
+"""

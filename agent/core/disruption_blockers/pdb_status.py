@@ -1,8 +1,10 @@
-"""Computes how many pods of a PodDisruptionBudget may be evicted now, as Kubernetes' disruption controller does.
+"""Computes how many evictions a PodDisruptionBudget (PDB) allows, as Kubernetes' disruption controller does.
 
-Source: kubernetes.io/docs/tasks/run-application/configure-pdb. In a cluster, the controller writes this count into the
-status; this module is for input that has only the budget and its pods. The replicas that controllers want are unknown
-then, so the existing pods are taken as the expected ones.
+In a cluster, that controller writes the number into the PDB's status. This module is for input without a cluster, which
+has only the PDB and its pods. The controllers' desired replica counts are unknown then, so the existing pods are taken
+as the expected ones.
+
+See https://kubernetes.io/docs/tasks/run-application/configure-pdb
 """
 
 from collections.abc import Iterable
@@ -14,46 +16,48 @@ from agent.model.kubernetes import Pod, PodDisruptionBudget
 from agent.model.scheduling_constraints import PodCount
 
 
-def with_budget_status(budget: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
-    """Return the budget with its status computed from ``pods``, which must include all that it selects."""
-    expected, healthy, desired = _count_pods(budget, pods)
-    enough = expected > 0 and desired is not None and healthy >= desired
+def with_budget_status(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> PodDisruptionBudget:
+    """Return a copy of the PDB with its status computed from ``pods``, which must include all that it selects."""
+    expected_pods = _selected_pods(pdb, pods)
+    healthy_count = sum(pod.ready and pod.meta.deleted_at is None for pod in expected_pods)
+    desired_healthy = _desired_healthy(pdb, len(expected_pods))
+
+    if not expected_pods or desired_healthy is None or healthy_count < desired_healthy:
+        return msgspec.structs.replace(pdb, disruptions_allowed=0, is_met=False, is_counted=True)
     return msgspec.structs.replace(
-        budget,
-        disruptions_allowed=healthy - desired if enough and desired is not None else 0,
-        is_met=enough and bool(desired),
+        pdb,
+        disruptions_allowed=healthy_count - desired_healthy,
+        # The Eviction API lets unhealthy pods go if the PDB is met, but only if it requires at least one healthy pod.
+        is_met=bool(desired_healthy),
         is_counted=True,
     )
 
 
-def _count_pods(budget: PodDisruptionBudget, pods: Iterable[Pod]) -> tuple[int, int, int | None]:
-    """Return three numbers: the pods that the budget selects, the healthy ones, and the minimum of healthy pods.
-
-    The minimum is None if the budget does not specify it.
-    """
-    if budget.selector is None:
-        return 0, 0, None
-    expected = [
+def _selected_pods(pdb: PodDisruptionBudget, pods: Iterable[Pod]) -> list[Pod]:
+    """Return the unfinished pods that the PDB selects. A missing selector selects none, and an empty one all."""
+    if pdb.selector is None:
+        return []
+    return [
         pod
         for pod in pods
-        if pod.meta.namespace == budget.meta.namespace
-        and not pod.is_finished
-        and matches(budget.selector, pod.meta.labels)
+        if pod.meta.namespace == pdb.meta.namespace and not pod.is_finished and matches(pdb.selector, pod.meta.labels)
     ]
-    healthy = sum(pod.ready and pod.meta.deleted_at is None for pod in expected)
-    return len(expected), healthy, _desired_healthy(budget, len(expected))
 
 
-def _desired_healthy(budget: PodDisruptionBudget, expected: int) -> int | None:
-    """Return how many pods must stay healthy, or None if the budget does not say.
+def _desired_healthy(pdb: PodDisruptionBudget, expected_count: int) -> int | None:
+    """Return how many pods must stay healthy, or None if the PDB does not say.
 
     If both fields are set, maxUnavailable wins over minAvailable, as in Kubernetes' disruption controller.
     """
-    if budget.max_unavailable is not None:
-        return max(0, expected - _number_of_pods(budget.max_unavailable, expected))
-    return None if budget.min_available is None else _number_of_pods(budget.min_available, expected)
+    if pdb.max_unavailable is not None:
+        return max(0, expected_count - _number_of_pods(pdb.max_unavailable, expected_count))
+    if pdb.min_available is not None:
+        return _number_of_pods(pdb.min_available, expected_count)
+    return None
 
 
-def _number_of_pods(count: PodCount, expected: int) -> int:
+def _number_of_pods(count: PodCount, expected_count: int) -> int:
     """Convert a count or percentage to a number of pods. Percentages round up, also for maxUnavailable."""
-    return -(-expected * count.amount // 100) if count.is_percent else count.amount
+    if count.is_percent:
+        return (expected_count * count.amount + 99) // 100
+    return count.amount

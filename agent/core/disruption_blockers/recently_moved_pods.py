@@ -1,7 +1,13 @@
-"""Remembers which pods have just moved, so that consolidation does not move them again soon.
+"""Keeps consolidation from evicting the same workload again and again.
 
-A moved pod is really a new pod, created by its controller after an eviction. So the record holds a period for each
-controller, and pods created in that period count as moved. It is stored in the cluster to survive restarts.
+*Moving* a pod means evicting it, so that its controller creates a replacement pod on another node. This module
+restrains that in two ways:
+
+* A replacement pod is not moved again for the setting moveAgainAfterSeconds. Kubernetes does not say which pods are
+  replacements. So Joinery records, for each controller, the period in which it evicted pods, and takes all pods created
+  in that period for replacements. The periods are stored in a ConfigMap (``StoredState.moved``) to survive restarts.
+* If a move did not go as planned, the next one would fail in the same way. So the controller gets a back-off, during
+  which consolidation does not move its pods.
 """
 
 from collections.abc import Iterator, Mapping
@@ -16,147 +22,198 @@ from agent.core.state import backoffs
 from agent.core.state.backoffs import BackoffKind, Backoffs
 from agent.core.state.cluster import ClusterState, waits_for
 from agent.model.kubernetes import NodeClaim, Pod
+from agent.model.names import NodeName
 from agent.model.reasons import Reason
 from agent.model.resources import ZERO, Resources
 
 ONGOING: Final = datetime(MAXYEAR - 1, 1, 1, tzinfo=UTC)
-"""The end of a period while the controller still has pods on a node that is being drained."""
-MOST_CONTROLLERS: Final = 2000
-"""Only this many controllers are remembered, the latest ones, because a ConfigMap holds 1 MiB."""
+"""Stands for the end of a period while the controller still has pods on a node that is being drained."""
+_MAX_STORED_CONTROLLERS: Final = 2000
+"""A ConfigMap holds only 1 MiB, so the oldest periods beyond this number are dropped."""
+
+
+# Pods that have just been moved
 
 
 def recent_moves(cluster: ClusterState) -> dict[str, tuple[datetime, datetime]]:
-    """Return the recent period (start, end) in which each controller's pods were evicted, by controller UID.
+    """Return the start and end of each controller's recent period of evictions, by controller UID.
 
-    A pod created during this period replaces an evicted pod, so it counts as just moved. The period is remembered for
-    moveAgainAfterSeconds, and for as long as such a successor is missing or not ready.
+    This is the next value of ``StoredState.moved``. A period is kept for moveAgainAfterSeconds after its end, and for
+    as long as a replacement pod is missing or not Ready.
     """
     now = cluster.snapshot.now
-    rest = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
-    periods = dict[str, tuple[datetime, datetime]]()
-    for owner, (since, until) in cluster.snapshot.configmap.stored.moved.items():
-        if until == ONGOING:
-            # The period is closed here, and opened again below if a draining node still has such a pod.
-            periods[owner] = (since, now.replace(microsecond=0) + LONGEST_BACKOFF)
-        elif until > now - rest or replicas_of(cluster, owner).lacks_successor:
-            periods[owner] = (since, until)
-    for pod, since in leaving_pods(cluster):
-        if not _gets_successor(pod):
+    retention = timedelta(seconds=cluster.snapshot.settings.move_again_after_seconds)
+    periods: dict[str, tuple[datetime, datetime]] = {}
+    for owner_uid, (start, end) in cluster.snapshot.configmap.stored.moved.items():
+        if end == ONGOING:
+            # End the period, but allow for a Job that delays its replacement pod. The next loop reopens the period if
+            # the controller still has a pod on a draining node.
+            periods[owner_uid] = (start, now.replace(microsecond=0) + LONGEST_BACKOFF)
+        elif end > now - retention or replicas_of(cluster, owner_uid).lacks_successor:
+            periods[owner_uid] = (start, end)
+
+    for pod, drain_start in leaving_pods(cluster):
+        if not _will_be_recreated(pod):
             continue
         if pod.owner_uid in periods:
-            periods[pod.owner_uid] = (min(since, periods[pod.owner_uid][0]), ONGOING)
-        elif pod.ready:  # the successor of a pod that was broken before says nothing about the move
-            periods[pod.owner_uid] = (since, ONGOING)
-    oldest_first = sorted(periods, key=lambda owner: (periods[owner], owner))
-    return {owner: periods[owner] for owner in oldest_first[-MOST_CONTROLLERS:]}
+            start, _end = periods[pod.owner_uid]
+            periods[pod.owner_uid] = (min(drain_start, start), ONGOING)
+        elif pod.ready:  # if the pod was already broken, a broken replacement says nothing about the move
+            periods[pod.owner_uid] = (drain_start, ONGOING)
+
+    oldest_first = sorted(periods, key=lambda owner_uid: (periods[owner_uid], owner_uid))
+    return {owner_uid: periods[owner_uid] for owner_uid in oldest_first[-_MAX_STORED_CONTROLLERS:]}
 
 
-def _gets_successor(pod: Pod) -> bool:
+def rests_until(cluster: ClusterState, pod: Pod) -> datetime | None:
+    """Return when a pod that has just been moved may be moved again, or None if it may be moved now."""
+    snapshot = cluster.snapshot
+    created_at = pod.meta.created_at
+    period = snapshot.configmap.stored.moved.get(pod.owner_uid)
+    if period is None or created_at is None:
+        return None
+    start, end = period
+    if not start <= created_at <= end:
+        return None
+    movable_at = created_at + timedelta(seconds=snapshot.settings.move_again_after_seconds)
+    return movable_at if snapshot.now < movable_at else None
+
+
+def _will_be_recreated(pod: Pod) -> bool:
     """Return whether a controller creates the pod again on another node after its eviction."""
     return bool(pod.owner_uid) and not (pod.goes_with_node or pod.is_finished)
 
 
+# Moves after which the replacement pod stays Pending
+
+
 def evicted_requests(cluster: ClusterState) -> dict[str, tuple[datetime, Resources]]:
-    """Return the next value of ``InProcessState.evicted``: what the pods asked for that drains have just evicted."""
+    """Return, by controller UID, when its pods were last seen on a draining node, and their largest requests.
+
+    This is the next value of ``InProcessState.evicted``. ``failed_moves`` compares the replacement pods with it.
+    """
     now = cluster.snapshot.now
-    known = {owner: seen for owner, seen in cluster.snapshot.memory.evicted.items() if now - seen[0] < LONGEST_BACKOFF}
+    evicted = {
+        owner_uid: (seen_at, requests)
+        for owner_uid, (seen_at, requests) in cluster.snapshot.memory.evicted.items()
+        if now - seen_at < LONGEST_BACKOFF
+    }
+
     for claim in cluster.snapshot.claims:
         node = cluster.node_of(claim)
         if node is None or claim.meta.deleted_at is None:
             continue
-        for pod in filter(_gets_successor, cluster.pods_on.get(node.name, ())):
-            _, largest = known.get(pod.owner_uid, (now, ZERO))
-            known[pod.owner_uid] = now, pod.own_requests.largest(largest)
-    return known
+        for pod in cluster.pods_on.get(node.name, ()):
+            if _will_be_recreated(pod):
+                _seen_at, largest_so_far = evicted.get(pod.owner_uid, (now, ZERO))
+                evicted[pod.owner_uid] = (now, pod.own_requests.largest(largest_so_far))
+    return evicted
 
 
 def failed_moves(cluster: ClusterState, evicted: Mapping[str, tuple[datetime, Resources]]) -> Backoffs:
-    """Return a back-off for each controller whose new pod is pending for a reason that the next move would meet too."""
+    """Return a new back-off for each controller whose replacement pod cannot use the capacity planned for it.
+
+    ``evicted`` is the result of ``evicted_requests``.
+    """
     snapshot = cluster.snapshot
-    started = {}
+    new_backoffs = {}
     for pod in cluster.unbound:
-        owner = pod.owner_uid
-        why = _why_move_failed(cluster, pod, evicted) if is_pending(pod) else ""
-        if why and backoffs.active(snapshot, BackoffKind.MOVE, owner) is None:
-            before = backoffs.last(snapshot, BackoffKind.MOVE, owner)
-            until = backoffs.next_end(snapshot.now, BackoffKind.MOVE, before)
-            sentence = (
-                f"when such a pod was last moved, its successor {pod.key} {why}; "
-                f"consolidation does not move such pods before {until:%Y-%m-%d}, or `joinery resume`"
-            )
-            started[owner] = backoffs.after_failure(
-                cluster, BackoffKind.MOVE, before, Reason(BackoffKind.MOVE.code, sentence)
-            )
-    return backoffs.keyed(BackoffKind.MOVE, started)
+        if not is_pending(pod):
+            continue
+        cause = _why_move_failed(cluster, pod, evicted)
+        if not cause or backoffs.active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None:
+            continue
+        previous = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
+        until = backoffs.next_end(snapshot.now, BackoffKind.MOVE, previous)
+        message = (
+            f"when such a pod was last moved, its successor {pod.key} {cause}; "
+            f"consolidation does not move such pods before {until:%Y-%m-%d}, or `joinery resume`"
+        )
+        reason = Reason(BackoffKind.MOVE.code, message)
+        new_backoffs[pod.owner_uid] = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason)
+    return backoffs.keyed(BackoffKind.MOVE, new_backoffs)
 
 
 def _why_move_failed(cluster: ClusterState, pod: Pod, evicted: Mapping[str, tuple[datetime, Resources]]) -> str:
-    """Return a phrase if the pending pod is a successor that cannot use the room which was planned for it, else ""."""
+    """Return why a pending replacement pod cannot use its planned capacity, or "" if this is no such pod."""
     snapshot = cluster.snapshot
-    owner = pod.owner_uid
-    if owner in evicted and not pod.own_requests.fits_in(evicted[owner][1]):
-        return "asked for more and found no room"  # its predecessor was made smaller in place
-    is_successor = owner in snapshot.configmap.stored.moved and replicas_of(cluster, owner).is_successor(pod)
-    if is_successor and backoffs.active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
+    owner_uid = pod.owner_uid
+    if owner_uid in evicted:
+        _seen_at, old_requests = evicted[owner_uid]
+        # This happens if the old pod had been resized in place, and the new one has the template's larger requests.
+        if not pod.own_requests.fits_in(old_requests):
+            return "asked for more and found no room"
+    is_replacement = owner_uid in snapshot.configmap.stored.moved and replicas_of(cluster, owner_uid).is_successor(pod)
+    if is_replacement and backoffs.active(snapshot, BackoffKind.SCHEDULER_REFUSES, pod.meta.uid or pod.key):
         return "was refused by the scheduler although there was room"
     return ""
 
 
-def moves_past_replacements(cluster: ClusterState) -> Backoffs:
-    """Return a back-off for each controller whose pods left empty the node that consolidation had bought for them.
+# Moves after which the replacement node stays empty
 
-    The first back-off lasts only as long as moved pods stay anyway, because other room may just have become free.
-    """
+
+def moves_past_replacements(cluster: ClusterState) -> Backoffs:
+    """Return a new back-off for each controller whose pods did not go to the node that consolidation launched."""
     snapshot = cluster.snapshot
-    started = {}
-    rest_ends = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
-    for replacement, pod in _missed_replacements(cluster):
-        before = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
-        is_held = backoffs.active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None
-        if is_held or not backoffs.is_new_failure(before, replacement, None):
+    new_backoffs = {}
+    for unused_claim, pod in _pods_that_missed_their_new_node(cluster):
+        previous = backoffs.last(snapshot, BackoffKind.MOVE, pod.owner_uid)
+        is_backing_off = backoffs.active(snapshot, BackoffKind.MOVE, pod.owner_uid) is not None
+        if is_backing_off or not backoffs.is_new_failure(previous, unused_claim, None):
             continue
-        until = rest_ends if before is None else backoffs.next_end(snapshot.now, BackoffKind.MOVE, before)
-        sentence = (
+
+        if previous is None:
+            # Other capacity may just have become free by chance. So the first back-off lasts only as long as a moved
+            # pod is left alone anyway.
+            until = snapshot.now + timedelta(seconds=snapshot.settings.move_again_after_seconds)
+        else:
+            until = backoffs.next_end(snapshot.now, BackoffKind.MOVE, previous)
+        message = (
             f"when such a pod was last moved, kube-scheduler did not put its successor {pod.key} on its new node; "
             f"consolidation does not move such pods before {until:%Y-%m-%d %H:%M} UTC, or `joinery resume`"
         )
-        reason = Reason(BackoffKind.MOVE.code, sentence)
-        backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, before, reason, claim=replacement.name)
-        started[pod.owner_uid] = replace(backoff, until=until)
-    return backoffs.keyed(BackoffKind.MOVE, started)
+        reason = Reason(BackoffKind.MOVE.code, message)
+        backoff = backoffs.after_failure(cluster, BackoffKind.MOVE, previous, reason, claim=unused_claim.name)
+        new_backoffs[pod.owner_uid] = replace(backoff, until=until)
+    return backoffs.keyed(BackoffKind.MOVE, new_backoffs)
 
 
-def _missed_replacements(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
-    """Yield each node bought by consolidation that is empty after the drain, with each pod that went elsewhere."""
-    for departure, node in cluster.departures():
-        claim = departure.claim
-        if claim is None or claim.meta.deleted_at is None or not departure.policy.is_saving:
+def _pods_that_missed_their_new_node(cluster: ClusterState) -> Iterator[tuple[NodeClaim, Pod]]:
+    """Yield each NodeClaim that consolidation launched in vain, with each pod that was bound elsewhere instead."""
+    for disruption, old_node in cluster.departures():
+        old_claim = disruption.claim
+        if old_claim is None or old_claim.meta.deleted_at is None or not disruption.policy.is_saving:
             continue
-        for replacement in filter(None, map(cluster.claim.get, waits_for(claim))):
-            there = (*cluster.pods_on.get(node.name, ()), *cluster.pods_on.get(replacement.node_name or node.name, ()))
-            if any(map(is_reschedulable, there)):
+        for name in waits_for(old_claim):
+            new_claim = cluster.claim.get(name)
+            if new_claim is None:
                 continue
-            for stem in dict.fromkeys(map(name_stem, promised_pods(replacement))):
-                for pod in cluster.once(_bound_by_stem).get(stem, ()):
-                    if pod.meta.created_at is not None and pod.meta.created_at >= claim.meta.deleted_at:
-                        yield replacement, pod
+            # The drain must be over, and the new node still empty.
+            if _has_reschedulable_pod(cluster, old_node.name) or _has_reschedulable_pod(cluster, new_claim.node_name):
+                continue
+            for pod in _replacements_of_planned_pods(cluster, new_claim, old_claim.meta.deleted_at):
+                yield new_claim, pod
 
 
-def _bound_by_stem(cluster: ClusterState) -> dict[str, list[Pod]]:
-    """Return the bound pods that have a controller, by the part of the key that they share with their predecessors."""
-    found = dict[str, list[Pod]]()
+def _has_reschedulable_pod(cluster: ClusterState, node_name: NodeName | None) -> bool:
+    if not node_name:
+        return False
+    return any(is_reschedulable(pod) for pod in cluster.pods_on.get(node_name, ()))
+
+
+def _replacements_of_planned_pods(cluster: ClusterState, claim: NodeClaim, drain_start: datetime) -> Iterator[Pod]:
+    """Yield the bound pods that were created since the drain began, and replace pods that the NodeClaim was for."""
+    stems = [name_stem(pod_key) for pod_key in promised_pods(claim)]
+    for stem in dict.fromkeys(stems):  # without duplicates
+        for pod in cluster.once(_bound_pods_by_name_stem).get(stem, ()):
+            if pod.meta.created_at is not None and pod.meta.created_at >= drain_start:
+                yield pod
+
+
+def _bound_pods_by_name_stem(cluster: ClusterState) -> dict[str, list[Pod]]:
+    """Return the bound pods that have a controller, by their key without its last part: ``shop/web-5d8``."""
+    pods_by_stem: dict[str, list[Pod]] = {}
     for pod in cluster.bound:
         if pod.owner_uid:
-            found.setdefault(name_stem(pod.key), []).append(pod)
-    return found
-
-
-def rests_until(cluster: ClusterState, pod: Pod) -> datetime | None:
-    """Return when a pod that has just moved may be moved again, or None if it may be moved now."""
-    snapshot = cluster.snapshot
-    created = pod.meta.created_at
-    period = snapshot.configmap.stored.moved.get(pod.owner_uid)
-    if period is None or created is None or not period[0] <= created <= period[1]:
-        return None
-    until = created + timedelta(seconds=snapshot.settings.move_again_after_seconds)
-    return until if snapshot.now < until else None
+            pods_by_stem.setdefault(name_stem(pod.key), []).append(pod)
+    return pods_by_stem

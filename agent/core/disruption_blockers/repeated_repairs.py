@@ -1,4 +1,12 @@
-"""Counts the repairs in a row that did not help, because the replacement got the same problem."""
+"""Counts the consecutive repairs that did not help, because the replacement node got the same problem.
+
+Joinery repairs an unhealthy node by replacing it. If the cause is the image or a workload, each replacement becomes
+unhealthy too, and that would go on forever. So repairs are counted for each NodePool and node condition, and
+``blocking_rules`` pauses them after ``REPAIRS_IN_VAIN``.
+
+The count is stored as a back-off, which survives a restart of the daemon. In it, ``tries`` is the count, ``claim`` is
+the NodeClaim that was repaired last, and ``ended_at`` is when that repair began.
+"""
 
 from collections.abc import Iterable
 from datetime import timedelta
@@ -13,35 +21,43 @@ from agent.model.plan import Backoff
 from agent.model.reasons import Reason
 
 REPAIRS_IN_VAIN: Final = 2
-"""After so many repairs in a row for one problem, the next replacement is not repaired for it."""
-REPLACED_WITHIN: Final = timedelta(minutes=30)
-"""A node that is launched within this time after a repair began counts as its replacement."""
-_CLOCKS_DIFFER: Final = timedelta(minutes=1)
+"""After this many consecutive repairs for one condition, the next replacement is not repaired for it."""
+_REPLACEMENT_WINDOW: Final = timedelta(minutes=30)
+"""A node that is launched within this time after a repair began counts as the replacement."""
+_MAX_CLOCK_SKEW: Final = timedelta(minutes=1)
+"""A repair is dated by the daemon's clock, but its replacement NodeClaim by the API server's."""
 
 
 def repair_subject(cluster: ClusterState, candidate: Candidate) -> str:
-    """Return the subject under which the node's repair is counted: its pool and its first problem."""
+    """Return the key under which the node's repair is counted, such as "default/Ready".
+
+    It consists of the NodePool's name and the type of the unhealthy condition that is due first.
+    """
     problems = node_health.problems(candidate.node, cluster.snapshot.settings)
-    return f"{candidate.pool.name}/{problems[0].condition.type if problems else ''}"
+    condition_type = problems[0].condition.type if problems else ""
+    return f"{candidate.pool.name}/{condition_type}"
 
 
 def is_replacement(claim: NodeClaim, repair: Backoff) -> bool:
-    """Return whether the claim was launched in place of the node that this back-off records as repaired."""
-    created = claim.meta.created_at
-    is_then = created is not None and -_CLOCKS_DIFFER <= created - repair.ended_at <= REPLACED_WITHIN
-    return is_then and claim.name != repair.claim
+    """Return whether the NodeClaim seems to have been launched to replace the node of the recorded repair."""
+    if claim.meta.created_at is None or claim.name == repair.claim:
+        return False
+    time_since_repair = claim.meta.created_at - repair.ended_at
+    return -_MAX_CLOCK_SKEW <= time_since_repair <= _REPLACEMENT_WINDOW
 
 
 def record_repairs(cluster: ClusterState, repaired: Iterable[Candidate]) -> Backoffs:
-    """Return the back-offs that count the repairs of these nodes. An attempt that is repeated counts only once."""
+    """Return the back-offs to store for the repairs of these nodes, which are about to begin."""
     records = {}
     for candidate in repaired:
         subject = repair_subject(cluster, candidate)
-        last = backoffs.last(cluster.snapshot, BackoffKind.REPAIR, subject)
-        if last is None or last.claim != candidate.claim.name:
-            before = last if last is not None and is_replacement(candidate.claim, last) else None
-            reason = Reason(BackoffKind.REPAIR.code, f"node {candidate.node.name} was replaced")
-            records[subject] = backoffs.after_failure(
-                cluster, BackoffKind.REPAIR, before, reason, pool=candidate.pool, claim=candidate.claim.name
-            )
+        previous = backoffs.last(cluster.snapshot, BackoffKind.REPAIR, subject)
+        if previous is not None and previous.claim == candidate.claim.name:
+            continue  # another attempt to repair the same node does not count again
+        if previous is not None and not is_replacement(candidate.claim, previous):
+            previous = None  # an unrelated node starts the count anew
+        reason = Reason(BackoffKind.REPAIR.code, f"node {candidate.node.name} was replaced")
+        records[subject] = backoffs.after_failure(
+            cluster, BackoffKind.REPAIR, previous, reason, pool=candidate.pool, claim=candidate.claim.name
+        )
     return backoffs.keyed(BackoffKind.REPAIR, records)

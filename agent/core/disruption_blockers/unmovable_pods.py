@@ -1,4 +1,8 @@
-"""Finds pods that would not survive their node: nothing creates them again, or they can run on no other node."""
+"""Finds the pods that would not survive the removal of their node.
+
+There are two kinds. A *bare* pod has no controller, so nothing would create it again. A *pinned* pod would be created
+again, but can run on no other node, because it selects this node by hostname or has a volume there.
+"""
 
 from collections.abc import Iterable
 
@@ -21,81 +25,108 @@ class Stranded(msgspec.Struct, frozen=True):
 
     pod: PodKey
     why: str
-    """The rest of a sentence that begins with "its pod NAME"."""
+    """The rest of a message that begins with "its pod NAME"."""
     advice: str
     """What the user can do about it."""
 
 
-def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node: str) -> Stranded | None:
-    """Return a pod that would not survive the node's removal, with the reason and advice, or None.
-
-    Such a pod has no controller to create it again, or can run on no other node.
-    """
+def stranded_pod(cluster: ClusterState, pods: Iterable[Pod], node_name: str) -> Stranded | None:
+    """Return the first of a node's pods that is bare, or else the first that is pinned to it, or None."""
     pods = tuple(pods)
-    if (pod := first_lost_pod(pods)) is not None:
-        why = "is lost with the node: it has no controller that would create it anew"
-        fine = allow_eviction(pod.meta.namespace, pod.meta.name)
-        return Stranded(pod.key, why, f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {fine}")
+    bare_pod = first_lost_pod(pods)
+    if bare_pod is not None:
+        command = allow_eviction(bare_pod.meta.namespace, bare_pod.meta.name)
+        return Stranded(
+            bare_pod.key,
+            why="is lost with the node: it has no controller that would create it anew",
+            advice=f"let a Deployment, StatefulSet or Job create it, or, if it may be lost: {command}",
+        )
+
     if any(pod.claims for pod in pods):
-        pods = storage_of(cluster).with_volume_needs(pods)[0]
+        pods = storage_of(cluster).with_volume_needs(pods)[0]  # fills in the pods' ``volume_terms``
     for pod in pods:
-        if tied := why_tied_to_node(pod, node):
-            return Stranded(pod.key, f"has no place afterwards: {tied}", _advice(pod, node))
+        if cause := why_tied_to_node(pod, node_name):
+            return Stranded(pod.key, f"has no place afterwards: {cause}", _advice_for_pinned_pod(pod, node_name))
     return None
 
 
 def first_lost_pod(pods: Iterable[Pod]) -> Pod | None:
-    """Return the first pod that would be lost with its node, or None.
-
-    Such a pod has no controller, never ends by itself, and is not marked as safe to lose.
-    """
-    bare = (pod for pod in pods if not pod.owner_kind and pod.restart_policy == "Always")
-    return next((pod for pod in bare if is_active(pod) and not may_be_lost(pod.meta)), None)
+    """Return the first bare pod that is meant to keep running and is not annotated as safe to evict, or None."""
+    for pod in pods:
+        is_bare_service = not pod.owner_kind and pod.restart_policy == "Always"
+        if is_bare_service and is_active(pod) and not may_be_lost(pod.meta):
+            return pod
+    return None
 
 
 def pinned_pods(cluster: ClusterState) -> dict[str, Pod]:
-    """Return, by host name, a pod that runs for ever and may run only on that host. It may be pending."""
-    pinned = dict[str, Pod]()
+    """Return, for each hostname that is some pod's ``pinned_host``, one such pod. It may be Pending."""
+    pod_by_hostname: dict[str, Pod] = {}
     for pod in cluster.snapshot.pods:
-        if host := pinned_host(cluster, pod):
-            pinned.setdefault(host, pod)
-    return pinned
+        if hostname := pinned_host(cluster, pod):
+            pod_by_hostname.setdefault(hostname, pod)
+    return pod_by_hostname
 
 
 def pinned_host(cluster: ClusterState, pod: Pod) -> str:
-    """Return the only host on which a pod that runs for ever may run, or "" if it is not pinned."""
-    if not (pod.node_selector or pod.affinity_terms) or pod.goes_with_node or pod.restart_policy != "Always":
-        return ""
-    named = (r.values for term in pod.affinity_terms[:1] for r in term if r.key == names.HOSTNAME and r.values)
-    host = pod.node_selector.get(names.HOSTNAME) or next(named, ("",))[0]
-    is_wanted = not pod.is_finished and not is_expendable(cluster.snapshot, pod)
-    return host if host and is_wanted and why_tied_to_node(pod, host) else ""
+    """Return the only hostname that a long-running pod's nodeSelector or affinity allows, or "" if it is not pinned.
 
-
-def why_tied_to_node(pod: Pod, node: str) -> str:
-    """Return why the pod can run only on this node, or the empty string if it can move.
-
-    The pod's ``volume_terms`` must already be filled in.
+    Pods that Joinery need not keep running do not count: those that only serve their node, such as a DaemonSet's, and
+    expendable ones, whose priority is too low to get a node.
     """
-    if _has_volume_on(pod, node):
-        return f"its volume is on node {node}"
-    selected = pod.node_selector.get(names.HOSTNAME) == node
-    if selected or (pod.affinity_terms and all(_allows_only_node(term, node) for term in pod.affinity_terms)):
-        return f"it may run only on node {node}, by its label {names.HOSTNAME}"
+    if not (pod.node_selector or pod.affinity_terms):
+        return ""
+    if pod.goes_with_node or pod.restart_policy != "Always":
+        return ""
+    if pod.is_finished or is_expendable(cluster.snapshot, pod):
+        return ""
+    # If only one hostname is allowed, it must be the first that is mentioned. Then check that no other is allowed.
+    hostname = pod.node_selector.get(names.HOSTNAME) or _first_hostname_in_affinity(pod)
+    return hostname if hostname and why_tied_to_node(pod, hostname) else ""
+
+
+def _first_hostname_in_affinity(pod: Pod) -> str:
+    """Return the first hostname in the first term of the pod's required node affinity, or "" if there is none."""
+    if not pod.affinity_terms:
+        return ""
+    for requirement in pod.affinity_terms[0]:
+        if requirement.key == names.HOSTNAME and requirement.values:
+            return requirement.values[0]
     return ""
 
 
-def _advice(pod: Pod, node: str) -> str:
-    if not _has_volume_on(pod, node):
-        return "remove that from the pod's nodeSelector or affinity"
-    return volume_advice(pod)
+def why_tied_to_node(pod: Pod, node_name: str) -> str:
+    """Return why the pod can run only on this node, or "" if it can run elsewhere.
+
+    Its volumes are considered only if ``Pod.volume_terms`` has been filled in.
+    """
+    if _is_tied_by_volume(pod, node_name):
+        return f"its volume is on node {node_name}"
+    is_tied_by_selector = pod.node_selector.get(names.HOSTNAME) == node_name
+    if is_tied_by_selector or _terms_allow_only(pod.affinity_terms, node_name):
+        return f"it may run only on node {node_name}, by its label {names.HOSTNAME}"
+    return ""
 
 
-def _has_volume_on(pod: Pod, node: str) -> bool:
-    """Return whether a volume of the pod is a local disk of the node."""
-    return bool(pod.volume_terms) and all(_allows_only_node(term, node) for term in pod.volume_terms)
+def _advice_for_pinned_pod(pod: Pod, node_name: str) -> str:
+    if _is_tied_by_volume(pod, node_name):
+        return volume_advice(pod)
+    return "remove that from the pod's nodeSelector or affinity"
 
 
-def _allows_only_node(term: Iterable[Requirement], node: str) -> bool:
-    """Return whether the term allows only this node's host name."""
-    return any(r.key == names.HOSTNAME and r.operator == "In" and set(r.values) == {node} for r in term)
+def _is_tied_by_volume(pod: Pod, node_name: str) -> bool:
+    return _terms_allow_only(pod.volume_terms, node_name)
+
+
+def _terms_allow_only(terms: tuple[tuple[Requirement, ...], ...], hostname: str) -> bool:
+    """Return whether node selector terms allow only this hostname. They are alternatives, so each must require it."""
+    if not terms:
+        return False  # without terms, any node is allowed
+    return all(_term_requires_hostname(term, hostname) for term in terms)
+
+
+def _term_requires_hostname(term: Iterable[Requirement], hostname: str) -> bool:
+    for requirement in term:
+        if requirement.key == names.HOSTNAME and requirement.operator == "In" and set(requirement.values) == {hostname}:
+            return True
+    return False

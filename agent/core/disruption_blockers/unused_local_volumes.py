@@ -1,8 +1,12 @@
-"""Keeps consolidation from filling the room beside a local volume whose pod is away, and can return nowhere else.
+"""Keeps consolidation from filling a node whose local volume belongs to a pod that is not running at present.
 
-No saving plans with such room. But kube-scheduler may still choose it, so while the volume's workload is known to be
-scaled to zero, consolidation moves no pods that could leave too little of it. Other claims may be abandoned, and must
-not stop consolidation.
+For example, a database with a local PersistentVolume is scaled to zero for the night. Its pod can only return to the
+node with that volume. If consolidation moved other pods there meanwhile, the database would stay Pending next morning.
+
+So consolidation never plans to use the free capacity of a node with an unused PersistentVolumeClaim (PVC). But
+kube-scheduler may still put an evicted pod there. Therefore, if the PVC belongs to a workload that is scaled to zero,
+consolidation also evicts no pods that could leave too little capacity for it. Other unused PVCs may be abandoned, and
+must not stop consolidation in that way.
 """
 
 import re
@@ -17,71 +21,79 @@ from agent.model.resources import Resources
 
 
 class UnusedClaim(NamedTuple):
-    """A claim of a local volume that no pod uses."""
+    """A PVC with a local volume that no pod uses."""
 
     key: str
+    """``namespace/name``."""
     node: Node
+    """The node that has the volume."""
 
 
 def unused_claims(cluster: ClusterState) -> list[UnusedClaim]:
-    """Return the claims of local volumes that no pod uses, except disposable ones."""
-    unused = list[UnusedClaim]()
+    """Return the PVCs of local volumes that no pod uses, except those annotated as disposable (safe to lose)."""
+    unused_pvcs: list[UnusedClaim] = []
     for node in cluster.snapshot.nodes:
         volumes = cluster.local_volumes.get(node.name, ())
-        keys = {volume.claim_key for volume in volumes if volume.claim_key and not volume.is_disposable}
-        if not keys:
+        pvc_keys = {volume.claim_key for volume in volumes if volume.claim_key and not volume.is_disposable}
+        if not pvc_keys:
             continue
-        for pod in filter(is_active, cluster.pods_on.get(node.name, ())):
-            keys -= {f"{pod.meta.namespace}/{name}" for name in pod.claims}
-        unused += [UnusedClaim(key, node) for key in sorted(keys)]
-    return unused
+        for pod in cluster.pods_on.get(node.name, ()):
+            if is_active(pod):
+                pvc_keys -= {f"{pod.meta.namespace}/{pvc_name}" for pvc_name in pod.claims}
+        unused_pvcs += [UnusedClaim(key, node) for key in sorted(pvc_keys)]
+    return unused_pvcs
 
 
 def claims_at_risk(cluster: ClusterState, pods: Sequence[Pod]) -> list[UnusedClaim]:
-    """Return a claim for each node to which its stopped workloads could not return if these pods moved there."""
-    at_risk = list[UnusedClaim]()
-    for claim, spare in cluster.once(_spare_room):
-        arriving = Resources.total(pod.own_requests for pod in pods if fits(cluster, pod, claim.node))
-        if not arriving.fits_in(spare):
-            at_risk.append(claim)
+    """Return one PVC for each node to which its stopped workloads could not return if these pods were moved there."""
+    at_risk: list[UnusedClaim] = []
+    for pvc, spare_capacity in cluster.once(_spare_capacity_beside_pvcs):
+        # In the worst case, kube-scheduler puts all pods there that fit.
+        arriving_requests = Resources.total(pod.own_requests for pod in pods if fits(cluster, pod, pvc.node))
+        if not arriving_requests.fits_in(spare_capacity):
+            at_risk.append(pvc)
     return at_risk
 
 
-def _spare_room(cluster: ClusterState) -> list[tuple[UnusedClaim, Resources]]:
-    """Return, for each node with claims of stopped workloads, one such claim and the room that those do not need."""
-    claim_on = dict[str, UnusedClaim]()
-    requests_on = dict[str, dict[str, Resources]]()
-    for claim in cluster.once(unused_claims):
+def _spare_capacity_beside_pvcs(cluster: ClusterState) -> list[tuple[UnusedClaim, Resources]]:
+    """Return, for each node with PVCs of stopped workloads, one such PVC and what stays free if they all return."""
+    pvc_by_node: dict[str, UnusedClaim] = {}
+    # By node name, and then by workload UID, so that a workload with several PVCs on a node counts once.
+    requests_by_node: dict[str, dict[str, Resources]] = {}
+    for pvc in cluster.once(unused_claims):
         for workload in cluster.snapshot.stopped_workloads:
-            if _uses(workload, claim.key):
-                claim_on[claim.node.name] = claim
-                requests_on.setdefault(claim.node.name, {})[workload.meta.uid] = workload.requests
-    spare = list[tuple[UnusedClaim, Resources]]()
-    for node, claim in claim_on.items():
-        needed, room = Resources.total(requests_on[node].values()), unrequested_on(cluster, claim.node)
-        if needed.fits_in(room):  # otherwise the room is taken already, and no hold would bring it back
-            spare.append((claim, room - needed))
-    return spare
+            if _uses_pvc(workload, pvc.key):
+                pvc_by_node[pvc.node.name] = pvc
+                requests_by_workload = requests_by_node.setdefault(pvc.node.name, {})
+                requests_by_workload[workload.meta.uid] = workload.requests
+
+    spare_capacities: list[tuple[UnusedClaim, Resources]] = []
+    for node_name, pvc in pvc_by_node.items():
+        needed = Resources.total(requests_by_node[node_name].values())
+        free = unrequested_on(cluster, pvc.node)
+        if needed.fits_in(free):  # otherwise the capacity is already taken, and blocking would not bring it back
+            spare_capacities.append((pvc, free - needed))
+    return spare_capacities
 
 
-def _uses(workload: Workload, claim_key: str) -> bool:
-    namespace, _, name = claim_key.partition("/")
+def _uses_pvc(workload: Workload, pvc_key: str) -> bool:
+    namespace, _, pvc_name = pvc_key.partition("/")
     if namespace != workload.meta.namespace:
         return False
-    # A StatefulSet names the claims of its templates <template>-<StatefulSet>-<ordinal>.
-    if workload.kind == "StatefulSet" and re.fullmatch(rf".+-{re.escape(workload.meta.name)}-\d+", name):
+    # A StatefulSet names the PVCs of its volumeClaimTemplates TEMPLATE-STATEFULSET-ORDINAL.
+    if workload.kind == "StatefulSet" and re.fullmatch(rf".+-{re.escape(workload.meta.name)}-\d+", pvc_name):
         return True
-    return name in workload.claims
+    return pvc_name in workload.claims
 
 
-def why_room_is_kept(cluster: ClusterState, pods: Iterable[Pod], claims: Iterable[UnusedClaim]) -> str:
-    """Return a sentence if one of the pods would fit beside one of the claims, else ""."""
-    one_for_each_node = {claim.node.name: claim for claim in claims}
+def why_room_is_kept(cluster: ClusterState, pods: Iterable[Pod], pvcs: Iterable[UnusedClaim]) -> str:
+    """Return a message if one of the pods would fit on the node of one of the unused PVCs, else ""."""
+    pvc_by_node = {pvc.node.name: pvc for pvc in pvcs}
     for pod in pods:
-        for key, node in one_for_each_node.values():
+        for pvc_key, node in pvc_by_node.values():
             if node.name != pod.node_name and fits(cluster, pod, node):
                 return (
-                    f"pod {pod.key} would fit on node {node.name}, whose room is kept for PersistentVolumeClaim {key} "
-                    "until a pod uses that again or it is deleted"
+                    f"pod {pod.key} would fit on node {node.name}, whose room is kept for "
+                    f"PersistentVolumeClaim {pvc_key} until a pod uses that again or it is deleted"
                 )
     return ""
