@@ -1,8 +1,17 @@
-"""`joinery ami`: `bump` pins EC2NodeClasses to their newest images, and `bake` prints a script that prepares one."""
+"""`joinery ami bump` and `joinery ami bake`, which manage the AMIs that nodes are launched from.
+
+Unless ``spec.amiRefresh`` is set, an EC2NodeClass does not follow new AMI releases: it keeps using the AMIs that are
+pinned in its ``status.amis``. `ami bump` pins the newest AMIs that match the class's selector terms. Nodes with an
+older AMI have then drifted, and the daemon replaces them.
+
+`ami bake` prints a script for users who build their own AMI, with Kubernetes preinstalled. It is not `joinery bake`,
+which asks the daemon to build such an AMI.
+"""
 
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
@@ -34,7 +43,17 @@ from agent.model.reasons import count
 from agent.model.user_messages import printable
 from agent.settings import SettingsError, load
 
-_VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+")
+_FULL_VERSION: Final = re.compile(r"v?\d+\.\d+\.\d+")
+
+
+class _BumpResult(Enum):
+    """What `joinery ami bump` did to one EC2NodeClass."""
+
+    CHANGED = auto()
+    """Other AMIs were pinned, or would have been without --dry-run."""
+    UP_TO_DATE = auto()
+    SKIPPED = auto()
+    """It is not known whether the class has the newest AMIs."""
 
 
 @click.command(name="bake")
@@ -67,15 +86,18 @@ def bake(
 
     Exit codes: 0 the script was printed, 1 it could not be rendered, 64 wrong usage.
     """
-    if version is not None and not _VERSION.fullmatch(version):
+    if version is not None and not _FULL_VERSION.fullmatch(version):
         raise click.BadParameter("must be a full version, such as 1.36.3", param_hint="--kubernetes-version")
     try:
-        loaded = load(settings) if version is None or Path(settings).exists() else None
         if version is None:
-            assert loaded is not None  # the line above read them
-            with KubeApi.from_kubeconfig(kubeconfig or loaded.kubeconfig) as api:
-                version = facts_for(api, loaded).kubernetes_version
-        options = render_options(loaded) if loaded is not None else RenderOptions()
+            loaded_settings = load(settings)
+            with KubeApi.from_kubeconfig(kubeconfig or loaded_settings.kubeconfig) as api:
+                version = facts_for(api, loaded_settings).kubernetes_version
+            options = render_options(loaded_settings)
+        elif Path(settings).exists():
+            options = render_options(load(settings))
+        else:
+            options = RenderOptions()
         script = render_bake(family, f"v{version.removeprefix('v')}", options, images, poweroff=poweroff)
     except (JoinError, KubeError, SettingsError) as error:
         raise click.ClickException(str(error)) from error
@@ -95,24 +117,29 @@ def bump(classes: tuple[str, ...], dry_run: bool, settings: str, kubeconfig: str
     It counts the nodes that it leaves out, such as fixed ones.
     """
     try:
-        loaded = load_settings(settings, kubeconfig)
+        loaded_settings = load_settings(settings, kubeconfig)
         with (
-            closing(aws_session(loaded)) as session,
+            closing(aws_session(loaded_settings)) as session,
             KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api,
         ):
-            images = Images(session, f"1.{minor_of(control_plane_versions(api)[0])}")
-            moved = {
-                one.meta.name: _bump_class(api, images, one, dry_run=dry_run) for one in _read_classes(api, classes)
-            }
-            for line in _nodes_left_out(api, {name for name, changed in moved.items() if changed is not None}):
+            lowest_version = control_plane_versions(api)[0]
+            images = Images(session, f"1.{minor_of(lowest_version)}")
+            results: dict[str, _BumpResult] = {}
+            for node_class in _read_classes(api, classes):
+                results[node_class.meta.name] = _bump_class(api, images, node_class, dry_run=dry_run)
+            changed_classes = {name for name, result in results.items() if result is _BumpResult.CHANGED}
+            current_classes = {name for name, result in results.items() if result is not _BumpResult.SKIPPED}
+
+            for line in _describe_nodes_left_out(api, current_classes):
                 click.echo(line)
-            if any(moved.values()):
-                warn_of_moves(api, settings, lambda node: bool(moved.get(node.meta.labels.get(NODECLASS, ""))))
+            if changed_classes:
+                warn_of_moves(api, settings, lambda node: node.meta.labels.get(NODECLASS, "") in changed_classes)
     except (SettingsError, KubeError, AwsError) as error:
         raise click.ClickException(str(error)) from error
-    if not moved:
+
+    if not results:
         click.echo("there is no EC2NodeClass")
-    elif any(moved.values()) and dry_run:
+    elif changed_classes and dry_run:
         click.echo("nothing was changed")
 
 
@@ -131,9 +158,8 @@ def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClas
     Raises ``ClickException`` if a named class does not exist.
     """
     if not names:
-        yield from sorted(
-            map(parse_node_class, items(api, api_paths.node_classes())), key=lambda manifest: manifest.meta.name
-        )
+        node_classes = [parse_node_class(item) for item in items(api, api_paths.node_classes())]
+        yield from sorted(node_classes, key=lambda node_class: node_class.meta.name)
     for name in names:
         try:
             yield parse_node_class(msgspec.json.decode(api.get(api_paths.node_classes(name))))
@@ -141,50 +167,62 @@ def _read_classes(api: KubeApi, names: Sequence[str]) -> Iterator[ParsedNodeClas
             raise click.ClickException(f"there is no EC2NodeClass {name}") from error
 
 
-def _bump_class(api: KubeApi, images: Images, manifest: ParsedNodeClass, *, dry_run: bool) -> bool | None:
-    """Record the class's newest images in its status, so that new nodes use them, and print the outcome.
-
-    Returns whether the images changed. With ``dry_run``, nothing is written, and the result is whether they would.
-    Returns None if it is not known whether the class has the newest images.
-    """
-    name = manifest.meta.name
-    if manifest.spec is None:
-        click.echo(f"ec2nodeclass/{name}: skipped, because it has faults: {'; '.join(manifest.faults)}", err=True)
-        return None
-    newest = images.resolve(manifest.spec, ())
-    if not newest:
+def _bump_class(api: KubeApi, images: Images, node_class: ParsedNodeClass, *, dry_run: bool) -> _BumpResult:
+    """Pin the class's newest AMIs in its status, and print the outcome. With ``dry_run``, only print."""
+    name = node_class.meta.name
+    if node_class.spec is None:
+        click.echo(f"ec2nodeclass/{name}: skipped, because it has faults: {'; '.join(node_class.faults)}", err=True)
+        return _BumpResult.SKIPPED
+    newest_images = images.resolve(node_class.spec, ())
+    if not newest_images:
         click.echo(f"ec2nodeclass/{name}: skipped, because no image matches its terms", err=True)
-        return None
-    if {i.id for i in newest} == {i.id for i in manifest.pinned}:
-        if all(term.id for term in manifest.spec.ami_selector_terms):
+        return _BumpResult.SKIPPED
+
+    if {image.id for image in newest_images} == {image.id for image in node_class.pinned}:
+        # An ID always resolves to the same AMI, so a match says nothing about newer releases.
+        if all(term.id for term in node_class.spec.ami_selector_terms):
             click.echo(f"ec2nodeclass/{name}: skipped, because it selects its images by ID", err=True)
-            return None
+            return _BumpResult.SKIPPED
         click.echo(f"ec2nodeclass/{name}: already has the newest images")
-        return False
+        return _BumpResult.UP_TO_DATE
+
     if not dry_run:
         # Patch only the version that was read, so that two writers do not undo each other's change.
-        body = {
-            "metadata": {"resourceVersion": manifest.meta.resource_version},
-            "status": {"amis": ami_statuses(newest)},
+        patch = {
+            "metadata": {"resourceVersion": node_class.meta.resource_version},
+            "status": {"amis": ami_statuses(newest_images)},
         }
-        api.merge_patch(api_paths.status(api_paths.node_classes(name)), body)
-    click.echo(f"ec2nodeclass/{name}: {_describe_images(manifest.pinned) or 'no image'} -> {_describe_images(newest)}")
-    return True
+        api.merge_patch(api_paths.status(api_paths.node_classes(name)), patch)
+    old_images = _describe_images(node_class.pinned) or "no image"
+    click.echo(f"ec2nodeclass/{name}: {old_images} -> {_describe_images(newest_images)}")
+    return _BumpResult.CHANGED
 
 
-def _nodes_left_out(api: KubeApi, bumped: Collection[str]) -> Iterator[str]:
-    """Yield a line for each kind of nodes that may still lack updates although these classes have the newest images."""
-    labels = [node["metadata"].get("labels") or {} for node in items(api, api_paths.nodes())]
-    if fixed := sum(NODEPOOL not in one for one in labels):
-        yield f"left out: {count(fixed, 'fixed node')}, which Joinery does not update"
-    if others := sum(NODEPOOL in one and one.get(NODECLASS) not in bumped for one in labels):
-        yield f"left out: {count(others, 'node')} of other or skipped EC2NodeClasses"
-    statuses = (claim.get("status") or {} for claim in items(api, api_paths.node_claims()))
-    conditions = (condition for status in statuses for condition in status.get("conditions") or ())
-    if outdated := sum(one.get("reason") == "AMIDrift" and one.get("status") == "True" for one in conditions):
-        yield f"not replaced yet: {count(outdated, 'node')} whose image was outdated before"
+def _describe_nodes_left_out(api: KubeApi, current_classes: Collection[str]) -> Iterator[str]:
+    """Yield a line for each group of nodes that may still run an old AMI.
+
+    ``current_classes`` are the names of the EC2NodeClasses that now have the newest AMIs.
+    """
+    node_labels = [node["metadata"].get("labels") or {} for node in items(api, api_paths.nodes())]
+    # A fixed node is one that Joinery did not launch, so it has no NodePool.
+    fixed_count = sum(NODEPOOL not in labels for labels in node_labels)
+    if fixed_count:
+        yield f"left out: {count(fixed_count, 'fixed node')}, which Joinery does not update"
+
+    other_count = sum(NODEPOOL in labels and labels.get(NODECLASS) not in current_classes for labels in node_labels)
+    if other_count:
+        yield f"left out: {count(other_count, 'node')} of other or skipped EC2NodeClasses"
+
+    drifted_count = 0
+    for claim in items(api, api_paths.node_claims()):
+        status = claim.get("status") or {}
+        for condition in status.get("conditions") or ():
+            if condition.get("reason") == "AMIDrift" and condition.get("status") == "True":
+                drifted_count += 1
+    if drifted_count:
+        yield f"not replaced yet: {count(drifted_count, 'node')} whose image was outdated before"
 
 
 def _describe_images(images: Sequence[Image]) -> str:
-    ordered = sorted(images, key=lambda image: image.architecture)
-    return printable(", ".join(f"{image.id} ({image.name or image.architecture})" for image in ordered))
+    by_architecture = sorted(images, key=lambda image: image.architecture)
+    return printable(", ".join(f"{image.id} ({image.name or image.architecture})" for image in by_architecture))

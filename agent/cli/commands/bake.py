@@ -1,8 +1,16 @@
-"""`joinery bake`: asks the daemon to bake the images of classes now, and shows how far it has got."""
+"""`joinery bake`: asks the daemon to bake the AMIs of EC2NodeClasses now, and shows the progress.
+
+Nodes become ready sooner from a *baked image*: an AMI on which Kubernetes is already installed. The daemon builds one
+for each class and architecture on a temporary *builder* instance, and boots a test node from it before using it.
+
+This command talks to the daemon only through the EC2NodeClass. It writes a *request ID*, which is the current time, to
+the annotation ``names.BAKE_NOW``. It then polls two things that the daemon writes: the condition ``Baked``, and an
+annotation with one ``BakeRecord`` for each architecture, which repeats the ID of the request that started the bake.
+"""
 
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -23,11 +31,25 @@ from agent.model.user_messages import shell
 from agent.report.problems.missing_leader import START, no_leader_since
 
 POLL_SECONDS: Final = 1.0
-CONDITION_SECONDS: Final = 10.0
-_NEVER_BAKED: Final = frozenset({"OptedOut", "NotSuited", "NoNodePool"})
-"""The reasons of the condition for a class that has nothing to bake."""
-_HINDERED: Final = _NEVER_BAKED | {"Disabled", "NotAllowed", "Paused", "Braked", "NoBuilder", "NoNetworkTest"}
-"""The reasons for which no bake begins, until somebody changes something."""
+_CONDITION_TIMEOUT_SECONDS: Final = 10.0
+"""How long to wait for the daemon to set the condition of a class that is new or has just changed."""
+
+# Groups of the reasons of the condition Baked.
+_NOTHING_TO_BAKE: Final = frozenset({"OptedOut", "NotSuited", "NoNodePool"})
+"""The class does not use baked images."""
+_CANNOT_BAKE: Final = _NOTHING_TO_BAKE | {"Disabled", "NotAllowed", "Paused", "Braked", "NoBuilder", "NoNetworkTest"}
+"""No bake starts until somebody changes something."""
+_TEST_STALLED: Final = frozenset({"Untested", "TightQuota", "Outdated"})
+"""The command stops waiting for the test of a new image, and reports a failure."""
+
+
+class _Progress(NamedTuple):
+    """The state of the requested bakes of one EC2NodeClass."""
+
+    message: str
+    """Empty if there is nothing to print."""
+    succeeded: bool | None
+    """None while the bakes are still running."""
 
 
 @click.command(name="bake")
@@ -49,117 +71,163 @@ def bake(classes: tuple[str, ...], again: bool, no_wait: bool, settings: str, ku
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
             _require_daemon(api, namespace_of(api, settings))
-            request, waiting, is_failed = f"{utc_now():%Y-%m-%dT%H:%M:%S.%fZ}", dict[str, str](), False
-            for node_class in _chosen(api, classes):
-                name, condition = node_class.meta.name, _condition(node_class)
-                if condition.reason in _HINDERED or (condition.reason == "Baked" and not again):
-                    echo(f"{name}: {condition.message}")
-                    is_failed |= condition.reason in (_HINDERED if classes else _HINDERED - _NEVER_BAKED)
-                elif condition.reason in UNDER_WAY and not again:
-                    waiting[name] = node_class.meta.annotations.get(names.BAKE_NOW, "")
-                else:
-                    api.merge_patch(
-                        api_paths.node_classes(name), {"metadata": {"annotations": {names.BAKE_NOW: request}}}
-                    )
-                    waiting[name] = request
+            pending_requests, has_failed = _request_bakes(api, classes, again=again)
             if no_wait:
-                for name in waiting:
+                for name in pending_requests:
                     echo(f"{name}: to be baked; follow it with: `joinery bake {shell(name)}`")
             else:
-                is_failed |= not _follow(api, waiting, namespace_of(api, settings))
+                all_succeeded = _follow_bakes(api, pending_requests, namespace_of(api, settings))
+                if not all_succeeded:
+                    has_failed = True
     except KubeError as error:
         raise click.ClickException(str(error)) from error
-    if is_failed:
+    if has_failed:
         raise click.exceptions.Exit(1)
 
 
 def _require_daemon(api: KubeApi, namespace: str) -> None:
     """Raise ``ClickException`` unless a daemon holds its Lease. Without one, the conditions may be out of date."""
-    if why := no_leader_since(api, namespace, utc_now()):
-        raise click.ClickException(f"{why}, so nothing is baked; {START}")
+    if no_leader_message := no_leader_since(api, namespace, utc_now()):
+        raise click.ClickException(f"{no_leader_message}, so nothing is baked; {START}")
+
+
+def _request_bakes(api: KubeApi, class_names: Sequence[str], *, again: bool) -> tuple[dict[str, str], bool]:
+    """Request a bake of each class that needs one, and print why the others are skipped.
+
+    Returns the request ID to wait for by class name, and whether a class that should be baked cannot be.
+    """
+    # IDs in this format can be compared as strings to tell which request is later.
+    request_id = f"{utc_now():%Y-%m-%dT%H:%M:%S.%fZ}"
+    # A class that has nothing to bake is an error only if the user named it.
+    failure_reasons = _CANNOT_BAKE if class_names else _CANNOT_BAKE - _NOTHING_TO_BAKE
+    pending_requests: dict[str, str] = {}
+    has_failed = False
+    for node_class in _select_classes(api, class_names):
+        name = node_class.meta.name
+        condition = _baked_condition(node_class)
+        is_up_to_date = condition.reason == "Baked" and not again
+        if condition.reason in _CANNOT_BAKE or is_up_to_date:
+            echo(f"{name}: {condition.message}")
+            if condition.reason in failure_reasons:
+                has_failed = True
+        elif condition.reason in UNDER_WAY and not again:
+            # Follow the running bake. A new request ID would start another one.
+            pending_requests[name] = node_class.meta.annotations.get(names.BAKE_NOW, "")
+        else:
+            patch = {"metadata": {"annotations": {names.BAKE_NOW: request_id}}}
+            api.merge_patch(api_paths.node_classes(name), patch)
+            pending_requests[name] = request_id
+    return pending_requests, has_failed
 
 
 def _read_classes(api: KubeApi) -> dict[str, ParsedNodeClass]:
-    parsed = (parse_node_class(item) for item in items(api, api_paths.node_classes()))
-    return {node_class.meta.name: node_class for node_class in parsed}
+    node_classes = (parse_node_class(item) for item in items(api, api_paths.node_classes()))
+    return {node_class.meta.name: node_class for node_class in node_classes}
 
 
-def _chosen(api: KubeApi, named: Sequence[str]) -> list[ParsedNodeClass]:
+def _select_classes(api: KubeApi, class_names: Sequence[str]) -> list[ParsedNodeClass]:
     """Return the named classes, or all if none is named. Raises ``ClickException`` if one does not exist.
 
     Gives the daemon some seconds to set the condition of a class that is new or has just been changed.
     """
-    until = time.monotonic() + CONDITION_SECONDS
+    deadline = time.monotonic() + _CONDITION_TIMEOUT_SECONDS
     while True:
-        known = _read_classes(api)
-        if missing := [name for name in named if name not in known]:
-            others = ", ".join(known) or "none"
-            raise click.ClickException(f"there is no EC2NodeClass {missing[0]}; there are: {others}")
-        if not known:
+        classes_by_name = _read_classes(api)
+        if missing_names := [name for name in class_names if name not in classes_by_name]:
+            existing_names = ", ".join(classes_by_name) or "none"
+            raise click.ClickException(f"there is no EC2NodeClass {missing_names[0]}; there are: {existing_names}")
+        if not classes_by_name:
             raise click.ClickException("there is no EC2NodeClass, so there is nothing to bake")
-        chosen = [known[name] for name in dict.fromkeys(named or sorted(known))]
-        if time.monotonic() >= until or all(_condition(c).observed_generation == c.meta.generation for c in chosen):
-            return chosen
+
+        unique_names = dict.fromkeys(class_names or sorted(classes_by_name))
+        selected = [classes_by_name[name] for name in unique_names]
+        if time.monotonic() >= deadline or all(_is_condition_current(node_class) for node_class in selected):
+            return selected
         time.sleep(POLL_SECONDS)
 
 
-def _condition(node_class: ParsedNodeClass) -> Condition:
+def _is_condition_current(node_class: ParsedNodeClass) -> bool:
+    return _baked_condition(node_class).observed_generation == node_class.meta.generation
+
+
+def _baked_condition(node_class: ParsedNodeClass) -> Condition:
     """Return the class's condition Baked, or a stand-in that says why the class is not ready or has no condition."""
     conditions = {condition.type: condition for condition in node_class.conditions}
     ready = conditions.get("Ready")
     if ready is None or ready.status != "True":
-        why = ready.message if ready is not None else "the daemon has not resolved it yet"
-        return Condition(BAKED, "False", "NoBuilder", f"it is not ready: {why}")
-    how = "the daemon does not bake; set `bakeImages: true` in its settings and restart it"
-    return conditions.get(BAKED) or Condition(BAKED, "False", "Disabled", how)
+        cause = ready.message if ready is not None else "the daemon has not resolved it yet"
+        return Condition(BAKED, "False", "NoBuilder", f"it is not ready: {cause}")
+    if BAKED in conditions:
+        return conditions[BAKED]
+    # The daemon sets no such condition while baking is turned off.
+    advice = "the daemon does not bake; set `bakeImages: true` in its settings and restart it"
+    return Condition(BAKED, "False", "Disabled", advice)
 
 
-def _follow(api: KubeApi, waiting: dict[str, str], namespace: str) -> bool:
+def _follow_bakes(api: KubeApi, pending_requests: dict[str, str], namespace: str) -> bool:
     """Print the progress of the classes' bakes until all have ended. Return whether all have succeeded.
 
-    ``waiting`` maps each class name to the ID of the bake request to wait for.
+    ``pending_requests`` maps each class name to the ID of the request to wait for. Finished ones are removed from it.
     """
-    began, said, is_well = time.monotonic(), dict[str, str](), True
-    while waiting:
+    started_at = time.monotonic()
+    last_message_by_class: dict[str, str] = {}
+    all_succeeded = True
+    while pending_requests:
         time.sleep(POLL_SECONDS)
         _require_daemon(api, namespace)
-        known = _read_classes(api)
-        for name, request in list(waiting.items()):
-            sentence, outcome = _progress(known[name], request) if name in known else ("it was deleted", False)
-            if sentence and said.get(name) != sentence:
-                said[name] = sentence
-                minutes, seconds = divmod(int(time.monotonic() - began), 60)
-                echo(f"{minutes:2}:{seconds:02}  {name}: {sentence}")
-            if outcome is not None:
-                del waiting[name]
-                is_well &= outcome
-    return is_well
+        classes_by_name = _read_classes(api)
+        for name, request_id in list(pending_requests.items()):
+            if name in classes_by_name:
+                progress = _bake_progress(classes_by_name[name], request_id)
+            else:
+                progress = _Progress("it was deleted", succeeded=False)
+
+            if progress.message and last_message_by_class.get(name) != progress.message:
+                last_message_by_class[name] = progress.message
+                minutes, seconds = divmod(int(time.monotonic() - started_at), 60)
+                echo(f"{minutes:2}:{seconds:02}  {name}: {progress.message}")
+            if progress.succeeded is not None:
+                del pending_requests[name]
+                if not progress.succeeded:
+                    all_succeeded = False
+    return all_succeeded
 
 
-def _progress(node_class: ParsedNodeClass, request: str) -> tuple[str, bool | None]:
-    """Return (progress sentence, outcome) for the bakes that ``request`` asked of this class.
-
-    The outcome is True for success, False for failure, and None while they are still running. The class's condition is
-    ignored until the daemon has picked up the request.
-    """
-    condition, stored = _condition(node_class), bake_records(node_class.meta.annotations)
-    records = stored.values()
-    if condition.reason in _HINDERED:
-        return condition.message, False
-    # A later request, by somebody else, starts the same bakes.
-    is_taken_up = bool(records) and all(record.request >= request for record in records)
+def _bake_progress(node_class: ParsedNodeClass, request_id: str) -> _Progress:
+    """Return how far the daemon has got with the bakes of this class that the request asked for."""
+    condition = _baked_condition(node_class)
+    records_by_architecture = bake_records(node_class.meta.annotations)
+    records = records_by_architecture.values()
+    if condition.reason in _CANNOT_BAKE:
+        return _Progress(condition.message, succeeded=False)
     if condition.reason in {*UNDER_WAY, "ImagesUnreadable"}:
-        return condition.message, None
-    if not is_taken_up or any(not record.image and not record.failure for record in records):
-        return "", None
+        return _Progress(condition.message, succeeded=None)
+
+    # Until the daemon has picked up the request, the records describe an earlier bake. A later request, by somebody
+    # else, starts the same bakes, so it counts too.
+    is_picked_up = bool(records) and all(record.request >= request_id for record in records)
+    is_building = any(not record.image and not record.failure for record in records)
+    if not is_picked_up or is_building:
+        return _Progress("", succeeded=None)
     if failures := [record.failure for record in records if record.failure]:
-        return f"the image is not used: {'; '.join(failures)}", False
-    if any(record.proven != record.image for record in records):
-        return (condition.message, False) if condition.reason in {"Untested", "TightQuota", "Outdated"} else ("", None)
-    return ". ".join(f"{architecture} nodes {_in_use(record)}" for architecture, record in stored.items()), True
+        return _Progress(f"the image is not used: {'; '.join(failures)}", succeeded=False)
+
+    # `proven` is the latest image that has passed its test.
+    has_untested_image = any(record.proven != record.image for record in records)
+    if has_untested_image:
+        if condition.reason in _TEST_STALLED:
+            return _Progress(condition.message, succeeded=False)
+        return _Progress("", succeeded=None)
+
+    results = [_describe_result(architecture, record) for architecture, record in records_by_architecture.items()]
+    return _Progress(". ".join(results), succeeded=True)
 
 
-def _in_use(record: BakeRecord) -> str:
-    baked, plain = record.seconds(record.proven), record.seconds(PLAIN)
-    gain = f", and are ready after {baked}s instead of {plain}s" if baked is not None and plain is not None else ""
-    return f"start from {record.proven}{gain}"
+def _describe_result(architecture: str, record: BakeRecord) -> str:
+    """Return a message that names the baked image in use and, if measured, how much sooner nodes are ready."""
+    baked_seconds = record.seconds(record.proven)
+    base_image_seconds = record.seconds(PLAIN)
+    message = f"{architecture} nodes start from {record.proven}"
+    if baked_seconds is not None and base_image_seconds is not None:
+        message += f", and are ready after {baked_seconds}s instead of {base_image_seconds}s"
+    return message

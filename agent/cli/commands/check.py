@@ -1,4 +1,12 @@
-"""`joinery check`: checks the installation or, with -f, manifests and settings (without cluster or AWS)."""
+"""`joinery check`: finds mistakes in an installation, or in files before they are applied.
+
+The command has three modes:
+
+* By default it runs the preflight checks against the cluster and AWS; see ``agent.cli.preflight_output``.
+* With --send-test it only tests the webhook and the heartbeat URL.
+* With -f it validates manifests and the daemon's settings file, with neither a cluster nor AWS. That mode is
+  implemented here. It reports errors (``Fault``), which make the command fail, and notes (``Note``), which do not.
+"""
 
 from contextlib import suppress
 from pathlib import Path
@@ -57,6 +65,7 @@ def check(
     if files:
         _check_files(expand_folders(files, also=_is_settings_file), settings, output)
     elif send_test and (host := daemon_host(settings, folder, kubeconfig)) is not None:
+        # The URLs are secrets that only the daemon's host has, so run the command there, over SSH.
         host.run("check", "--send-test", "-o", output)
     else:
         from agent.cli.preflight_output import check_installation  # noqa: PLC0415 - files need no client of AWS or Kubernetes
@@ -65,93 +74,116 @@ def check(
 
 
 def _check_files(files: tuple[str, ...], settings_path: str, output: str) -> None:
-    """Check the manifests in the files and print notes and faults. Exit with code 1 if there are faults."""
-    faults: list[Fault] = []
+    """Check the manifests and settings in the files, and print the result. Exit with code 1 if there are errors."""
+    parsed_files = [(name, read_documents(name)) for name in files]
+    attested = _uses_attested_admission([file for _, file in parsed_files], settings_path)
+
+    errors: list[Fault] = []
     notes: list[Note] = []
-    objects = 0
-    read = [(name, read_documents(name)) for name in files]
-    attested = _is_attested([file for _, file in read], settings_path)
-    for name, file in read:
+    object_count = 0
+    for name, file in parsed_files:
         if (settings := _settings_in(file)) is not None:
-            faults += _settings_faults(name, settings)
-            notes += (
-                Note(name, "", "", key, "is empty, so it counts as unset") for key in settings if settings[key] is None
-            )
-            objects += 1
+            errors += _settings_errors(name, settings)
+            empty_keys = [key for key, value in settings.items() if value is None]
+            notes += [Note(name, "", "", key, "is empty, so it counts as unset") for key in empty_keys]
+            object_count += 1
             continue
-        checked = check_documents(file.documents, advise=True)
-        faults += [*file.faults, *checked.faults, *unusable_class_faults(file.documents, attested=attested)]
-        notes += [*_skipped_notes(file, checked), *checked.notes]
-        objects += sum(document.model is not None for document in file.documents)
-        if not (file.documents or file.faults or file.lists):
-            faults.append(Fault(name, "", "", "", "contains no objects"))
+
+        result = check_documents(file.documents, advise=True)
+        errors += [*file.faults, *result.faults, *unusable_class_faults(file.documents, attested=attested)]
+        notes += [*_skipped_notes(file, result), *result.notes]
+        object_count += sum(document.model is not None for document in file.documents)
+        is_empty = not (file.documents or file.faults or file.lists)
+        if is_empty:
+            errors.append(Fault(name, "", "", "", "contains no objects"))
+
+    _print_result(errors, notes, object_count, output)
+    if errors:
+        raise click.exceptions.Exit(1)
+
+
+def _print_result(errors: list[Fault], notes: list[Note], object_count: int, output: str) -> None:
+    """Print the notes and errors to standard error, and the summary or the JSON document to standard output."""
     for note in notes:
         tell(f"note: {note}")
-    for fault in faults:
-        click.echo(str(fault), err=True)
+    for error in errors:
+        click.echo(str(error), err=True)
     if output == "json":
         body = {
             "apiVersion": API_VERSION,
             "kind": "Check",
-            "objects": objects,
-            "faults": faults,
+            "objects": object_count,
+            "faults": errors,
             "notes": notes,
         }
         click.echo(pretty(body).decode())
-    elif not faults:
-        click.echo(f"{count(objects, 'object')}, no faults")
-    if faults:
-        raise click.exceptions.Exit(1)
+    elif not errors:
+        click.echo(f"{count(object_count, 'object')}, no faults")
 
 
-def _is_attested(files: list[Documents], settings_path: str) -> bool:
-    """Return whether `admission` is `attested` in the settings among the files, or else in those of this machine.
+def _uses_attested_admission(files: list[Documents], settings_path: str) -> bool:
+    """Return whether the setting `admission` is `attested`, with which a joining instance must prove its identity.
 
-    Without either, it is taken to be so, as install.sh sets it.
+    Whether an EC2NodeClass is usable depends on that. A settings file among ``files`` takes precedence over this
+    computer's own, at ``settings_path``.
     """
-    installed = list[Documents]()
+    candidates = list(files)
     with suppress(click.ClickException):
-        installed.append(read_documents(settings_path))
-    known = filter(None, map(_settings_in, (*files, *installed)))
-    return next((settings.get("admission") == "attested" for settings in known), True)
+        candidates.append(read_documents(settings_path))
+    for file in candidates:
+        if settings := _settings_in(file):
+            return settings.get("admission") == "attested"
+    return True  # what install.sh sets
 
 
 def _is_settings_file(name: str) -> bool:
-    """Return whether a file has settings, or their usual name, so that a syntax error in it is still reported."""
+    """Return whether the file contains the daemon's settings, or has their usual name."""
+    # With a syntax error, the content cannot be recognized. The name ensures that the error is still reported.
     return Path(name).name == "agent.yaml" or _settings_in(read_documents(name)) is not None
 
 
 def _settings_in(file: Documents) -> dict[str, Any] | None:
-    """Return the content of a settings file: one document that names a setting and is no Kubernetes object."""
-    if file.faults or file.lists or len(file.documents) != 1 or "kind" in (content := file.documents[0].obj):
+    """Return the file's content if it is a settings file, or else None.
+
+    A settings file has a single document, which is not a Kubernetes object and has at least one known setting.
+    """
+    if file.faults or file.lists or len(file.documents) != 1:
         return None
-    from agent.settings import Settings  # noqa: PLC0415 - manifests need no settings
+    content = file.documents[0].obj
+    if "kind" in content:
+        return None
+    from agent.settings import Settings  # noqa: PLC0415 - slow import, not needed for manifests
 
-    return content if any((field.alias or name) in content for name, field in Settings.model_fields.items()) else None
+    setting_names = (field.alias or name for name, field in Settings.model_fields.items())
+    return content if any(name in content for name in setting_names) else None
 
 
-def _settings_faults(name: str, content: dict[str, Any]) -> list[Fault]:
-    """Return the faults for which the daemon would refuse to start with these settings."""
-    from agent.settings import SettingsError, parse  # noqa: PLC0415 - manifests need no settings
+def _settings_errors(file_name: str, content: dict[str, Any]) -> list[Fault]:
+    """Return the errors that would keep the daemon from starting with these settings."""
+    from agent.settings import SettingsError, parse  # noqa: PLC0415 - slow import, not needed for manifests
 
     try:
-        parse(content, name)
+        parse(content, file_name)
     except SettingsError as error:
-        return [Fault(name, "", "", "", fault.removeprefix(f"{name}: ")) for fault in error.faults]
+        # A printed `Fault` begins with the file name already.
+        messages = [message.removeprefix(f"{file_name}: ") for message in error.faults]
+        return [Fault(file_name, "", "", "", message) for message in messages]
     return []
 
 
-def _skipped_notes(file: Documents, checked: Checked) -> list[Note]:
+def _skipped_notes(file: Documents, result: Checked) -> list[Note]:
     """Return a "not checked" note for each object that was skipped, so that nobody assumes it is valid."""
-    faulty = {(f.kind, f.name) for f in checked.faults}
-    return [
-        Note(d.source, d.kind, d.name, "", f"not checked: {_why_skipped(d)}")
-        for d in file.documents
-        if d.model is None and (d.kind, d.name) not in faulty
-    ]
+    invalid_objects = {(error.kind, error.name) for error in result.faults}
+    notes = []
+    for document in file.documents:
+        was_skipped = document.model is None and (document.kind, document.name) not in invalid_objects
+        if was_skipped:
+            message = f"not checked: {_skip_reason(document)}"
+            notes.append(Note(document.source, document.kind, document.name, "", message))
+    return notes
 
 
-def _why_skipped(document: Document) -> str:
-    """Return why a document was skipped: a misspelt kind or API version, or a kind that Joinery does not check."""
-    why = why_unread(document.kind, document.api_version)
-    return "this is not a kind that you write for Joinery" if why == FOREIGN else why
+def _skip_reason(document: Document) -> str:
+    """Return why a document was skipped: a misspelled kind or API version, or a kind that Joinery does not check."""
+    reason = why_unread(document.kind, document.api_version)
+    return "this is not a kind that you write for Joinery" if reason == FOREIGN else reason

@@ -1,4 +1,9 @@
-"""`joinery cost`: what the fleet costs by pool, capacity type and namespace, and what it would cost at best."""
+"""`joinery cost`: shows what the cluster costs, and how it could cost less.
+
+By default it prints the current cost and a list of steps that would save money; --step prints the script for one of
+them. ``agent.cli.fixed_workers.cost_advice`` computes both. With --since it instead adds up past costs from the
+daemon's history file, which the options call "the record".
+"""
 
 from datetime import UTC, datetime
 from functools import partial
@@ -61,6 +66,7 @@ def cost(
     if since is not None:
         _print_past_cost(record, settings, folder, kubeconfig, since, output)
         return
+
     from agent.cli.fixed_workers import cost_advice  # noqa: PLC0415 - its imports would slow down `joinery cost --help`
 
     sources = cost_advice.Sources(address, settings, kubeconfig, region, partial(pools_file, folder))
@@ -71,16 +77,20 @@ def cost(
 
 
 def _print_past_cost(
-    record: Path | None, settings: str, folder: Path, kubeconfig: str | None, since: datetime, output: str
+    record: Path | None, settings_path: str, folder: Path, kubeconfig: str | None, since: datetime, output: str
 ) -> None:
     """Print what the cluster has cost since the given time, according to the daemon's history file.
 
     Raises ``ClickException`` if the file has no entries for that period.
     """
-    from agent.cli.commands.history import read_history  # noqa: PLC0415 - only the record's place stands in the settings
+    from agent.cli.commands.history import read_history  # noqa: PLC0415 - slow imports, needed only for --since
     from agent.report.records.cost_history import spent  # noqa: PLC0415
 
-    period = spent(read_history(record, settings, folder, kubeconfig), since, datetime.now(UTC))
-    if period is None:
+    entries = read_history(record, settings_path, folder, kubeconfig)
+    costs = spent(entries, since, datetime.now(UTC))
+    if costs is None:
         raise click.ClickException("the record has no entries for that time")
-    click.echo(cost_text.past_document(period) if output == "json" else cost_text.past(period), nl=output == "json")
+    if output == "json":
+        click.echo(cost_text.past_document(costs))
+    else:
+        click.echo(cost_text.past(costs), nl=False)

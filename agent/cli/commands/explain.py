@@ -1,9 +1,22 @@
-"""`joinery explain`: the present and the recorded past of a pod, a workload or a node, and what a NodePool may do."""
+"""`joinery explain`: says why a pod, workload, node, NodePool or ProvisioningRequest is in its current state.
+
+An explanation has up to two parts:
+
+* The *present* comes from a snapshot (all objects and settings at one moment, from the cluster or from files) and
+  from the plan that the daemon would make for it.
+* The *past* comes from the daemon's history file, "the record". It covers pods, workloads and nodes.
+
+Each part is printed even if the other is not available. So a pod that was deleted an hour ago is still explained.
+
+In this module, ``kind`` is one of the values of ``_KIND_BY_SPELLING``, and the ``name`` of a namespaced object is
+``namespace/name``.
+"""
 
 import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -44,7 +57,7 @@ Examples:
   joinery explain provreq/ml/train-1
   joinery explain pod/scan-worker-0 -f examples/worker-scalable.yaml -f examples/five-scan-workers.yaml
 """
-KINDS = {
+_KIND_BY_SPELLING = {
     "pod": "pod",
     "pods": "pod",
     "po": "pod",
@@ -70,14 +83,19 @@ KINDS = {
     "provisioningrequest.autoscaling.x-k8s.io": "request",
     "provisioningrequests.autoscaling.x-k8s.io": "request",
 }
-"""The spellings that kubectl accepts for the kinds, in lower case. A NodeClaim stands for its node."""
-WORKLOADS = frozenset({"Deployment", "StatefulSet", "Job", "CronJob"})
-REMEMBERED = frozenset({"pod", "node", *WORKLOADS})
-NAMESPACED = frozenset({"pod", "request", *WORKLOADS})
-FORMS = "pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, node/NAME, nodepool/NAME or provreq/NAME"
-_ANY_PRICE = 10**15
-"""A price that exceeds that of any new nodes, so that no fixed node stays for lack of a saving."""
-SHOWN = 5
+"""The spellings that kubectl accepts, in lower case. A NodeClaim stands for its node.
+
+Workloads map to their Kubernetes kind, because it is compared with the kinds in the snapshot and in the record.
+"""
+_WORKLOAD_KINDS = frozenset({"Deployment", "StatefulSet", "Job", "CronJob"})
+_KINDS_WITH_HISTORY = frozenset({"pod", "node", *_WORKLOAD_KINDS})
+_NAMESPACED_KINDS = frozenset({"pod", "request", *_WORKLOAD_KINDS})
+_TARGET_FORMS = (
+    "pod/NAME, pod/NAMESPACE/NAME, deployment/NAME, statefulset/NAME, node/NAME, nodepool/NAME or provreq/NAME"
+)
+_HUGE_PRICE = 10**15
+"""A node price above that of any replacement, so that replacing the node always counts as a saving."""
+_MAX_SUGGESTIONS = 5
 """The most names that a "did you mean" hint lists."""
 
 
@@ -91,13 +109,14 @@ class Target(click.ParamType[tuple[str, str]]):
 
         Fails with a usage error if the argument is malformed.
         """
-        written, *parts = value.split("/")
-        kind = written.lower()
-        if kind and kind not in KINDS and not parts:
+        spelling, *name_parts = value.split("/")
+        kind = _KIND_BY_SPELLING.get(spelling.lower())
+        if spelling and kind is None and not name_parts:
             return "node", value
-        if not all(parts) or kind not in KINDS or len(parts) not in ({1, 2} if KINDS[kind] in NAMESPACED else {1}):
-            self.fail(f'"{value}" is not {FORMS}', param, ctx)
-        return KINDS[kind], "/".join(parts)
+        allowed_part_counts = {1, 2} if kind in _NAMESPACED_KINDS else {1}
+        if kind is None or not all(name_parts) or len(name_parts) not in allowed_part_counts:
+            self.fail(f'"{value}" is not {_TARGET_FORMS}', param, ctx)
+        return kind, "/".join(name_parts)
 
 
 @click.command(name="explain", epilog=EXAMPLES)
@@ -136,111 +155,280 @@ def explain(
 
     Exit codes: 0 explained, 1 faults in the input or no such object, 64 wrong usage.
     """
-    kind, name = Target().convert(target if name is None else f"{target}/{name}", None, click.get_current_context())
-    if kind in NAMESPACED:
+    argument = target if name is None else f"{target}/{name}"
+    kind, name = Target().convert(argument, None, click.get_current_context())
+    if kind in _NAMESPACED_KINDS:
         name = _qualified_name(name, namespace)
-    recorded = _read_record(question, record, folder or default_folder()) if kind in REMEMBERED else None
+    history = _read_history(question, record, folder or default_folder()) if kind in _KINDS_WITH_HISTORY else None
+
     try:
-        answer = plan_options.plan_options(question)
+        result = plan_options.plan_options(question)
     except click.ClickException:
-        # The past is needed most when something is down.
-        if recorded is not None and output == "text" and (found := _past_of(recorded, kind, name, None)).happenings:
-            click.echo(_past_text(found), nl=False)
+        # The past is needed most when something is down, so print it before the error.
+        if history is not None and output == "text":
+            recorded_past = _past_of(history, kind, name, snapshot=None)
+            if recorded_past.happenings:
+                click.echo(_past_text(recorded_past), nl=False)
         raise
-    if recorded is not None:
-        recorded.now = answer.snapshot.now  # a saved snapshot is explained as of its own time
-    past = _past_of(recorded, kind, name, answer.snapshot) if recorded is not None else None
-    concerned = msgspec.structs.replace(answer, plan=_part_about(answer, kind, name))
-    plan_options.print_notes(question, concerned, shows_prices=bool(answer.snapshot.pools) or kind == "node")
+
+    past = None
+    if history is not None:
+        history.now = result.snapshot.now  # a saved snapshot is explained as of its own time
+        past = _past_of(history, kind, name, result.snapshot)
+    relevant_result = msgspec.structs.replace(result, plan=_relevant_plan(result, kind, name))
+    plan_options.print_notes(question, relevant_result, shows_prices=bool(result.snapshot.pools) or kind == "node")
+
     try:
-        text, body = _explain_present(question, answer, kind, name)
+        explanation = _explain_present(question, result, kind, name)
     except _Absent as absent:
         if past is None or not past.happenings:
-            raise _absence_error(absent, recorded, answer.snapshot, is_bare=name == target) from None
-        state = "Gone"
-        sentence = absent.sentence
-        # A builder has no object in the cluster, so without the daemon only the record knows that it runs.
-        if kind == "node" and recorded is not None and recorded.has_running_builder(name):
-            state = "Builder"
-            sentence = f"instance {name} is a builder, not a node"
-        text = f"{printable(sentence)}.\n"
-        body = pretty({"apiVersion": API_VERSION, "kind": "Explanation", "state": state, "message": sentence})
+            raise _absence_error(absent, history, result.snapshot, is_bare_name=name == target) from None
+        explanation = _explain_absence(absent, history)
+    _print_explanation(explanation, past, output)
+
+
+class _Explanation(NamedTuple):
+    """The present state of an object, in both output formats."""
+
+    text: str
+    json: bytes
+
+
+@dataclass
+class _Absent(Exception):  # noqa: N818 - a state, not an error
+    """The cluster has no such object, or the workload has no pods."""
+
+    kind: str
+    name: str
+    existing_names: Sequence[str]
+    """The names of the cluster's objects of that kind. They include ``name`` only for a workload without pods."""
+
+    @property
+    def message(self) -> str:
+        state = "has no pods" if self.name in self.existing_names else "is gone"
+        return f"{self.kind} {self.name} {state}"
+
+
+def _print_explanation(explanation: _Explanation, past: Past | None, output: str) -> None:
     if output == "json":
-        more = (
-            {
+        document = msgspec.json.decode(explanation.json)
+        if past is not None:
+            document |= {
                 "recordedSince": past.since,
                 "podsRecordedSince": past.pods_since,
                 "recordGaps": past.gaps,
                 "past": past.happenings,
             }
-            if past is not None
-            else {}
-        )
-        click.echo(pretty(msgspec.json.decode(body) | more))
-    else:
-        click.echo(with_context(text) + (f"\n{_past_text(past)}" if past is not None else ""), nl=False)
+        click.echo(pretty(document))
+        return
+    text = with_context(explanation.text)
+    if past is not None:
+        text += f"\n{_past_text(past)}"
+    click.echo(text, nl=False)
 
 
-@dataclass
-class _Absent(Exception):  # noqa: N818 - a state, not a fault
-    """The cluster has no such object, or the workload has no pods."""
-
-    kind: str
-    name: str
-    known: Sequence[str]
-    """The names of the cluster's objects of that kind."""
-
-    @property
-    def sentence(self) -> str:
-        return f"{self.kind} {self.name} {'has no pods' if self.name in self.known else 'is gone'}"
-
-
-def _explain_present(question: Question, answer: Answer, kind: str, name: str) -> tuple[str, bytes]:
-    """Return the text and the JSON for the object as it is now. Raises ``_Absent``."""
-    snapshot, plan, width = answer.snapshot, answer.plan, terminal_width()
+def _explain_present(question: Question, result: Answer, kind: str, name: str) -> _Explanation:
+    """Explain the object as it is now. Raises ``_Absent``."""
+    width = terminal_width()
     if kind == "pod":
-        if (pod := explain_pod(snapshot, plan, PodKey(name))) is None:
-            raise _Absent("pod", name, [p.key for p in snapshot.pods])
-        move = _move_of(question, snapshot, {name}) if pod.state == "Running" else None
-        return rendered.pod_text(pod, width, move), rendered.pod_json(pod, move)
-    if kind in WORKLOADS:
-        return _explain_workload(question, answer, kind, name, width)
+        return _explain_single_pod(question, result, name, width)
+    if kind in _WORKLOAD_KINDS:
+        return _explain_workload(question, result, kind, name, width)
     if kind == "request":
-        every = request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals)
-        if (progress := next((one for one in every if one.request.key == name), None)) is None:
-            raise _Absent("ProvisioningRequest", name, [one.request.key for one in every])
-        asked = (progress, snapshot, plan)
-        return rendered.fitted(rendered.request_text(*asked), width), rendered.request_json(*asked)
+        return _explain_request(result.snapshot, result.plan, name, width)
     if kind == "node":
-        if (node := explain_node(snapshot, plan, name)) is None:
-            raise _Absent("node", name, [*(n.name for n in snapshot.nodes), *(c.name for c in snapshot.claims)])
-        if node.state == "Fixed":
-            node = _with_obstacle(snapshot, node)
-        return rendered.fitted(node_text(node), width), node_json(node)
-    if (pool := explain_pool(snapshot, plan, name)) is None:
-        raise _Absent("NodePool", name, [p.name for p in snapshot.pools])
-    return rendered.fitted(rendered.pool_text(pool), width), rendered.pool_json(pool)
+        return _explain_node_or_claim(result.snapshot, result.plan, name, width)
+    return _explain_nodepool(result.snapshot, result.plan, name, width)
 
 
-def _read_record(question: Question, record: Path | None, folder: Path) -> Recorded | None:
-    """Return what the daemon has recorded. Returns None for files, and with a note if the record is out of reach.
+def _explain_single_pod(question: Question, result: Answer, key: str, width: int | None) -> _Explanation:
+    snapshot = result.snapshot
+    explained = explain_pod(snapshot, result.plan, PodKey(key))
+    if explained is None:
+        raise _Absent("pod", key, [pod.key for pod in snapshot.pods])
+    effects = _disruption_effects(question, snapshot, {key}) if explained.state == "Running" else None
+    return _Explanation(rendered.pod_text(explained, width, effects), rendered.pod_json(explained, effects))
 
-    Raises ``ClickException`` only if a ``record`` that the user names cannot be read.
+
+def _explain_workload(question: Question, result: Answer, kind: str, key: str, width: int | None) -> _Explanation:
+    """Explain the workload's pod that is worst off, and what disruptions do to its pods."""
+    snapshot = result.snapshot
+    pods_by_workload = _pods_by_workload(snapshot, kind)
+    pods = pods_by_workload.get(key)
+    if not pods:
+        raise _Absent(kind, key, list(pods_by_workload))
+
+    # Worst is an unschedulable pod, then one without a node, then one that is not ready.
+    unschedulable = {failure.pod for failure in result.plan.refusals}
+    worst_pod = min(pods, key=lambda pod: (pod.key not in unschedulable, pod.node_name is not None, pod.ready, pod.key))
+    explained = explain_pod(snapshot, result.plan, worst_pod.key)
+    assert explained is not None
+    effects = _disruption_effects(question, snapshot, {pod.key for pod in pods})
+
+    pending_count = sum(pod.node_name is None for pod in pods)
+    has_bound_pod = pending_count < len(pods)
+    text = rendered.pod_text(explained, width, effects if has_bound_pod else None)
+    if len(pods) > 1:
+        heading = f"{kind} {key} has {count(len(pods), 'pod')}"
+        if pending_count:
+            heading += f", {pending_count} without a node"
+        text = f"{printable(heading)}.\n{text}"
+    return _Explanation(text, rendered.pod_json(explained, effects))
+
+
+def _explain_request(snapshot: Snapshot, plan: Plan, key: str, width: int | None) -> _Explanation:
+    all_progress = request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals)
+    for progress in all_progress:
+        if progress.request.key == key:
+            text = rendered.fitted(rendered.request_text(progress, snapshot, plan), width)
+            return _Explanation(text, rendered.request_json(progress, snapshot, plan))
+    raise _Absent("ProvisioningRequest", key, [progress.request.key for progress in all_progress])
+
+
+def _explain_node_or_claim(snapshot: Snapshot, plan: Plan, name: str, width: int | None) -> _Explanation:
+    explained = explain_node(snapshot, plan, name)
+    if explained is None:
+        node_names = [node.name for node in snapshot.nodes]
+        claim_names = [claim.name for claim in snapshot.claims]
+        raise _Absent("node", name, [*node_names, *claim_names])
+    if explained.state == "Fixed":
+        explained = _with_removal_blocker(snapshot, explained)
+    return _Explanation(rendered.fitted(node_text(explained), width), node_json(explained))
+
+
+def _explain_nodepool(snapshot: Snapshot, plan: Plan, name: str, width: int | None) -> _Explanation:
+    explained = explain_pool(snapshot, plan, name)
+    if explained is None:
+        raise _Absent("NodePool", name, [pool.name for pool in snapshot.pools])
+    return _Explanation(rendered.fitted(rendered.pool_text(explained), width), rendered.pool_json(explained))
+
+
+def _explain_absence(absent: _Absent, history: Recorded | None) -> _Explanation:
+    """Explain an object that is in the record, but not in the cluster."""
+    state = "Gone"
+    message = absent.message
+    # A builder is an instance that bakes an AMI. It has no object in the cluster, so without the daemon only the
+    # record knows that it runs.
+    if absent.kind == "node" and history is not None and history.has_running_builder(absent.name):
+        state = "Builder"
+        message = f"instance {absent.name} is a builder, not a node"
+    document = {"apiVersion": API_VERSION, "kind": "Explanation", "state": state, "message": message}
+    return _Explanation(f"{printable(message)}.\n", pretty(document))
+
+
+def _with_removal_blocker(snapshot: Snapshot, explained: NodeExplained) -> NodeExplained:
+    """Add to the explanation of a fixed node (one that Joinery did not launch) what would block its removal.
+
+    This runs the same search as `joinery cost`, but ignores whether the removal would save money.
+    """
+    from agent.cli.fixed_workers.cost_inputs import known_from  # noqa: PLC0415 - slow import, needed only for fixed nodes
+    from agent.core.forecast.fixed_workers.removable_workers import Cause, replaceable  # noqa: PLC0415
+
+    is_being_replaced = any(
+        node.name == explained.node and names.REPLACE in node.meta.labels for node in snapshot.nodes
+    )
+    if is_being_replaced:
+        return explained
+    search_result = replaceable(snapshot, known_from(snapshot, {explained.node: _HUGE_PRICE}).facts)
+    cause, blocker = search_result.kept.get(explained.node, (Cause.UNKNOWN, ""))
+    if cause in {Cause.UNKNOWN, Cause.CPU}:  # only `joinery cost` measures CPU use
+        addition = "To see whether it can safely go to save money: `joinery cost -v`"
+    else:
+        addition = f"Nor can it go as things are: {blocker}"
+    return msgspec.structs.replace(explained, message=f"{explained.message}. {addition}")
+
+
+def _pods_by_workload(snapshot: Snapshot, kind: str) -> dict[str, list[Pod]]:
+    """Return the active pods of each workload of this kind, by ``namespace/name``. A list may be empty."""
+    cluster = ClusterState.of(snapshot)
+    pods_by_workload: dict[str, list[Pod]] = {}
+    for workload in snapshot.workloads.values():
+        if workload.kind == kind:
+            pods_by_workload[f"{workload.meta.namespace}/{workload.meta.name}"] = []
+    # A Job that has an owner, such as a CronJob, counts as that owner.
+    for job in snapshot.jobs.values():
+        if kind == (job.owner_kind or "Job"):
+            pods_by_workload[f"{job.meta.namespace}/{job.owner_name or job.meta.name}"] = []
+
+    for pod in filter(is_active, snapshot.pods):
+        owner = workload_name(cluster, pod)
+        # In files, a Deployment is read as the ReplicaSet that it would create.
+        is_deployment_from_file = owner.kind == "ReplicaSet" and not pod.owner_uid
+        owner_kind = "Deployment" if is_deployment_from_file else owner.kind
+        if owner_kind == kind:
+            pods_by_workload.setdefault(owner.key, []).append(pod)
+    return pods_by_workload
+
+
+def _disruption_effects(question: Question, snapshot: Snapshot, pod_keys: Collection[str]) -> WorkloadAnswer | None:
+    """Return what consolidation and drift would do to these pods of one workload.
+
+    Returns None if the pods end with their node anyway, or if the input is files, whose snapshot has no Deployments.
+    """
+    if question.files:
+        return None
+    # The effects depend on the setting handOver, which lets a pod's replacement start before the pod is evicted. For a
+    # live cluster, look up the daemon's value, unless the user has overridden it.
+    overrides_hand_over = any(override.startswith("handOver=") for override in question.settings)
+    if not question.snapshot and not overrides_hand_over:
+        from agent.cli.daemon_settings import with_cluster_settings  # noqa: PLC0415 - slow import, not needed for files
+
+        snapshot = with_cluster_settings(snapshot, _settings_path(), question.kubeconfig)
+    effects = answers(snapshot, lambda pod: pod.key in pod_keys)
+    return next(iter(effects), None)
+
+
+def _relevant_plan(result: Answer, kind: str, name: str) -> Plan:
+    """Return the part of the plan that concerns the explained object, so that no note is about another one."""
+    plan = result.plan
+    if kind == "request":
+        return plan
+    pod_keys: set[str] = set()
+    if kind == "pod":
+        pod_keys = {name}
+    elif kind in _WORKLOAD_KINDS:
+        pod_keys = {pod.key for pod in _pods_by_workload(result.snapshot, kind).get(name, ())}
+
+    launches = [launch for launch in plan.launches if launch.draft.pool == name or not pod_keys.isdisjoint(launch.pods)]
+    placements = [placement for placement in plan.placements if placement.pod in pod_keys]
+    failures = [failure for failure in plan.refusals if failure.pod in pod_keys or kind == "nodepool"]
+    notices = []
+    for notice in plan.notices:
+        subject = "/".join(part for part in (notice.namespace, notice.name) if part)
+        if subject == name or subject in pod_keys:
+            notices.append(notice)
+    return msgspec.structs.replace(
+        plan, actions=tuple(launches), placements=tuple(placements), refusals=tuple(failures), notices=tuple(notices)
+    )
+
+
+def _settings_path() -> str:
+    """Return the path of the daemon's settings file. Unlike most commands, this one has no --settings for it."""
+    return os.environ.get(SETTINGS_VARIABLE) or SETTINGS
+
+
+def _read_history(question: Question, record: Path | None, folder: Path) -> Recorded | None:
+    """Return the content of the file ``record``, or else of the daemon's history file.
+
+    Returns None if the file is empty, or if the input is not the live cluster and no ``record`` is named. If the
+    daemon's file cannot be read, prints a note and returns None. Raises ``ClickException`` if ``record`` cannot be.
     """
     if record is None and (question.files or question.snapshot):
         return None
     from agent.cli import record_files  # noqa: PLC0415 - slow imports, not needed for files
     from agent.report.records.cost_history import history_path  # noqa: PLC0415
 
-    settings = os.environ.get(SETTINGS_VARIABLE) or SETTINGS
+    settings_path = _settings_path()
     try:
-        if record is None and question.kubeconfig and os.access(settings, os.R_OK):
-            ask_own_daemon("/api/v1/cluster", settings, question.kubeconfig)  # or the record may be another cluster's
-        path = record or history_path(
-            record_files.settings_with_records(settings, folder, question.kubeconfig, only_history=True)
-        )
+        path = record
+        if path is None:
+            if question.kubeconfig and os.access(settings_path, os.R_OK):
+                # This raises unless the local daemon, and so its record, belongs to the kubeconfig's cluster.
+                ask_own_daemon("/api/v1/cluster", settings_path, question.kubeconfig)
+            settings = record_files.settings_with_records(settings_path, folder, question.kubeconfig, only_history=True)
+            path = history_path(settings)
         try:
-            recorded, torn = Recorded.read(path)
+            history, damaged_line_count = Recorded.read(path)
         except OSError as error:
             raise record_files.unreadable(path, error) from error
     except (click.ClickException, Unanswered) as error:
@@ -248,124 +436,86 @@ def _read_record(question: Question, record: Path | None, folder: Path) -> Recor
             raise
         tell(f"note: its past is not known here: {error}")
         return None
-    record_files.say_torn(path, torn)
-    return recorded
+    record_files.say_torn(path, damaged_line_count)
+    return history
 
 
-def _past_of(recorded: Recorded, kind: str, name: str, snapshot: Snapshot | None) -> Past:
-    """Return the object's past. The snapshot adds what the record lacks of an object that still exists."""
+def _past_of(history: Recorded, kind: str, name: str, snapshot: Snapshot | None) -> Past:
+    """Return the object's past. If the object still exists, the snapshot helps to find more of it."""
     if kind == "node":
         claims = snapshot.claims if snapshot is not None else ()
-        return recorded.of_node(name, *(claim.name for claim in claims if claim.node_name == name))
-    if kind in WORKLOADS:
-        return recorded.of_workload(f"{kind} {name}")
-    if snapshot is None or (pod := next((pod for pod in snapshot.pods if pod.key == name), None)) is None:
-        return recorded.of_pod(name)
-    return recorded.of_pod(name, str(workload_name(ClusterState.of(snapshot), pod)), pod.meta.created_at)
+        claim_names = [claim.name for claim in claims if claim.node_name == name]
+        return history.of_node(name, *claim_names)
+    if kind in _WORKLOAD_KINDS:
+        return history.of_workload(f"{kind} {name}")
+
+    if snapshot is not None:
+        for pod in snapshot.pods:
+            if pod.key == name:
+                # The workload and the creation time identify the evicted pod that this one replaces.
+                workload = str(workload_name(ClusterState.of(snapshot), pod))
+                return history.of_pod(name, workload, pod.meta.created_at)
+    return history.of_pod(name)
 
 
 def _past_text(past: Past) -> str:
-    """Return the past for the screen. That of a pod ends with the command for its workload."""
-    kind, _, key = past.workload.partition(" ")
-    more = f"For all its pods: `joinery explain {shell(f'{kind.lower()}/{key}')}`\n" if kind in WORKLOADS else ""
-    return rendered.fitted(past.text(), terminal_width()) + with_context(more)
+    """Return the past as text. For a pod, it ends with the command that explains the pod's whole workload."""
+    workload_kind, _, workload_key = past.workload.partition(" ")
+    hint = ""
+    if workload_kind in _WORKLOAD_KINDS:
+        target = f"{workload_kind.lower()}/{workload_key}"
+        hint = f"For all its pods: `joinery explain {shell(target)}`\n"
+    return rendered.fitted(past.text(), terminal_width()) + with_context(hint)
 
 
 def _absence_error(
-    absent: _Absent, recorded: Recorded | None, snapshot: Snapshot, *, is_bare: bool
+    absent: _Absent, history: Recorded | None, snapshot: Snapshot, *, is_bare_name: bool
 ) -> click.ClickException:
-    """Return the error for an object that neither the cluster nor the record has."""
-    if absent.name in absent.known:
-        return click.ClickException(f"{absent.sentence} to explain")
-    if is_bare:
-        pods = {*(pod.key for pod in snapshot.pods), *(recorded.names("pod") if recorded is not None else ())}
-        if meant := min((key for key in pods if key.partition("/")[2] == absent.name), default=""):
-            return click.ClickException(f"there is no node {absent.name} (did you mean pod/{meant}?)")
-    remembered = recorded.names(absent.kind) if recorded is not None else ()
-    message = _not_found_error(absent.kind, absent.name, sorted({*absent.known, *remembered})).message
-    if recorded is not None:
-        message += f"; the record goes back to {recorded.since:%Y-%m-%d %H:%M} UTC"
-        if gaps := recorded.gaps():
-            earlier = f"has {count(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
-            message += f", but {earlier}{describe_gap(gaps[-1])}"
-    return click.ClickException(message + f"; for another kind, write {FORMS}" * is_bare)
+    """Return the error for an object that neither the cluster nor the record has.
+
+    ``is_bare_name`` means that the user gave no kind, so the name was taken for a node's.
+    """
+    if absent.name in absent.existing_names:  # a workload without pods
+        return click.ClickException(f"{absent.message} to explain")
+    if is_bare_name:
+        pod_keys: set[str] = {pod.key for pod in snapshot.pods}
+        if history is not None:
+            pod_keys.update(history.names("pod"))
+        if matching_keys := [key for key in pod_keys if key.partition("/")[2] == absent.name]:
+            return click.ClickException(f"there is no node {absent.name} (did you mean pod/{min(matching_keys)}?)")
+
+    recorded_names = history.names(absent.kind) if history is not None else ()
+    known_names = sorted({*absent.existing_names, *recorded_names})
+    message = f"there is no {absent.kind} {absent.name}{_did_you_mean(absent.name, known_names)}"
+    if history is not None:
+        message += f"; the record goes back to {history.since:%Y-%m-%d %H:%M} UTC"
+        if gaps := history.gaps():
+            earlier_gaps = f"has {count(len(gaps) - 1, 'earlier gap')} and " if len(gaps) > 1 else ""
+            message += f", but {earlier_gaps}{describe_gap(gaps[-1])}"
+    if is_bare_name:
+        message += f"; for another kind, write {_TARGET_FORMS}"
+    return click.ClickException(message)
 
 
-def _part_about(answer: Answer, kind: str, name: str) -> Plan:
-    """Return the part of the plan that concerns the explained object, so that no note is about another one."""
-    pods = {name} if kind == "pod" else set()
-    if kind in WORKLOADS:
-        pods = {pod.key for pod in _pods_by_workload(answer.snapshot, kind).get(name, ())}
-    plan, named = answer.plan, {name, *pods}
-    if kind == "request":
-        return plan
-    return msgspec.structs.replace(
-        plan,
-        actions=tuple(one for one in plan.launches if one.draft.pool == name or not pods.isdisjoint(one.pods)),
-        placements=tuple(one for one in plan.placements if one.pod in pods),
-        refusals=tuple(one for one in plan.refusals if one.pod in pods or kind == "nodepool"),
-        notices=tuple(one for one in plan.notices if "/".join(filter(None, (one.namespace, one.name))) in named),
-    )
+def _did_you_mean(name: str, known_names: Sequence[str]) -> str:
+    """Return a hint such as " (did you mean shop/cart?)", or "" if no known name is close.
 
+    The hint lists the first of these that finds anything: the same name in other namespaces, names that start with
+    ``NAME-`` (a workload's pods), a similarly spelled name.
+    """
+    short_name = name.rpartition("/")[2]
+    candidates = sorted(other for other in known_names if "/" in other and other.rpartition("/")[2] == short_name)
+    if not candidates:
+        candidates = sorted(other for other in known_names if other.startswith(f"{name}-"))
+    if len(candidates) > 1:
+        omitted_count = len(candidates) - _MAX_SUGGESTIONS
+        more = f" and {omitted_count} more" if omitted_count > 0 else ""
+        return f" (did you mean one of {', '.join(candidates[:_MAX_SUGGESTIONS])}{more}?)"
 
-def _with_obstacle(snapshot: Snapshot, explained: NodeExplained) -> NodeExplained:
-    """Add to a fixed node's explanation what keeps it from going, whatever it costs, as `joinery cost` finds that."""
-    from agent.cli.fixed_workers.cost_inputs import known_from  # noqa: PLC0415 - slow import, needed only for fixed nodes
-    from agent.core.forecast.fixed_workers.removable_workers import Cause, replaceable  # noqa: PLC0415
+    from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - slow import, needed only for errors
 
-    if any(node.name == explained.node and names.REPLACE in node.meta.labels for node in snapshot.nodes):
-        return explained
-    found = replaceable(snapshot, known_from(snapshot, {explained.node: _ANY_PRICE}).facts)
-    cause, why = found.kept.get(explained.node, (Cause.UNKNOWN, ""))
-    more = f"Nor can it go as things are: {why}"
-    if cause in {Cause.UNKNOWN, Cause.CPU}:  # only `joinery cost` measures the use of CPU
-        more = "To see whether it can safely go to save money: `joinery cost -v`"
-    return msgspec.structs.replace(explained, message=f"{explained.message}. {more}")
-
-
-def _explain_workload(question: Question, answer: Answer, kind: str, key: str, width: int | None) -> tuple[str, bytes]:
-    """Return the text and the JSON for the workload's pod that is worst off, and for what moves do to its pods."""
-    snapshot = answer.snapshot
-    by_workload = _pods_by_workload(snapshot, kind)
-    if not (pods := by_workload.get(key)):
-        raise _Absent(kind, key, list(by_workload))
-    refused = {refusal.pod for refusal in answer.plan.refusals}
-    worst = min(pods, key=lambda pod: (pod.key not in refused, pod.node_name is not None, pod.ready, pod.key))
-    explained = explain_pod(snapshot, answer.plan, worst.key)
-    assert explained is not None
-    move = _move_of(question, snapshot, {pod.key for pod in pods})
-    waiting = sum(pod.node_name is None for pod in pods)
-    lead = f"{kind} {key} has {count(len(pods), 'pod')}" + f", {waiting} without a node" * bool(waiting)
-    text = rendered.pod_text(explained, width, move if waiting < len(pods) else None)
-    return f"{printable(lead)}.\n" * (len(pods) > 1) + text, rendered.pod_json(explained, move)
-
-
-def _pods_by_workload(snapshot: Snapshot, kind: str) -> dict[str, list[Pod]]:
-    """Return the active pods of each workload of this kind, by ``namespace/name``."""
-    cluster = ClusterState.of(snapshot)
-    found: dict[str, list[Pod]] = {
-        f"{one.meta.namespace}/{one.meta.name}": [] for one in snapshot.workloads.values() if one.kind == kind
-    }
-    for job in snapshot.jobs.values():
-        if kind == (job.owner_kind or "Job"):
-            found[f"{job.meta.namespace}/{job.owner_name or job.meta.name}"] = []
-    for pod in filter(is_active, snapshot.pods):
-        name = workload_name(cluster, pod)
-        # In files, a Deployment is read as the ReplicaSet that it would create.
-        if kind == ("Deployment" if name.kind == "ReplicaSet" and not pod.owner_uid else name.kind):
-            found.setdefault(name.key, []).append(pod)
-    return found
-
-
-def _move_of(question: Question, snapshot: Snapshot, keys: Collection[str]) -> WorkloadAnswer | None:
-    """Return what moves do to the pods, or None if they go with their node. A plan of files knows no Deployments."""
-    if question.files:
-        return None
-    if not question.snapshot and not any(one.startswith("handOver=") for one in question.settings):
-        from agent.cli.daemon_settings import with_cluster_settings  # noqa: PLC0415 - see plan_options
-
-        snapshot = with_cluster_settings(snapshot, os.environ.get(SETTINGS_VARIABLE) or SETTINGS, question.kubeconfig)
-    return next(iter(answers(snapshot, lambda pod: pod.key in keys)), None)
+    suggestion = candidates[0] if candidates else similar(name, known_names)
+    return f" (did you mean {suggestion}?)" if suggestion else ""
 
 
 def _qualified_name(name: str, namespace: str | None) -> str:
@@ -374,26 +524,9 @@ def _qualified_name(name: str, namespace: str | None) -> str:
     If ``name`` has no namespace, ``namespace`` is used, or "default" if that is None. Raises ``UsageError`` if both
     give a namespace and they differ.
     """
-    said, slash, own = name.rpartition("/")
-    if slash and namespace not in (None, said):
-        raise click.UsageError(f"{name} names the namespace {said}, but --namespace says {namespace}")
-    return name if slash else f"{namespace or 'default'}/{own}"
-
-
-def _not_found_error(kind: str, name: str, known: Sequence[str]) -> click.ClickException:
-    """Return the error for an object that does not exist, with a "did you mean" hint from the ``known`` names.
-
-    The hint lists the first of these that finds anything: the same name in other namespaces, names that start with
-    ``NAME-`` (a workload's pods), a similarly spelt name.
-    """
-    same = sorted(other for other in known if "/" in other and other.rpartition("/")[2] == name.rpartition("/")[2])
-    same = same or sorted(other for other in known if other.startswith(f"{name}-"))
-    if len(same) > 1:
-        more = f" and {len(same) - SHOWN} more" if len(same) > SHOWN else ""
-        hint = f" (did you mean one of {', '.join(same[:SHOWN])}{more}?)"
-    else:
-        from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - see plan_options
-
-        meant = same[0] if same else similar(name, known)
-        hint = f" (did you mean {meant}?)" if meant else ""
-    return click.ClickException(f"there is no {kind} {name}{hint}")
+    namespace_in_name, slash, _ = name.rpartition("/")
+    if not slash:
+        return f"{namespace or 'default'}/{name}"
+    if namespace is not None and namespace != namespace_in_name:
+        raise click.UsageError(f"{name} names the namespace {namespace_in_name}, but --namespace says {namespace}")
+    return name

@@ -1,9 +1,16 @@
-"""`joinery history`: which nodes were launched and removed, when, why, for which pods and at what price."""
+"""`joinery history`: lists which nodes were launched and removed, when, why, for which pods and at what price.
+
+The daemon appends to a history file of JSON lines, "the record". Each line (``Entry``) has the cluster's hourly cost
+from then on, the launches and removals (``Change``) since the previous line, and the titles of the current problems.
+This module turns the lines of a period into two tables, or into JSON: one of the changes, and one of the *incidents*,
+which are the periods with a problem or without a record.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -16,7 +23,6 @@ from agent.cli.options import Since, record_option, settings_option
 from agent.cli.record_files import say_torn, settings_with_records, unreadable
 from agent.model.pod_changes import RETURNED
 from agent.model.reasons import count, duration
-from agent.report import status_document as f
 from agent.report.formatting.columns import aligned
 from agent.report.formatting.json_output import API_VERSION, pretty
 from agent.report.formatting.money_and_units import about, first_and_count, usd
@@ -24,8 +30,12 @@ from agent.report.records.cost_history import Entry, history_path
 from agent.report.records.history_gaps import gaps_between
 from agent.report.records.jsonl_file import in_time_order, read_lines, without_future_lines
 from agent.report.status.status_text import hourly
+from agent.report.status_document import Change
 
 _GAP_TITLES = {"Restart": "the daemon on this host did not run", "NotWritten": "nothing was recorded on this host"}
+"""The title of the incident for a gap in the record, by the gap's reason."""
+_USD_DECIMALS = 9
+"""Dollar amounts in JSON are rounded to nano-dollars, the unit of Joinery's prices."""
 
 
 @click.command(name="history")
@@ -48,54 +58,72 @@ def history(
     Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
     """
     now = datetime.now(UTC)
-    first = since or now - timedelta(days=1)
-    entries = read_history(record, settings, folder, kubeconfig)
-    entries = _with_moved_pods(in_time_order(without_future_lines(entries, now)))
+    period_start = since or now - timedelta(days=1)
+    all_entries = read_history(record, settings, folder, kubeconfig)
+    all_entries = _with_evicted_pods(in_time_order(without_future_lines(all_entries, now)))
+
     # The last entry before the period gives the state at its start.
-    before = [entry for entry in entries if entry.at < first][-1:]
-    entries = [*before, *(entry for entry in entries if entry.at >= first)]
+    earlier_entries = [entry for entry in all_entries if entry.at < period_start]
+    entries = earlier_entries[-1:] + [entry for entry in all_entries if entry.at >= period_start]
     if not entries:
         raise click.ClickException("the record has no entries for that time")
+
     if output == "json":
-        click.echo(history_json(entries, first))
+        click.echo(history_json(entries, period_start))
     else:
-        click.echo(history_table(entries, first), nl=False)
+        click.echo(history_table(entries, period_start), nl=False)
         if any(entry.pods for entry in entries):
             echo("To see what was done to a pod, and why: `joinery explain pod/NAMESPACE/NAME`")
 
 
-def read_history(record: Path | None, settings: str, folder: Path, kubeconfig: str | None) -> list[Entry]:
+def read_history(record: Path | None, settings_path: str, folder: Path, kubeconfig: str | None) -> list[Entry]:
     """Return the entries of a history file: ``record`` if given, else the daemon's file.
 
+    On another computer, the daemon's file is fetched over SSH from the hosts that are listed in ``folder``.
     Prints a note if lines are damaged. Raises ``ClickException`` if the file cannot be read.
     """
-    path = record or history_path(settings_with_records(settings, folder, kubeconfig, only_history=True))
+    path = record or history_path(settings_with_records(settings_path, folder, kubeconfig, only_history=True))
     try:
-        entries, torn = read_lines(path, Entry)
+        entries, damaged_line_count = read_lines(path, Entry)
     except OSError as error:
         raise unreadable(path, error) from error
-    say_torn(path, torn)
+    say_torn(path, damaged_line_count)
     return entries
 
 
-def _with_moved_pods(entries: Sequence[Entry]) -> list[Entry]:
-    """Return the entries, with each removal naming the pods that had to leave its node."""
-    moved = defaultdict[str, dict[str, None]](dict)
-    for change in (change for entry in entries for change in entry.pods if change.action != RETURNED):
-        moved[change.node_claim] |= dict.fromkeys(
-            pod.key for pod in change.pods if not pod.workload.startswith("DaemonSet ")
-        )
+def _with_evicted_pods(entries: Sequence[Entry]) -> list[Entry]:
+    """Return the entries, with the ``pods`` of each removal set to the pods that had to leave the node."""
+    pods_by_claim = _evicted_pods_by_claim(entries)
 
-    def completed(change: f.Change) -> f.Change:
-        return replace(change, pods=tuple(moved[change.node])) if change.bought_at is not None else change
+    def with_pods(change: Change) -> Change:
+        if not _is_removal(change):
+            return change
+        unique_pods = dict.fromkeys(pods_by_claim.get(change.node, ()))
+        return replace(change, pods=tuple(unique_pods))
 
     return [
-        replace(entry, changes=tuple(map(completed, entry.changes))) if entry.changes else entry for entry in entries
+        replace(entry, changes=tuple(map(with_pods, entry.changes))) if entry.changes else entry for entry in entries
     ]
 
 
+def _evicted_pods_by_claim(entries: Sequence[Entry]) -> dict[str, list[str]]:
+    """Return the keys of the pods that had to leave each NodeClaim's node, except DaemonSet pods. Keys may repeat."""
+    pods_by_claim: dict[str, list[str]] = defaultdict(list)
+    for entry in entries:
+        for pod_change in entry.pods:
+            # RETURNED records that a move was called off, and that the pod was given back to its ReplicaSet.
+            if pod_change.action != RETURNED:
+                keys = [pod.key for pod in pod_change.pods if not pod.workload.startswith("DaemonSet ")]
+                pods_by_claim[pod_change.node_claim] += keys
+    return pods_by_claim
+
+
+def _is_removal(change: Change) -> bool:
+    return change.bought_at is not None  # only a removal records when its node was launched
+
+
 class Incident(msgspec.Struct, frozen=True):
-    """A time in which something needed attention, or which the record lacks."""
+    """A period in which a problem needed attention, or for which the record has a gap. Its fields are JSON keys."""
 
     began: datetime
     ended: datetime | None
@@ -103,101 +131,136 @@ class Incident(msgspec.Struct, frozen=True):
     title: str
 
 
-def incidents(entries: Sequence[Entry], since: datetime) -> list[Incident]:
-    """Return the troubles and the record's gaps that had not ended before ``since``, oldest first."""
-    found = [Incident(gap.began, gap.ended, _GAP_TITLES[gap.reason]) for gap in gaps_between(entries)]
-    began = dict[str, datetime]()
+def _find_incidents(entries: Sequence[Entry], since: datetime) -> list[Incident]:
+    """Return the problems and the record's gaps that had not ended before ``since``, oldest first."""
+    incidents = [Incident(gap.began, gap.ended, _GAP_TITLES[gap.reason]) for gap in gaps_between(entries)]
+
+    # A problem lasts from the first entry that lists it to the next entry that does not.
+    began_by_title: dict[str, datetime] = {}
     for entry in entries:
-        found += [Incident(at, entry.at, title) for title, at in began.items() if title not in entry.troubles]
-        began = {title: began.get(title, entry.at) for title in entry.troubles}
-    found += [Incident(at, None, title) for title, at in began.items()]
-    return sorted((one for one in found if one.ended is None or one.ended >= since), key=lambda one: one.began)
+        for title, began in began_by_title.items():
+            if title not in entry.troubles:
+                incidents.append(Incident(began, entry.at, title))
+        began_by_title = {title: began_by_title.get(title, entry.at) for title in entry.troubles}
+    incidents += [Incident(began, None, title) for title, began in began_by_title.items()]
+
+    recent_incidents = [incident for incident in incidents if incident.ended is None or incident.ended >= since]
+    return sorted(recent_incidents, key=lambda incident: incident.began)
+
+
+class _RecordedChange(NamedTuple):
+    change: Change
+    entry: Entry
+    """The line that lists the change. It has the cluster's hourly cost after the change."""
+
+
+def _changes_since(entries: Sequence[Entry], since: datetime) -> list[_RecordedChange]:
+    changes = []
+    for entry in entries:
+        changes += [_RecordedChange(change, entry) for change in entry.changes if change.at >= since]
+    return changes
 
 
 def history_table(entries: Sequence[Entry], since: datetime) -> str:
-    """Return a table of the launches and removals since ``since``, one of the incidents, and a summary line.
+    """Return a table of the launches and removals since ``since``, a table of the incidents, and a summary line."""
+    lines: list[str] = []
+    changes = sorted(_changes_since(entries, since), key=lambda recorded: recorded.change.at)
+    if changes:
+        header = ("UTC", "", "NODECLAIM", "INSTANCE", "POOL", "TYPE", "PRICE", "CLUSTER", "WHY")
+        change_rows = [_change_row(change, entry) for change, entry in changes]
+        lines += aligned([header, *change_rows])
 
-    Each row also has the cluster's hourly cost after the change.
-    """
-    rows = [("UTC", "", "NODECLAIM", "INSTANCE", "POOL", "TYPE", "PRICE", "CLUSTER", "WHY")]
-    listed = [(change, entry) for entry in entries for change in entry.changes if change.at >= since]
-    for change, entry in sorted(listed, key=lambda pair: pair[0].at):
-        rows.append(
-            (
-                f"{change.at:%m-%d %H:%M:%S}",
-                change.action,
-                "-" if change.is_builder else change.node,
-                change.instance or "-",
-                change.node_pool,
-                f"{change.capacity_type} {change.instance_type}",
-                f"{about(change.is_estimate)}{usd(change.price_per_hour)}/h" if change.price_per_hour else "?",
-                about(entry.is_estimate) + hourly(entry.per_hour, entry.unpriced_nodes) if entry.is_known else "?",
-                _reason_text(change),
-            )
-        )
-    lines = aligned(rows) if listed else []
-    if troubles := [_incident_row(one) for one in incidents(entries, since)]:
-        lines += [*[""] * bool(lines), *aligned([("UTC", "FOR", "PROBLEM"), *troubles]), ""]
-    return "\n".join([*lines, _summary_line(entries, [change for change, _ in listed if not change.is_builder])]) + "\n"
+    if incident_rows := [_incident_row(incident) for incident in _find_incidents(entries, since)]:
+        if lines:
+            lines.append("")
+        lines += aligned([("UTC", "FOR", "PROBLEM"), *incident_rows])
+        lines.append("")
+
+    # A builder is an instance that bakes an AMI. It is listed, but it is not a node.
+    node_changes = [change for change, _ in changes if not change.is_builder]
+    lines.append(_summary_line(entries, node_changes))
+    return "\n".join(lines) + "\n"
+
+
+def _change_row(change: Change, entry: Entry) -> tuple[str, ...]:
+    node_price = f"{about(change.is_estimate)}{usd(change.price_per_hour)}/h" if change.price_per_hour else "?"
+    cluster_cost = about(entry.is_estimate) + hourly(entry.per_hour, entry.unpriced_nodes) if entry.is_known else "?"
+    return (
+        f"{change.at:%m-%d %H:%M:%S}",
+        change.action,
+        "-" if change.is_builder else change.node,  # a builder has no NodeClaim
+        change.instance or "-",
+        change.node_pool,
+        f"{change.capacity_type} {change.instance_type}",
+        node_price,
+        cluster_cost,
+        _reason_text(change),
+    )
 
 
 def _incident_row(incident: Incident) -> tuple[str, str, str]:
-    lasted = duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
+    length = duration((incident.ended - incident.began).total_seconds()) if incident.ended else "not over"
     # A daemon may have run for a while after its last line.
     if incident.title == _GAP_TITLES["Restart"]:
-        lasted = f"up to {lasted}"
-    return f"{incident.began:%m-%d %H:%M:%S}", lasted, incident.title
+        length = f"up to {length}"
+    return f"{incident.began:%m-%d %H:%M:%S}", length, incident.title
 
 
-def _reason_text(change: f.Change) -> str:
-    """Return the reason for a change. For a removal, add the node's total cost and lifetime."""
-    if change.bought_at is None:
+def _reason_text(change: Change) -> str:
+    """Return the reason for a change. For a removal, add the node's total cost, its lifetime and its evicted pods."""
+    if change.bought_at is None:  # a launch
         return change.reason
-    lasted = duration((change.at - change.bought_at).total_seconds())
+    lifetime = duration((change.at - change.bought_at).total_seconds())
     cost = f"cost {about(change.is_estimate)}{usd(change.cost)} in" if change.price_per_hour else "ran for"
-    moved = f"; {count(len(change.pods), 'pod')} had to leave: {first_and_count(change.pods)}" if change.pods else ""
-    return f"{change.reason}; it {cost} {lasted}{moved}"
+    text = f"{change.reason}; it {cost} {lifetime}"
+    if change.pods:
+        text += f"; {count(len(change.pods), 'pod')} had to leave: {first_and_count(change.pods)}"
+    return text
 
 
-def _summary_line(entries: Sequence[Entry], changes: Sequence[f.Change]) -> str:
-    bought = [change for change in changes if change.action == "bought"]
-    whole = f"{count(len(bought), 'node')} bought, {len(changes) - len(bought)} removed"
-    return f"{whole}. The cluster cost {_cost_text(entries[0])} at first and {_cost_text(entries[-1])} at last."
+def _summary_line(entries: Sequence[Entry], changes: Sequence[Change]) -> str:
+    launch_count = sum(change.action == "bought" for change in changes)
+    totals = f"{count(launch_count, 'node')} bought, {len(changes) - launch_count} removed"
+    return f"{totals}. The cluster cost {_cost_text(entries[0])} at first and {_cost_text(entries[-1])} at last."
 
 
 def _cost_text(entry: Entry) -> str:
-    """Return an entry's hourly cost, and say so if it lacks prices. Lines of earlier releases do not count those."""
+    """Return an entry's hourly cost, and say so if some nodes have no price or that of another region."""
     if not entry.is_known:
         return "an unknown amount"
-    source = f" (at prices of {entry.prices_of})" if entry.is_estimate else ""
-    return f"{'more than ' * bool(entry.unpriced_nodes)}{usd(entry.per_hour)}/h{source}"
+    text = f"{usd(entry.per_hour)}/h"
+    if entry.unpriced_nodes:  # always 0 in lines that early releases wrote
+        text = f"more than {text}"
+    if entry.is_estimate:
+        text += f" (at prices of {entry.prices_of})"
+    return text
 
 
 def history_json(entries: Sequence[Entry], since: datetime) -> bytes:
-    """Return the launches and removals since ``since`` as JSON, oldest first."""
+    """Return the launches, removals and incidents since ``since`` as JSON, oldest first."""
     changes = [
         {
             **msgspec.to_builtins(change),
-            "cost": round(change.cost, 9),
-            "clusterPerHour": round(entry.per_hour, 9),
+            "cost": round(change.cost, _USD_DECIMALS),
+            "clusterPerHour": round(entry.per_hour, _USD_DECIMALS),
             "unpricedNodes": entry.unpriced_nodes,
             "estimatedNodes": entry.estimated_nodes,
         }
-        for entry in entries
-        for change in entry.changes
-        if change.at >= since
+        for change, entry in _changes_since(entries, since)
     ]
+    first_entry = entries[0]
+    last_entry = entries[-1]
     body = {
         "apiVersion": API_VERSION,
         "kind": "History",
         "since": since,
-        "perHourBefore": round(entries[0].per_hour, 9),
-        "perHourAfter": round(entries[-1].per_hour, 9),
-        "unpricedNodesBefore": entries[0].unpriced_nodes,
-        "unpricedNodesAfter": entries[-1].unpriced_nodes,
-        "estimatedNodesBefore": entries[0].estimated_nodes,
-        "estimatedNodesAfter": entries[-1].estimated_nodes,
+        "perHourBefore": round(first_entry.per_hour, _USD_DECIMALS),
+        "perHourAfter": round(last_entry.per_hour, _USD_DECIMALS),
+        "unpricedNodesBefore": first_entry.unpriced_nodes,
+        "unpricedNodesAfter": last_entry.unpriced_nodes,
+        "estimatedNodesBefore": first_entry.estimated_nodes,
+        "estimatedNodesAfter": last_entry.estimated_nodes,
         "changes": sorted(changes, key=lambda change: str(change["at"])),
-        "troubles": incidents(entries, since),
+        "troubles": _find_incidents(entries, since),
     }
     return pretty(body)

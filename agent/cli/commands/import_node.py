@@ -1,4 +1,8 @@
-"""`joinery import node`: prints the manifests, or the IAM policies, for more nodes like the running workers."""
+"""`joinery import node`: derives manifests from the workers that a cluster already has.
+
+This saves a new user from writing NodePools and EC2NodeClasses by hand. With --iam, it prints the IAM policies for
+them instead. This module has only the options; ``agent.cli.fixed_workers.import_manifests`` does the work.
+"""
 
 from typing import Final
 
@@ -45,7 +49,6 @@ def node(
     """
     from agent.cli.fixed_workers import import_manifests  # noqa: PLC0415 - its imports would slow down `joinery import --help`
 
-    chosen = tuple(name.removeprefix("node/") for name in names)
-    import_manifests.print_import(
-        chosen, iam, import_manifests.settings_of(settings, cluster, region, kubeconfig), kubeconfig
-    )
+    node_names = tuple(name.removeprefix("node/") for name in names)
+    loaded_settings = import_manifests.settings_of(settings, cluster, region, kubeconfig)
+    import_manifests.print_import(node_names, iam, loaded_settings, kubeconfig)

@@ -1,4 +1,9 @@
-"""`joinery join`: joins an existing machine to the cluster as a fixed node, over SSH."""
+"""`joinery join`: joins an existing host to the cluster, over SSH.
+
+The host becomes a *fixed node*: one that Joinery did not launch, and never terminates. The command renders a join
+script like the one in the userData of Joinery's own instances, runs it as root with a single-use bootstrap token, and
+waits until the node is Ready. It is safe to repeat: a host that has joined before is changed only with --reset.
+"""
 
 import random
 from collections.abc import Iterator
@@ -27,15 +32,17 @@ from agent.ssh.errors import SshError
 
 
 class WantedNode(msgspec.Struct, frozen=True):
-    """The name, labels and taints that the machine's node should get, and whether to undo an earlier join."""
+    """What the user asked for on the command line."""
 
     node: FixedNode
+    """The node's name, labels and taints."""
     reset: bool
+    """Whether to undo an earlier join first, with `kubeadm reset`."""
 
-    def host(self, name: str) -> Host:
-        """Return the values for the join script's template. ``name`` is used if the user chose no node name."""
-        taints = (f"{t.key}={t.value}:{t.effect}" for t in self.node.taints)
-        return Host(self.node.name or name, dict(self.node.labels), tuple(taints), self.reset)
+    def script_values(self, default_name: str) -> Host:
+        """Return the values for the join script's template. ``default_name`` is used if the user chose no node name."""
+        taints = tuple(f"{taint.key}={taint.value}:{taint.effect}" for taint in self.node.taints)
+        return Host(self.node.name or default_name, dict(self.node.labels), taints, self.reset)
 
 
 @click.command(name="join")
@@ -68,71 +75,76 @@ def join(
 
     Exit codes: 0 the machine is a Ready node, 1 it is not, 64 wrong usage.
     """
-    wish = WantedNode(_parse_node(node_name, labels, taints), reset)
+    options = WantedNode(_parse_node(node_name, labels, taints), reset)
     address = msgspec.structs.replace(host, user=user or host.user)
     with _as_click_errors():
-        loaded = load(settings)
+        loaded_settings = load(settings)
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            facts = facts_for(api, loaded)
+            facts = facts_for(api, loaded_settings)
             if dry_run:
-                click.echo(_render_script(wish.host(host.host), facts, loaded), nl=False)
+                # A dry run does not log in, so the address stands in for the host name.
+                script = _render_script(options.script_values(address.host), facts, loaded_settings)
+                click.echo(script, nl=False)
                 return
-            with way.to(address) as machine:
-                _join_machine(machine, api, wish, (facts, loaded))
+            with way.to(address) as connection:
+                _join_host(connection, api, options, facts, loaded_settings)
 
 
-def _join_machine(machine: Machine, api: KubeApi, wish: WantedNode, about: tuple[JoinFacts, Settings]) -> None:
-    """Run the join script on the machine with a single-use token, and wait until its node is Ready.
+def _join_host(connection: Machine, api: KubeApi, options: WantedNode, facts: JoinFacts, settings: Settings) -> None:
+    """Run the join script on the host with a single-use token, and wait until its node is Ready.
 
-    A machine that has joined before is left alone, unless ``wish.reset`` is set.
+    A host that has joined before is left alone, unless ``options.reset`` is set.
 
     Raises:
-        JoinError: The machine is a control-plane machine, another Ready node has the same name, or the node does not
-            become Ready.
+        JoinError: The host is a control-plane node, another Ready node has the same name, or the node does not become
+            Ready.
     """
-    facts, settings = about
-    machine.become_root()
-    state = inspect_machine(machine)
-    host = wish.host(state.hostname)
-    if state.control_plane:
-        raise HalfJoined(f"{machine.address} is a control-plane machine, so it is left alone")
-    ready = is_ready(api, host.name)
-    if state.joined and not wish.reset:
-        _report_earlier_join(machine, host.name, ready if state.is_of(facts) else None)
+    connection.become_root()
+    host_state = inspect_machine(connection)
+    target = options.script_values(host_state.hostname)
+    if host_state.control_plane:
+        raise HalfJoined(f"{connection.address} is a control-plane machine, so it is left alone")
+
+    node_ready = is_ready(api, target.name)  # None if there is no such node
+    if host_state.joined and not options.reset:
+        # If the host has joined another cluster, a node of the same name in this cluster is a different host.
+        is_in_this_cluster = host_state.is_of(facts)
+        _report_earlier_join(connection, target.name, node_ready if is_in_this_cluster else None)
         return
-    if ready and not state.joined:
+    if node_ready and not host_state.joined:
         raise JoinError(
-            f"the cluster already has another Ready node named {host.name}; choose a different name for "
-            f"{machine.address} with --node-name"
+            f"the cluster already has another Ready node named {target.name}; choose a different name for "
+            f"{connection.address} with --node-name"
         )
-    script = _render_script(host, facts, settings)
+
+    script = _render_script(target, facts, settings)
     with single_use_token(api, random.SystemRandom(), datetime.now(UTC)) as token:
-        run_join_script(machine, script, token, _print_progress)
-    if not wait_ready(api, host.name):
+        run_join_script(connection, script, token, _print_progress)
+    if not wait_ready(api, target.name):
         raise JoinError(
-            f"node {host.name} has joined but is not Ready yet; see: `kubectl describe node {shell(host.name)}`"
+            f"node {target.name} has joined but is not Ready yet; see: `kubectl describe node {shell(target.name)}`"
         )
-    click.echo(f"{machine.address} has joined as node {host.name}, which is Ready")
+    click.echo(f"{connection.address} has joined as node {target.name}, which is Ready")
 
 
-def _report_earlier_join(machine: Machine, name: str, ready: bool | None) -> None:
-    """Report on a machine that has joined before: print a line if its node is Ready, else raise ``HalfJoined``.
+def _report_earlier_join(connection: Machine, node_name: str, node_ready: bool | None) -> None:
+    """Report on a host that has joined before: print a line if its node is Ready, else raise ``HalfJoined``.
 
-    ``ready`` is None if this cluster has no node for the machine.
+    ``node_ready`` is None if this cluster has no node for the host.
     """
-    if ready:
-        click.echo(f"{machine.address} is already node {name}, which is Ready; nothing was changed")
+    if node_ready:
+        click.echo(f"{connection.address} is already node {node_name}, which is Ready; nothing was changed")
         return
-    state = "this cluster has no such node" if ready is None else "its node is not Ready"
+    problem = "this cluster has no such node" if node_ready is None else "its node is not Ready"
     raise HalfJoined(
-        f"{machine.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {state} ({name}); "
+        f"{connection.address} has joined before (/etc/kubernetes/kubelet.conf exists), but {problem} ({node_name}); "
         "to see why, on the machine: `journalctl -u kubelet`. To undo that join and join again, use --reset; kubeadm "
         "reset stops its pods"
     )
 
 
-def _render_script(host: Host, facts: JoinFacts, settings: Settings) -> str:
-    return render_host(host, facts, render_options(settings))
+def _render_script(target: Host, facts: JoinFacts, settings: Settings) -> str:
+    return render_host(target, facts, render_options(settings))
 
 
 def _print_progress(line: str) -> None:
@@ -143,11 +155,15 @@ def _print_progress(line: str) -> None:
 
 def _parse_node(name: str | None, labels: tuple[str, ...], taints: tuple[str, ...]) -> FixedNode:
     """Build the node from --node-name, --label and --taint. Raises ``UsageError`` if they are invalid."""
-    written = {"name": name, "labels": dict(map(_parse_label, labels)), "taints": list(map(_parse_taint, taints))}
-    examined = read(FixedNode, written)
-    if examined.faults or examined.value is None:
-        raise click.UsageError("; ".join(fault_lines(examined.faults)))
-    return examined.value
+    fields = {
+        "name": name,
+        "labels": dict(_parse_label(label) for label in labels),
+        "taints": [_parse_taint(taint) for taint in taints],
+    }
+    validation = read(FixedNode, fields)
+    if validation.faults or validation.value is None:
+        raise click.UsageError("; ".join(fault_lines(validation.faults)))
+    return validation.value
 
 
 def _parse_label(text: str) -> tuple[str, str]:
@@ -159,10 +175,10 @@ def _parse_label(text: str) -> tuple[str, str]:
 
 def _parse_taint(text: str) -> dict[str, str]:
     """Parse ``KEY=VALUE:EFFECT``. The value may be left out, as in the kubelet's flag."""
-    rest, colon, effect = text.rpartition(":")
+    key_and_value, colon, effect = text.rpartition(":")
     if not colon:
         raise click.UsageError(f"--taint {text}: must be KEY=VALUE:EFFECT")
-    key, _, value = rest.partition("=")
+    key, _, value = key_and_value.partition("=")
     return {"key": key, "value": value, "effect": effect}
 
 

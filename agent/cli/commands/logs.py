@@ -1,4 +1,9 @@
-"""`joinery logs`: shows why a machine did not become a node."""
+"""`joinery logs`: shows why an instance did not become a node.
+
+An instance that has not joined is out of kubectl's reach. But Joinery's join script reports each phase on the serial
+console, so this command reads EC2's console output, and prints how far the script got and its last lines. With --ssh
+it reads the log files on the host instead.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,9 +29,10 @@ from agent.settings import SettingsError
 from agent.ssh.connection import Address, Machine
 from agent.ssh.errors import SshError
 
-INSTANCE = "i-"
-FROM_MACHINE = {
-    "/var/log/joinery": "cat /var/log/joinery/*.log",
+_INSTANCE_ID_PREFIX = "i-"
+_JOIN_LOG = "/var/log/joinery"
+_COMMAND_BY_LOG = {
+    _JOIN_LOG: "cat /var/log/joinery/*.log",
     "/var/log/cloud-init-output.log": "tail -n 100 /var/log/cloud-init-output.log",
     "journalctl -u kubelet": "journalctl -u kubelet --no-pager -n 60 -o short-iso",
 }
@@ -58,43 +64,46 @@ def logs(
     """
     with _as_click_errors():
         if address is not None:
-            with way.to(address) as machine:
-                _print_machine_logs(machine)
+            with way.to(address) as connection:
+                _print_host_logs(connection)
             return
-        loaded = load_settings(settings, kubeconfig)
+        loaded_settings = load_settings(settings, kubeconfig)
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            instance = target if target.startswith(INSTANCE) else _instance_id_of(api, target)
-            uid = uid_of_cluster(api)
-        ec2 = Ec2(aws_session(loaded), loaded.cluster_name, uid)
-        progress = read(ec2.console_output(instance))
+            instance_id = target if target.startswith(_INSTANCE_ID_PREFIX) else _instance_id_of(api, target)
+            cluster_uid = uid_of_cluster(api)
+        ec2 = Ec2(aws_session(loaded_settings), loaded_settings.cluster_name, cluster_uid)
+        progress = read(ec2.console_output(instance_id))
+
     width = terminal_width()
-    echo("\n".join(wrapped(f"{instance}: {progress.sentence}", width, later="  ")))
+    echo("\n".join(wrapped(f"{instance_id}: {progress.sentence}", width, later="  ")))
     if progress.lines:
         click.echo("\n".join(["", *progress.excerpt(width)]))
 
 
-def _print_machine_logs(machine: Machine) -> None:
-    """Read the logs on a machine over SSH, and print its join progress and each log, with tokens removed."""
-    machine.become_root()
-    fetched = {name: machine.as_root("sh", "-c", command) for name, command in FROM_MACHINE.items()}
-    progress = read(next(iter(fetched.values())).output)
-    click.echo(f"{machine.address}: {progress.sentence}")
-    for name, done in fetched.items():
+def _print_host_logs(connection: Machine) -> None:
+    """Read the logs on a host over SSH, and print its join progress and each log, with tokens removed."""
+    connection.become_root()
+    result_by_log = {name: connection.as_root("sh", "-c", command) for name, command in _COMMAND_BY_LOG.items()}
+    progress = read(result_by_log[_JOIN_LOG].output)
+    click.echo(f"{connection.address}: {progress.sentence}")
+    for name, result in result_by_log.items():
         click.echo(f"\n== {name}")
-        click.echo(redacted(done.output).rstrip() or "(nothing)")
+        click.echo(redacted(result.output).rstrip() or "(nothing)")
 
 
 def _instance_id_of(api: KubeApi, name: str) -> str:
     """Return the instance ID of the NodeClaim or node with this name. Raises ``ClickException`` if there is none."""
-    for path, field in ((api_paths.node_claims(), "status"), (api_paths.nodes(), "spec")):
+    # A NodeClaim has its providerID in its status, and a Node in its spec.
+    for path, section in ((api_paths.node_claims(), "status"), (api_paths.nodes(), "spec")):
         for item in items(api, path):
-            provider = (item.get(field) or {}).get("providerID", "")
-            if item["metadata"]["name"] == name:
-                if not provider:
-                    raise click.ClickException(
-                        f"{name} has no instance yet; to see why: `kubectl describe nodeclaim {shell(name)}`"
-                    )
-                return printable(provider.rpartition("/")[2])
+            if item["metadata"]["name"] != name:
+                continue
+            provider_id = (item.get(section) or {}).get("providerID", "")  # aws:///ZONE/INSTANCE_ID
+            if not provider_id:
+                raise click.ClickException(
+                    f"{name} has no instance yet; to see why: `kubectl describe nodeclaim {shell(name)}`"
+                )
+            return printable(provider_id.rpartition("/")[2])
     raise click.ClickException(
         f"there is no NodeClaim or Node {name}; if the instance has neither, name the instance itself: "
         "`joinery logs i-…`"

@@ -1,4 +1,11 @@
-"""`joinery notify`: posts to the webhook when the daemon is down and cannot do that itself. systemd runs it."""
+"""`joinery notify`: posts to the webhook that the daemon is down, which the daemon cannot do itself.
+
+systemd runs this command in two ways. A timer runs it to check whether any daemon still renews the leader's Lease. And
+the daemon's unit runs it with --stopped whenever the process ends, with the cause in $SERVICE_RESULT and $EXIT_STATUS.
+
+``Webhook`` keeps its state in a file between the runs. So it posts a problem only once, after it has lasted for a
+while, and posts again when the problem is over.
+"""
 
 import os
 import socket
@@ -32,51 +39,65 @@ def notify(settings: str, stopped: bool) -> None:
 
     Exit codes: 0 nothing was due or it was posted, 1 it could not be posted, 64 wrong usage.
     """
-    result = os.environ.get("SERVICE_RESULT", "success")
-    if stopped and result == "success":
+    service_result = os.environ.get("SERVICE_RESULT", "success")
+    if stopped and service_result == "success":
         return
-    loaded, faults = _read_settings(settings)
-    if loaded.webhook_url is None:
+    loaded_settings, settings_error = _read_settings(settings)
+    if loaded_settings.webhook_url is None:
         click.echo("nobody is notified, because the settings have no webhookUrl")
         return
-    os.environ.update(render_options(loaded).proxies.environment(None))
-    now, since = utc_now(), None
+    # The webhook's HTTP client takes its proxy from the environment.
+    os.environ.update(render_options(loaded_settings).proxies.environment(None))
+
+    now = utc_now()
     if stopped:
-        status = os.environ.get("EXIT_STATUS")
-        troubles = [daemon_fails(socket.gethostname(), faults or f"{result}{f' {status}' if status else ''}")]
+        exit_status = os.environ.get("EXIT_STATUS")
+        exit_cause = f"{service_result} {exit_status}" if exit_status else service_result
+        problems = [daemon_fails(socket.gethostname(), settings_error or exit_cause)]
+        since = None
     else:
-        troubles, since = _leader_troubles(loaded, now)
-    webhook = Webhook(loaded.webhook_url, history_path(loaded).with_name(STATE_FILE))
-    webhook.update(loaded.cluster_name, troubles, now, is_looked_for=lambda t: t.topic == DAEMON_DOWN, since=since)
-    for trouble in troubles:
-        click.echo(trouble.message)
+        problems, since = _leader_problems(loaded_settings, now)
+
+    webhook = Webhook(loaded_settings.webhook_url, history_path(loaded_settings).with_name(STATE_FILE))
+    # This command checks only whether the daemon is down, so it must not declare other problems to be over.
+    webhook.update(
+        loaded_settings.cluster_name,
+        problems,
+        now,
+        is_looked_for=lambda problem: problem.topic == DAEMON_DOWN,
+        since=since,
+    )
+    for problem in problems:
+        click.echo(problem.message)
     if webhook.failure:
         raise click.ClickException(f"nothing could be posted to webhookUrl: {webhook.failure}")
 
 
 def _read_settings(path: str) -> tuple[Settings, str]:
-    """Return the settings, and a clause that is empty unless they are invalid, in which case the valid ones are used.
+    """Return the settings, and an error message that is "" if the file is valid.
 
-    Raises ``ClickException`` if there is no such file.
+    An invalid file may be why the daemon is down, so its valid settings are still returned. Raises ``ClickException``
+    if there is no such file.
     """
     try:
         return load(path), ""
     except SettingsError as error:
         if not Path(path).is_file():
             raise click.ClickException(str(error)) from error
-        # The faults are not quoted, because they can contain a secret URL.
+        # The validation errors are not quoted, because they can contain a secret URL.
         return salvage(path), f"{path} is not valid"
 
 
-def _leader_troubles(settings: Settings, now: datetime) -> tuple[list[Trouble], datetime | None]:
-    """Return the trouble that no daemon leads or that this cannot be found out, if any, and since when, if known.
-
-    A cluster that no daemon has ever led is being set up or only observed, which is no trouble.
-    """
+def _leader_problems(settings: Settings, now: datetime) -> tuple[list[Trouble], datetime | None]:
+    """Return a problem if no daemon is the leader or the Lease cannot be read, and the Lease's last renewal, if any."""
     try:
         with KubeApi.from_kubeconfig(settings.kubeconfig, patience_seconds=0) as api:
             lease = read_lease(api, settings.namespace, missing_leader.LEASE)
     except KubeError as error:
         return [lease_unreadable(socket.gethostname(), str(error))], None
-    unled = missing_leader.no_leader_clause(lease, now)
-    return ([no_leader(unled)] if unled and lease.renew_time is not None else []), lease.renew_time
+
+    no_leader_message = missing_leader.no_leader_clause(lease, now)
+    # A cluster that has never had a leader is still being set up, or has only a daemon with --dry-run.
+    has_had_leader = lease.renew_time is not None
+    problems = [no_leader(no_leader_message)] if no_leader_message and has_had_leader else []
+    return problems, lease.renew_time

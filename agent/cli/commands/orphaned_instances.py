@@ -1,10 +1,12 @@
-"""`joinery adopt` and `sweep`: keep or terminate the instances that have lost their NodeClaims.
+"""`joinery adopt` and `joinery sweep`: keep or terminate Joinery's instances that have lost their NodeClaims.
 
-The later command wins: each withdraws the permission that the other gave the daemon.
+These commands let the user decide what happens to such *orphans*. Neither changes an instance itself. Each lists the
+orphans, and writes a deadline to Joinery's ConfigMap until which the daemon may rebuild their NodeClaims
+(``adoptUntil``) or terminate them (``sweepUntil``). Each also removes the other's deadline, so the later command wins.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import UTC, timedelta
 
 import click
@@ -28,10 +30,12 @@ from agent.kube.installation.object_kinds import uid_of_cluster
 from agent.kube.state_configmap import allow
 from agent.model.commands import SWEEP
 from agent.model.ec2 import Machine
+from agent.model.kubernetes import NodeClaim
 from agent.model.plan import Cluster, Snapshot
 from agent.settings import Settings, SettingsError, load
 
-ALLOWED_FOR = timedelta(minutes=10)
+_PERMISSION_DURATION = timedelta(minutes=10)
+"""The help texts and messages below repeat this value."""
 
 
 @click.command(name="adopt")
@@ -42,14 +46,14 @@ def adopt(settings: str, kubeconfig: str | None) -> None:
 
     The daemon rebuilds the NodeClaims from the instances' tags within the next ten minutes.
     """
-    with _connect(settings, kubeconfig) as (loaded, api):
-        homeless = _find_orphans(api, loaded)
-        _print_orphans(homeless, "to be adopted")
-        if homeless:
-            allow(api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded.namespace)
+    with _connect(settings, kubeconfig) as (loaded_settings, api):
+        orphans = _find_orphans(api, loaded_settings)
+        _print_orphans(orphans, "to be adopted")
+        if orphans:
+            allow(api, {"adoptUntil": _permission_expiry(), "sweepUntil": None}, loaded_settings.namespace)
             echo("the daemon may write their NodeClaims for the next ten minutes")
             echo("an instance that has no Node is kept, and joins again when you reboot it")
-            note_if_no_leader(api, loaded.namespace)
+            note_if_no_leader(api, loaded_settings.namespace)
 
 
 @click.command(name="sweep")
@@ -61,24 +65,24 @@ def sweep(yes: bool, settings: str, kubeconfig: str | None) -> None:
 
     With --yes, the daemon terminates them within the next ten minutes.
     """
-    with _connect(settings, kubeconfig) as (loaded, api):
-        homeless = _find_orphans(api, loaded)
-        _print_orphans(homeless, "to be terminated" if yes else "without a NodeClaim")
-        if homeless and yes:
-            allow(api, {"sweepUntil": _permission_expiry(), "adoptUntil": None}, loaded.namespace)
+    with _connect(settings, kubeconfig) as (loaded_settings, api):
+        orphans = _find_orphans(api, loaded_settings)
+        _print_orphans(orphans, "to be terminated" if yes else "without a NodeClaim")
+        if orphans and yes:
+            allow(api, {"sweepUntil": _permission_expiry(), "adoptUntil": None}, loaded_settings.namespace)
             echo("the daemon may terminate them for the next ten minutes")
-            note_if_no_leader(api, loaded.namespace)
-        elif homeless:
+            note_if_no_leader(api, loaded_settings.namespace)
+        elif orphans:
             echo(f"to terminate them: {SWEEP}; to keep them: `joinery adopt`")
 
 
 @contextmanager
-def _connect(settings: str, kubeconfig: str | None) -> Iterator[tuple[Settings, KubeApi]]:
+def _connect(settings_path: str, kubeconfig: str | None) -> Iterator[tuple[Settings, KubeApi]]:
     """Yield the settings and an administrator's API client, and turn errors into a ``ClickException``."""
     try:
-        loaded = load(settings)
+        settings = load(settings_path)
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            yield loaded, api
+            yield settings, api
     except (SettingsError, KubeError, AwsError) as error:
         raise click.ClickException(str(error)) from error
 
@@ -86,31 +90,31 @@ def _connect(settings: str, kubeconfig: str | None) -> Iterator[tuple[Settings, 
 def _find_orphans(api: KubeApi, settings: Settings) -> tuple[Machine, ...]:
     """Return Joinery's live instances that have no NodeClaim, by the same rule that the daemon uses.
 
-    Prints those of earlier clusters of this name, which neither command touches.
+    Also prints the instances that are left from earlier clusters of the same name, which neither command touches.
     """
     cluster = Cluster(settings.cluster_name, uid_of_cluster(api), settings.region)
-    claims = tuple(claim for page in api.pages(api_paths.node_claims()) for claim in wire.node_claims(page))
-    session = aws_session(settings)
-    try:
-        machines = Ec2(session, cluster.name, cluster.uid).machines()
-        snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=claims, machines=machines)
-        for problem, remedy in priced_leftovers(session, snapshot):
-            echo(f"{problem}; this command leaves them alone\n{remedy}\n\nin this cluster:")
-    finally:
-        session.close()
+    claims: list[NodeClaim] = []
+    for page in api.pages(api_paths.node_claims()):
+        claims += wire.node_claims(page)
+    with closing(aws_session(settings)) as session:
+        instances = Ec2(session, cluster.name, cluster.uid).machines()
+        snapshot = Snapshot(utc_now(), cluster, settings.for_decisions, claims=tuple(claims), machines=instances)
+        for problem, advice in priced_leftovers(session, snapshot):
+            echo(f"{problem}; this command leaves them alone\n{advice}\n\nin this cluster:")
     return homeless(ClusterState.of(snapshot))
 
 
-def _print_orphans(machines: tuple[Machine, ...], what: str) -> None:
-    """Print a line for each instance, then a total such as "3 to be adopted", where ``what`` follows the number."""
-    if not machines:
+def _print_orphans(orphans: tuple[Machine, ...], total_suffix: str) -> None:
+    """Print a line for each instance, and then their number with the suffix, as in "3 to be adopted"."""
+    if not orphans:
         echo("every instance that Joinery launched has a NodeClaim")
         return
-    for machine in machines:
-        since = machine.launched_at.astimezone(UTC)
-        echo(f"{machine.id}  {machine.instance_type}  {machine.zone}  {machine.pool or '-'}  since {since:%F %T} UTC")
-    echo(f"{len(machines)} {what}")
+    for instance in orphans:
+        launched_at = instance.launched_at.astimezone(UTC)
+        pool = instance.pool or "-"
+        echo(f"{instance.id}  {instance.instance_type}  {instance.zone}  {pool}  since {launched_at:%F %T} UTC")
+    echo(f"{len(orphans)} {total_suffix}")
 
 
 def _permission_expiry() -> str:
-    return (utc_now() + ALLOWED_FOR).replace(microsecond=0).isoformat()
+    return (utc_now() + _PERMISSION_DURATION).replace(microsecond=0).isoformat()

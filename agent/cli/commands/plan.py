@@ -1,4 +1,13 @@
-"""`joinery plan`: shows what one cycle of the daemon would do, for objects in files or for the live cluster."""
+"""`joinery plan`: shows what the daemon would do, without doing it.
+
+The daemon's decision is a pure function from a *snapshot* (all objects and settings at one moment) to a *plan* (the
+launches and disruptions of one cycle). This command builds a snapshot from the live cluster, from manifests or from a
+saved file, makes the same decision, and prints the plan. ``agent.cli.planning.plan_options`` has the input options,
+and passes them to the command as ``question``.
+
+With --with or --without, it instead simulates cycles until the cluster settles, once as it is and once with the edits,
+and prints the difference.
+"""
 
 import os
 import sys
@@ -18,7 +27,8 @@ from agent.model.user_messages import shell
 from agent.report.formatting.json_output import pretty
 from agent.report.plans import plan_json, plan_text, snapshot_file
 
-SOMETHING_TO_DO = 2
+_EXIT_CODE_CHANGES = 2
+"""With --detailed-exitcode: the plan has something to do, or the edits make a difference."""
 EXAMPLES = """\b
 Examples:
   joinery plan
@@ -70,27 +80,33 @@ def plan(
     if edits or removed:
         if what != "all" or save is not None:
             raise click.UsageError("--what and --save are for a plan without --with and --without")
-        is_empty = _print_effect_of_edits(question, plan_options.Edits(edits, removed), output)
-        if detailed_exitcode and not is_empty:
-            raise click.exceptions.Exit(SOMETHING_TO_DO)
+        has_no_effect = _print_effect_of_edits(question, plan_options.Edits(edits, removed), output)
+        if detailed_exitcode and not has_no_effect:
+            raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
         return
-    answer = plan_options.plan_options(question, disrupt=what != "provision")
+
+    result = plan_options.plan_options(question, disrupt=what != "provision")
     if what == "disrupt":
-        answer = plan_options.only_disruption(answer)
+        result = plan_options.only_disruption(result)
     if save is not None:
-        _save_snapshot(answer.snapshot, save)
-    if not question.files and question.snapshot is None:
-        plan_options.say(_manifest_notes(answer.snapshot))
-    plan_options.print_notes(question, answer)
-    _print_plan(answer.snapshot, answer.plan, output)
-    if detailed_exitcode and (answer.plan.launches or plan_json.disruptions(answer.plan)):
-        raise click.exceptions.Exit(SOMETHING_TO_DO)
+        _save_snapshot(result.snapshot, save)
+
+    # Notes on manifests in files were already printed when the files were read.
+    is_live_cluster = not question.files and question.snapshot is None
+    if is_live_cluster:
+        plan_options.say(_manifest_notes(result.snapshot))
+    plan_options.print_notes(question, result)
+    _print_plan(result.snapshot, result.plan, output)
+    if detailed_exitcode and (result.plan.launches or plan_json.disruptions(result.plan)):
+        raise click.exceptions.Exit(_EXIT_CODE_CHANGES)
 
 
 def _manifest_notes(snapshot: Snapshot) -> Iterator[str]:
-    """Yield the notes on the cluster's pools and classes. Those on files are printed when the files are read."""
-    for kind, stored in (("NodePool", snapshot.pools), ("EC2NodeClass", snapshot.classes)):
-        yield from (f"cluster: {kind}/{one.name}: {note}" for one in stored for note in one.notes)
+    """Yield the notes that validation has made on the cluster's NodePools and EC2NodeClasses."""
+    for kind, manifests in (("NodePool", snapshot.pools), ("EC2NodeClass", snapshot.classes)):
+        for manifest in manifests:
+            for note in manifest.notes:
+                yield f"cluster: {kind}/{manifest.name}: {note}"
 
 
 def _save_snapshot(snapshot: Snapshot, file: str) -> None:
@@ -105,39 +121,45 @@ def _print_effect_of_edits(question: Question, edits: plan_options.Edits, output
 
     Returns True if the edits are known to make no difference.
     """
-    from agent.cli.planning.snapshot_input import with_edits  # noqa: PLC0415 - see plan_options
-    from agent.core.forecast.future_cycles import difference, forecast  # noqa: PLC0415 - likewise
-    from agent.report.plans import forecast_text  # noqa: PLC0415 - likewise
-    from agent.report.records.dry_run_totals import fixed_nodes  # noqa: PLC0415 - likewise
+    from agent.cli.planning.snapshot_input import with_edits  # noqa: PLC0415 - slow imports, needed only for edits
+    from agent.core.forecast.future_cycles import difference, forecast  # noqa: PLC0415
+    from agent.report.plans import forecast_text  # noqa: PLC0415
+    from agent.report.records.dry_run_totals import fixed_nodes  # noqa: PLC0415
 
-    edited = with_edits(question, edits)
-    before, after = forecast(edited.before), forecast(edited.after)
-    after = msgspec.structs.replace(after, moved=after.moved | edited.displaced)
-    answer = plan_options.Answer(edited.after, after.first, edited.brakes, edited.provided)
-    plan_options.print_notes(question, answer)
-    if fixed := [node.name for node in fixed_nodes(edited.before) if ("node", node.name) in edits.removed]:
-        plan_options.say(
-            [f"fixed nodes are not in these prices; for theirs: `joinery replace --dry-run {shell(*fixed)}`"]
-        )
+    snapshots = with_edits(question, edits)
+    before = forecast(snapshots.before)
+    after = forecast(snapshots.after)
+    # Pods whose node the edits delete have to move too, although no simulated cycle evicts them.
+    after = msgspec.structs.replace(after, moved=after.moved | snapshots.displaced)
+
+    first_cycle = plan_options.Answer(snapshots.after, after.first, snapshots.brakes, snapshots.provided)
+    plan_options.print_notes(question, first_cycle)
+    # Fixed nodes are those that Joinery did not launch.
+    removed_fixed_nodes = [node.name for node in fixed_nodes(snapshots.before) if ("node", node.name) in edits.removed]
+    if removed_fixed_nodes:
+        node_names = shell(*removed_fixed_nodes)
+        plan_options.say([f"fixed nodes are not in these prices; for theirs: `joinery replace --dry-run {node_names}`"])
+
     changes = difference(before, after)
     if output == "json":
-        effect = forecast_text.document(before, after, changes) | {"notLookedUp": edited.not_looked_up}
-        document = plan_json.document(answer.plan) | {"edits": effect}
+        effect = forecast_text.document(before, after, changes) | {"notLookedUp": snapshots.not_looked_up}
+        document = plan_json.document(first_cycle.plan) | {"edits": effect}
         click.echo(pretty(document).decode())
     else:
-        colour = _is_coloured()
-        text = forecast_text.render(before, after, changes, colour=colour, unknown=edited.not_looked_up)
-        echo(text, nl=False, color=colour)
-    return changes.is_empty and not edited.displaced and not edited.not_looked_up
+        use_color = _should_use_color()
+        text = forecast_text.render(before, after, changes, colour=use_color, unknown=snapshots.not_looked_up)
+        echo(text, nl=False, color=use_color)
+    # What the edits select in EC2, such as subnets, is not looked up, so the effect of such an edit is unknown.
+    return changes.is_empty and not snapshots.displaced and not snapshots.not_looked_up
 
 
-def _is_coloured() -> bool:
+def _should_use_color() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
-def _print_plan(snapshot: Snapshot, decided: Plan, output: str) -> None:
+def _print_plan(snapshot: Snapshot, cycle_plan: Plan, output: str) -> None:
     if output == "json":
-        click.echo(plan_json.encode(decided).decode())
+        click.echo(plan_json.encode(cycle_plan).decode())
         return
-    colour = _is_coloured()
-    echo(plan_text.render(snapshot, decided, colour=colour), nl=False, color=colour)
+    use_color = _should_use_color()
+    echo(plan_text.render(snapshot, cycle_plan, colour=use_color), nl=False, color=use_color)

@@ -1,4 +1,9 @@
-"""`joinery prices`: lists the account's Reserved Instances and Savings Plans, and prints NodePools that use them."""
+"""`joinery prices`: lists the account's *commitments* (Reserved Instances and Savings Plans), and helps to use them.
+
+Joinery chooses instances by price, so it may launch a spot instance while a prepaid commitment sits unused. With
+--share, this command prints copies of a NodePool that have the highest weight and are restricted to what each
+commitment covers, along with NodeOverlays. It applies nothing itself.
+"""
 
 import functools
 import re
@@ -32,9 +37,12 @@ Examples:
 
 
 def _parse_share(_context: click.Context, _parameter: click.Parameter, text: str | None) -> float | None:
-    if text is not None and not re.fullmatch(r"(100|[1-9][0-9]?)%", text):
+    """Parse a percentage into a fraction: "50%" becomes 0.5. Returns None if --share was not given."""
+    if text is None:
+        return None
+    if not re.fullmatch(r"(100|[1-9][0-9]?)%", text):
         raise click.BadParameter(f'"{text}" is not a percentage from 1% to 100%')
-    return int(text[:-1]) / 100 if text is not None else None
+    return int(text.removesuffix("%")) / 100
 
 
 @click.command(name="prices", epilog=EXAMPLES)
@@ -68,62 +76,65 @@ def prices(
     """
     if share is None and (pool or files):
         raise click.UsageError("add --share, the part of the commitments that this cluster may use, such as 50%")
-    if (place := Source(live=True, region=region, settings=settings).place) is None:
+    region = Source(live=True, region=region, settings=settings).resolve_region()
+    if region is None:
         raise click.UsageError("name a region with --region, or in a settings file")
-    chosen = chosen_pool(pool, files, kubeconfig) if share is not None else None
-    if chosen is not None and chosen.pool.replicas is not None:
-        raise click.ClickException(f"NodePool {chosen.pool.name} is static; choose one that buys nodes for pods")
+    template = chosen_pool(pool, files, kubeconfig) if share is not None else None
+    if template is not None and template.pool.replicas is not None:
+        raise click.ClickException(f"NodePool {template.pool.name} is static; choose one that buys nodes for pods")
+
     try:
-        with closing(AwsSession(place)) as session:
-            reserved, plans = commitments.reserved_instances(session), commitments.savings_plans(session)
-            rates = functools.partial(commitments.plan_rates, session)
-            running = commitments.other_instances(session) if reserved or plans else []
-            found = with_usage(reserved, plans, running, rates)
-            if chosen is None or share is None:
-                _print_commitments(found, place)
+        with closing(AwsSession(region)) as session:
+            reserved_instances = commitments.reserved_instances(session)
+            savings_plans = commitments.savings_plans(session)
+            rates_of_plan = functools.partial(commitments.plan_rates, session)
+            other_instances = commitments.other_instances(session) if reserved_instances or savings_plans else []
+            account_commitments = with_usage(reserved_instances, savings_plans, other_instances, rates_of_plan)
+            if template is None or share is None:
+                _print_commitments(account_commitments, region)
             else:
-                _print_manifests(session, found, chosen, share, rates)
+                _print_manifests(session, account_commitments, template, share, rates_of_plan)
     except AwsError as error:
         raise click.ClickException(f"{error} (joinery prices needs an administrator's credentials)") from error
 
 
-def _print_commitments(found: list[Commitment], region: str) -> None:
-    none = f"This account has no active Reserved Instances in {region}, and no Savings Plans for EC2.\n"
-    echo(nodepools_for_commitments.table(found) if found else none, nl=False)
+def _print_commitments(account_commitments: list[Commitment], region: str) -> None:
+    if account_commitments:
+        echo(nodepools_for_commitments.table(account_commitments), nl=False)
+    else:
+        echo(f"This account has no active Reserved Instances in {region}, and no Savings Plans for EC2.\n", nl=False)
+
     say(["commitments that other accounts of your organization bought are not visible here"])
-    if found:
+    if account_commitments:
         say([f"in use is what this account's running instances in {region} take, other than Joinery's"])
-    if any(one.used < 1 for one in found):
+    if any(commitment.used < 1 for commitment in account_commitments):  # `used` is a fraction
         say(["to print NodePools that use up the rest first: `joinery prices --pool NODEPOOL --share PERCENT`"])
 
 
 def _print_manifests(
-    session: AwsSession, found: list[Commitment], chosen: ChosenPool, share: float, rates: Rates
+    session: AwsSession, account_commitments: list[Commitment], template: ChosenPool, share: float, rates_of_plan: Rates
 ) -> None:
-    """Print NodePools and NodeOverlays that make Joinery use up prepaid instances first.
+    """Print NodePools and NodeOverlays that make Joinery use up the commitments first.
 
-    ``found`` are the account's Reserved Instances and Savings Plans. This cluster may use the fraction ``share`` (0 to
-    1) of what other instances leave of each. The printed pools are copies of the ``chosen`` NodePool.
+    The NodePools are copies of ``template``. They may use the fraction ``share`` (0 to 1) of what the account's other
+    instances leave unused of each commitment.
 
     Prints a note for each commitment that the pool cannot use. Raises ``ClickException`` if it can use none.
     """
-    node_class = chosen.node_class or NodeClass(Meta(""), "")
-    types = Offered.of(live_types(session), node_class, "").types if found else ()
-    coverages = [
-        nodepools_for_commitments.coverage(one, chosen.pool, types, rates(one) if isinstance(one, SavingsPlan) else {})
-        for one in found
-    ]
-    say(f"{one.commitment.id} is left out: {one.unusable}" for one in coverages if one.unusable)
-    documents = list(nodepools_for_commitments.manifests(chosen.document.obj, coverages, share))
+    pool = template.pool
+    node_class = template.node_class or NodeClass(Meta(""), "")  # a class with default settings
+    instance_types = Offered.of(live_types(session), node_class, "").types if account_commitments else ()
+    coverages = []
+    for commitment in account_commitments:
+        rates = rates_of_plan(commitment) if isinstance(commitment, SavingsPlan) else {}
+        coverages.append(nodepools_for_commitments.coverage(commitment, pool, instance_types, rates))
+    say(f"{coverage.commitment.id} is left out: {coverage.unusable}" for coverage in coverages if coverage.unusable)
+
+    documents = list(nodepools_for_commitments.manifests(template.document.obj, coverages, share))
     if not documents:
-        raise click.ClickException(f"this account has no commitment that NodePool {chosen.pool.name} could use")
-    if chosen.pool.weight >= nodepools_for_commitments.WEIGHT:
-        say(
-            [
-                (
-                    f"lower the weight of NodePool {chosen.pool.name} below {nodepools_for_commitments.WEIGHT}, "
-                    "so that these come first"
-                )
-            ]
-        )
+        raise click.ClickException(f"this account has no commitment that NodePool {pool.name} could use")
+    # The copies have the highest weight that is allowed, so they cannot outrank a pool that has it too.
+    max_weight = nodepools_for_commitments.WEIGHT
+    if pool.weight >= max_weight:
+        say([f"lower the weight of NodePool {pool.name} below {max_weight}, so that these come first"])
     click.echo("---\n".join(documents), nl=False)

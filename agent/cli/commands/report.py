@@ -1,11 +1,24 @@
-"""`joinery report`: how long pods waited, what other manifests would have cost, and what a dry run would have done."""
+"""`joinery report`: uses the recorded past to show what other manifests would have done.
+
+The daemon keeps a *demand record* of when each pod was created and deleted, and what it requested. A *replay* feeds
+those pods through the daemon's decisions in simulated time, and yields their cost and how long they waited for nodes.
+
+The command has two modes:
+
+* With --with, --without or --replace-fixed, it replays the pods with and without those edits, and compares the results.
+* Otherwise it shows how long pods waited, and proposes *headroom*: spare capacity that is kept free, so that new pods
+  need not wait for a boot. If a daemon has run with --dry-run, it first shows what that daemon would have done, from
+  a second file, the *dry-run record*.
+
+Replays are slow, so without --since they cover only as much of the record as can be replayed in about half a minute.
+*Fixed nodes* are those that Joinery did not launch.
+"""
 
 import os
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 import msgspec
@@ -35,20 +48,31 @@ from agent.model.names import InstanceTypeName
 from agent.model.plan import Snapshot
 from agent.report.costs import cost_text
 from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.report.records import cost_history, dry_run_text, headroom_text
-from agent.report.records import replay_comparison as shown
+from agent.report.records import cost_history, dry_run_text, headroom_text, replay_comparison
 from agent.report.records.dry_run_recorder import read
 from agent.report.records.dry_run_totals import Account, account
 from agent.report.records.jsonl_file import read_lines
 from agent.report.records.pod_history import Recorded, demand_path, read_demand
 
-SHIPPED_PRICES: Final = (
+_SHIPPED_PRICES_NOTE: Final = (
     "these are the prices that come with Joinery, with spot at the on-demand price, its maximum; without -f, where the "
     "daemon runs, they are the daemon's"
 )
-WEEK: Final = timedelta(days=7)
-Compared = tuple[Replay, Replay, tuple[int, int], tuple[int, int]]
-"""Without edits and with them: the replays, the fixed nodes' nano-dollars an hour, and how many lack a price."""
+_DEFAULT_PERIOD: Final = timedelta(days=7)
+"""How far back the waits and the headroom proposal look without --since."""
+
+
+class _Comparison(NamedTuple):
+    """Two replays of the same pods. The fields are in the order of the parameters in ``replay_comparison``."""
+
+    before: Replay
+    """Without the edits."""
+    after: Replay
+    """With the edits."""
+    fixed_prices: tuple[int, int]
+    """The total price of the fixed nodes before and after, in nano-dollars per hour."""
+    unpriced_counts: tuple[int, int]
+    """The number of fixed nodes without a known price, before and after."""
 
 
 @click.command(name="report")
@@ -117,183 +141,267 @@ def report(
 
     Exit codes: 0 shown, 1 there is no record of that time, 64 wrong usage.
     """
-    if publish and not (edits or removed or replace_fixed):
+    has_edits = bool(edits or removed or replace_fixed)
+    if publish and not has_edits:
         raise click.UsageError("--publish is for --with, --without and --replace-fixed")
     if record is None:
-        loaded = settings_with_records(settings, folder, None)
-        path, observed = demand_path(loaded), Path(loaded.observe_record)
+        loaded_settings = settings_with_records(settings, folder, None)
+        demand_file = demand_path(loaded_settings)
+        dry_run_file = Path(loaded_settings.observe_record)
     else:
-        path = observed = record
-    if edits or removed or replace_fixed:
-        both = _replay_before_and_after(since, path, Edits(edits, removed), files, replace_fixed=replace_fixed)
-        if output == "json":
-            click.echo(pretty(shown.comparison_json(*both)).decode())
-        else:
-            click.echo(shown.comparison_table(*both), nl=False)
-        if publish:
-            saved = _save_for_status_page(path, _describe_edits(edits, removed, replace_fixed=replace_fixed), both)
-            if record is None and (host := daemon_host(settings, folder, None)) is not None:
-                host.put(saved)
-            click.echo("note: the status page shows this now", err=True)
+        demand_file = record
+        dry_run_file = record
+
+    if not has_edits:
+        dry_run, demand = _read_records(demand_file, dry_run_file, since, is_single_file=record is not None)
+        _print_wait_report(dry_run, demand, demand_file, since, files, is_json=output == "json")
         return
-    # --record may name either record. A daemon that has never only observed has only that of the pods.
+
+    comparison = _replay_before_and_after(since, demand_file, Edits(edits, removed), files, replace_fixed=replace_fixed)
+    if output == "json":
+        click.echo(pretty(replay_comparison.comparison_json(*comparison)).decode())
+    else:
+        click.echo(replay_comparison.comparison_table(*comparison), nl=False)
+    if publish:
+        description = _describe_edits(edits, removed, replace_fixed=replace_fixed)
+        summary_file = _save_for_status_page(demand_file, description, comparison)
+        # On another computer, the record is only a local copy, so the summary must be sent to the daemon's host.
+        if record is None and (host := daemon_host(settings, folder, None)) is not None:
+            host.put(summary_file)
+        click.echo("note: the status page shows this now", err=True)
+
+
+def _read_records(
+    demand_file: Path, dry_run_file: Path, since: datetime | None, *, is_single_file: bool
+) -> tuple[Account | None, Recorded | None]:
+    """Return the totals of the dry-run record and the content of the demand record; None for one that has no data.
+
+    ``is_single_file`` means that both paths are the file from --record, which may be either kind of record. Raises
+    ``ClickException`` if neither record has data for the period.
+    """
+    demand = None
+    demand_error = None
     try:
-        demand, failure = read_demand(path), None
+        demand = read_demand(demand_file)
     except OSError as error:
-        demand, failure = None, unreadable(path, error, "the daemon or joinery run --dry-run")
-    has_dry_run = os.path.exists(observed) and (record is None or demand is None)  # noqa: PTH110 - it never raises
-    dry_run = _dry_run(observed, since) if has_dry_run else None
+        demand_error = unreadable(demand_file, error, "the daemon or joinery run --dry-run")
+
+    # A daemon that has never run with --dry-run has only the demand record.
+    dry_run_file_exists = os.path.exists(dry_run_file)  # noqa: PTH110 - it never raises
+    is_really_demand_record = is_single_file and demand is not None
+    dry_run = _read_dry_run(dry_run_file, since) if dry_run_file_exists and not is_really_demand_record else None
+
     if demand is not None and since is not None and demand.ended <= since:
         demand = None
     if dry_run is None and demand is None:
-        raise failure or click.ClickException(f"{path} has no entries for that time")
-    _print_report(dry_run, demand, path, since, files, is_json=output == "json")
+        if demand_error is not None:
+            raise demand_error
+        raise click.ClickException(f"{demand_file} has no entries for that time")
+    return dry_run, demand
 
 
-def _dry_run(path: Path, since: datetime | None) -> Account | None:
-    """Return what a daemon in observe mode would have done since then, or None if none ran."""
+def _read_dry_run(path: Path, since: datetime | None) -> Account | None:
+    """Return what a daemon with --dry-run would have done since then, or None if none ran."""
     try:
-        lines, torn = read(path)
+        lines, damaged_line_count = read(path)
     except OSError as error:
         raise unreadable(path, error, "`joinery run --dry-run`") from error
-    say_torn(path, torn)
+    say_torn(path, damaged_line_count)
     return account(lines, since, datetime.now(UTC))
 
 
-def _print_report(
+def _print_wait_report(
     dry_run: Account | None,
     demand: Recorded | None,
-    path: Path,
+    demand_file: Path,
     since: datetime | None,
     files: tuple[str, ...],
     *,
     is_json: bool,
 ) -> None:
-    """Print what was recorded, and then the proposals, which take a while. ``path`` is the record of ``demand``."""
-    spent = _history_beside(path, since or demand.ended - WEEK, demand.ended) if demand is not None else None
-    recorded = [dry_run_text.text(dry_run)] if dry_run is not None else []
-    recorded += cost_text.past_waits(spent) if spent is not None else []
-    if recorded and not is_json:
-        echo("\n\n".join(recorded))
-    found = None
+    """Print the dry run's totals, the recorded waits and the headroom proposals, as far as there is data for each."""
+    history = None
     if demand is not None:
-        say_torn(path, demand.torn)
+        history = _read_history_totals(demand_file, since or demand.ended - _DEFAULT_PERIOD, demand.ended)
+    recorded_sections = []
+    if dry_run is not None:
+        recorded_sections.append(dry_run_text.text(dry_run))
+    if history is not None:
+        recorded_sections += cost_text.past_waits(history)
+    # Print this much now, because the proposals take a while.
+    if recorded_sections and not is_json:
+        echo("\n\n".join(recorded_sections))
+
+    headroom = None
+    if demand is not None:
+        say_torn(demand_file, demand.torn)
         try:
-            found = _proposals(demand, since, files)
+            headroom = _headroom_proposals(demand, since, files)
         except ClusterUnreadable as error:
-            if not recorded:
+            if not recorded_sections:
                 raise
             plan_options.say([f"no headroom is proposed without the NodePools: {error.message}"])
+
     if is_json:
-        head = dry_run_text.document(dry_run) if dry_run else {"apiVersion": API_VERSION, "kind": "WaitReport"}
-        more = {"waits": spent.waits if spent else None, "headroom": headroom_text.document(*found) if found else None}
-        click.echo(pretty({**head, **more}))
-    elif found is not None:
-        click.echo("\n" * bool(recorded) + "\n".join(headroom_text.lines(*found)))
+        base = dry_run_text.document(dry_run) if dry_run else {"apiVersion": API_VERSION, "kind": "WaitReport"}
+        document = {
+            **base,
+            "waits": history.waits if history else None,
+            "headroom": headroom_text.document(*headroom) if headroom else None,
+        }
+        click.echo(pretty(document))
+    elif headroom is not None:
+        separator = "\n" if recorded_sections else ""
+        click.echo(separator + "\n".join(headroom_text.lines(*headroom)))
 
 
-def _history_beside(path: Path, since: datetime, ended: datetime) -> cost_history.Spent | None:
-    """Return the sums of the daemon's history in the record's folder, or None if there is none of that time."""
+def _read_history_totals(demand_file: Path, since: datetime, ended: datetime) -> cost_history.Spent | None:
+    """Return the totals of the daemon's history file, which has the real waits; None if it has none for the period."""
+    history_file = demand_file.with_name(cost_history.NAME)
     try:
-        entries, _ = read_lines(path.with_name(cost_history.NAME), cost_history.Entry)
+        entries, _ = read_lines(history_file, cost_history.Entry)
     except OSError:
         return None
     return cost_history.spent(entries, since, max(ended, datetime.now(UTC)))
 
 
-def _proposals(
+def _headroom_proposals(
     demand: Recorded, since: datetime | None, files: tuple[str, ...]
 ) -> tuple[Replay, list[Proposal]] | None:
-    """Replay the recorded pods as things are, and propose headroom. Returns None, with a note, if they are too many."""
-    began = max(demand.began, since or demand.ended - WEEK)
+    """Return a replay with the current manifests, and the headroom that would shorten its waits.
+
+    Returns None, and prints a note, if there are too many pods to replay without an explicit --since.
+    """
+    start = max(demand.began, since or demand.ended - _DEFAULT_PERIOD)
     if since is None:
-        quick = quick_start(demand.stays, began, demand.ended)
-        if quick > max(began, demand.ended - WARM_UP):
+        affordable_start = quick_start(demand.stays, start, demand.ended)
+        # A replay starts without nodes, so its waits during WARM_UP do not count. A shorter replay would show nothing.
+        if affordable_start > max(start, demand.ended - WARM_UP):
             plan_options.say(
                 ["so many pods take long to replay; for a proposal of headroom: `joinery report --since 24h`"]
             )
             return None
-        began = quick
-    world, _ = _worlds(demand, Edits((), ()), files)
-    fixed_per_hour = _hourly_price(price_table(world.cluster.region).on_demand, demand.fixed)
-    with progress() as show:
+        start = affordable_start
 
-        def played(start: datetime) -> Replay:
-            show("playing the pods again")
-            return warm_replay(world, _stays_after(demand, start), start, demand.ended, demand.start_times)
+    snapshot, _ = _snapshots_before_and_after(demand, Edits((), ()), files)
+    fixed_per_hour = _hourly_price(price_table(snapshot.cluster.region).on_demand, demand.fixed)
+    with progress() as show_progress:
 
-        before = played(began)
-        if since is None and (pools := len(waiting_pools(world, before))) > 1:  # each takes replays of its own
-            shared = quick_start(demand.stays, began, demand.ended, MOST_PODS // pools)
-            before = played(shared) if shared > began else before
-        return before, list(propose_headroom(world, _stays_after(demand, before.began), before, fixed_per_hour, show))
+        def replay_from(moment: datetime) -> Replay:
+            show_progress("playing the pods again")
+            return warm_replay(snapshot, _pods_alive_after(demand, moment), moment, demand.ended, demand.start_times)
+
+        baseline = replay_from(start)
+        # Each pool whose pods often wait needs replays of its own, so these pools share the time budget.
+        if since is None and (pool_count := len(waiting_pools(snapshot, baseline))) > 1:
+            later_start = quick_start(demand.stays, start, demand.ended, MOST_PODS // pool_count)
+            if later_start > start:
+                baseline = replay_from(later_start)
+
+        lifetimes = _pods_alive_after(demand, baseline.began)
+        return baseline, list(propose_headroom(snapshot, lifetimes, baseline, fixed_per_hour, show_progress))
 
 
-def _stays_after(demand: Recorded, began: datetime) -> list[Stay]:
-    return [stay for stay in demand.stays if stay.went is None or stay.went > began]
+def _pods_alive_after(demand: Recorded, moment: datetime) -> list[Stay]:
+    """Return the lifetimes of the recorded pods that had not ended by that moment."""
+    return [lifetime for lifetime in demand.stays if lifetime.went is None or lifetime.went > moment]
 
 
-def _worlds(demand: Recorded, edits: Edits, files: tuple[str, ...]) -> list[Snapshot]:
+def _snapshots_before_and_after(demand: Recorded, edits: Edits, files: tuple[str, ...]) -> tuple[Snapshot, Snapshot]:
     """Return the cluster without the edits and with them, each with the recorded fixed nodes and DaemonSets."""
-    edited = with_edits(Question(files, None, None, (), None, None), edits)
-    if edited.provided is not None:
-        plan_options.say([SHIPPED_PRICES])
-    both = edited.before, edited.after
-    return [msgspec.structs.replace(world, nodes=demand.fixed, daemonsets=demand.daemonsets) for world in both]
+    plan_input = Question(files=files, catalog=None, now=None, settings=(), kubeconfig=None, snapshot=None)
+    snapshots = with_edits(plan_input, edits)
+    uses_shipped_prices = snapshots.provided is not None
+    if uses_shipped_prices:
+        plan_options.say([_SHIPPED_PRICES_NOTE])
+    before = msgspec.structs.replace(snapshots.before, nodes=demand.fixed, daemonsets=demand.daemonsets)
+    after = msgspec.structs.replace(snapshots.after, nodes=demand.fixed, daemonsets=demand.daemonsets)
+    return before, after
 
 
 def _replay_before_and_after(
-    since: datetime | None, path: Path, edits: Edits, files: tuple[str, ...], *, replace_fixed: bool
-) -> Compared:
+    since: datetime | None, demand_file: Path, edits: Edits, files: tuple[str, ...], *, replace_fixed: bool
+) -> _Comparison:
     """Simulate the recorded pods twice: with the current manifests, and with the edits applied.
 
-    With ``replace_fixed``, the second replay starts without those nodes, except for the control plane.
+    With ``replace_fixed``, the second replay starts without the fixed nodes, except for the control plane.
     """
     try:
-        demand = read_demand(path, since)
+        demand = read_demand(demand_file, since)
     except OSError as error:
-        raise unreadable(path, error) from error
+        raise unreadable(demand_file, error) from error
     if demand is None:
-        raise click.ClickException(f"{path} has no entries for that time")
-    say_torn(path, demand.torn)
-    old, new = _worlds(demand, edits, files)
-    began = demand.began
+        raise click.ClickException(f"{demand_file} has no entries for that time")
+    say_torn(demand_file, demand.torn)
+    current_snapshot, edited_snapshot = _snapshots_before_and_after(demand, edits, files)
+
+    start = demand.began
     if since is None:
-        began = max(began, min(quick_start(demand.stays, began, demand.ended), demand.ended - WARM_UP))
-    if began > demand.began:
-        longer = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since plays more of it, and takes longer"
-        plan_options.say([longer])
-    listed = price_table(old.cluster.region).on_demand
-    there = tuple(node for node in demand.fixed if not replace_fixed or names.CONTROL_PLANE in node.meta.labels)
-    past, edited = (_stays_after(demand, began), began, demand.ended), msgspec.structs.replace(new, nodes=there)
-    with progress() as show:
-        played = partial(replay, start_times=demand.start_times)
-        before = played(old, *past, lambda percent: show(f"playing the pods again without the edits: {percent} %"))
-        after = played(edited, *past, lambda percent: show(f"playing the pods again with the edits: {percent} %"))
-    prices = _hourly_price(listed, demand.fixed), _hourly_price(listed, there)
-    return before, after, prices, (_count_unpriced(listed, demand.fixed), _count_unpriced(listed, there))
+        # Shorten the period to what can be replayed quickly, but not to less than WARM_UP.
+        affordable_start = quick_start(demand.stays, start, demand.ended)
+        start = max(start, min(affordable_start, demand.ended - WARM_UP))
+    if start > demand.began:
+        note = f"the record begins on {demand.began:%Y-%m-%d}; an earlier --since plays more of it, and takes longer"
+        plan_options.say([note])
+
+    list_prices = price_table(current_snapshot.cluster.region).on_demand
+    remaining_fixed = demand.fixed
+    if replace_fixed:
+        remaining_fixed = tuple(node for node in demand.fixed if names.CONTROL_PLANE in node.meta.labels)
+    edited_snapshot = msgspec.structs.replace(edited_snapshot, nodes=remaining_fixed)
+
+    lifetimes = _pods_alive_after(demand, start)
+    with progress() as show_progress:
+
+        def run_replay(snapshot: Snapshot, label: str) -> Replay:
+            def show_percent(percent: int) -> None:
+                show_progress(f"playing the pods again {label}: {percent} %")
+
+            return replay(snapshot, lifetimes, start, demand.ended, show_percent, start_times=demand.start_times)
+
+        before = run_replay(current_snapshot, "without the edits")
+        after = run_replay(edited_snapshot, "with the edits")
+
+    return _Comparison(
+        before,
+        after,
+        fixed_prices=(_hourly_price(list_prices, demand.fixed), _hourly_price(list_prices, remaining_fixed)),
+        unpriced_counts=(_count_unpriced(list_prices, demand.fixed), _count_unpriced(list_prices, remaining_fixed)),
+    )
 
 
-def _hourly_price(listed: Mapping[InstanceTypeName, int], nodes: Iterable[Node]) -> int:
-    """Return the sum of the nodes' hourly list prices. Nodes of an unknown instance type are left out."""
-    return sum(listed.get(InstanceTypeName(node.meta.labels.get(names.INSTANCE_TYPE, "")), 0) for node in nodes)
+def _list_price(list_prices: Mapping[InstanceTypeName, int], node: Node) -> int:
+    """Return the node's on-demand price in nano-dollars per hour, or 0 if its instance type is unknown."""
+    instance_type = InstanceTypeName(node.meta.labels.get(names.INSTANCE_TYPE, ""))
+    return list_prices.get(instance_type, 0)
 
 
-def _count_unpriced(listed: Mapping[InstanceTypeName, int], nodes: Iterable[Node]) -> int:
-    return sum(not _hourly_price(listed, [node]) for node in nodes)
+def _hourly_price(list_prices: Mapping[InstanceTypeName, int], nodes: Iterable[Node]) -> int:
+    return sum(_list_price(list_prices, node) for node in nodes)
+
+
+def _count_unpriced(list_prices: Mapping[InstanceTypeName, int], nodes: Iterable[Node]) -> int:
+    return sum(_list_price(list_prices, node) == 0 for node in nodes)
 
 
 def _describe_edits(edits: tuple[str, ...], removed: tuple[tuple[str, str], ...], *, replace_fixed: bool) -> str:
     """Describe the edits in a phrase such as ``with spot.yaml, without nodepool/old``."""
-    given = ["other manifests" if file == "-" else Path(file).name for file in edits]
-    left_out = [f"{kind}/{name}" for kind, name in removed] + ["the fixed nodes"] * replace_fixed
-    parts = [f"{word} {' and '.join(listed)}" for word, listed in (("with", given), ("without", left_out)) if listed]
+    additions = ["other manifests" if file == "-" else Path(file).name for file in edits]
+    removals = [f"{kind}/{name}" for kind, name in removed]
+    if replace_fixed:
+        removals.append("the fixed nodes")
+
+    parts = []
+    if additions:
+        parts.append(f"with {' and '.join(additions)}")
+    if removals:
+        parts.append(f"without {' and '.join(removals)}")
     return ", ".join(parts)
 
 
-def _save_for_status_page(path: Path, edits: str, both: Compared) -> Path:
-    """Save the comparison of the two replays beside the record, and return the file's path."""
+def _save_for_status_page(demand_file: Path, description: str, comparison: _Comparison) -> Path:
+    """Save a summary of the comparison beside the demand record, and return the new file's path."""
     try:
-        return shown.publish(shown.summarize_replays(edits, *both), path)
+        return replay_comparison.publish(replay_comparison.summarize_replays(description, *comparison), demand_file)
     except FileError as error:
         raise click.ClickException(f"the status page does not show it: {error}") from error

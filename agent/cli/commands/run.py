@@ -1,4 +1,8 @@
-"""`joinery run`: sets up logging and runs the daemon."""
+"""`joinery run`: the entry point of the daemon, which systemd starts on each control-plane node.
+
+It loads the settings, sets up logging, creates the ``Daemon`` and connects it to the reporting (status page, metrics
+and webhook). The control loop itself is in ``agent.daemon``.
+"""
 
 import logging
 import os
@@ -35,34 +39,36 @@ def run(settings: str, kubeconfig: str | None, dry_run: bool, once: bool) -> Non
     Exit codes: 0 stopped by a signal, 1 it could not start or a part of it failed, 64 wrong usage.
     """
     try:
-        loaded = load(settings)
-        empty = left_empty(settings)
+        loaded_settings = load(settings)
+        empty_setting_names = left_empty(settings)
     except SettingsError as error:
         raise click.ClickException(f"the settings are not valid:\n{error}") from error
-    log_to_stdout(loaded)
-    for name in empty:
+    log_to_stdout(loaded_settings)
+    for name in empty_setting_names:
         structlog.get_logger(__name__).warning("settings.empty", setting=name, means="unset")
-    daemon = _create_daemon(loaded, kubeconfig, Options(dry_run=dry_run, once=once))
+
+    daemon = _create_daemon(loaded_settings, kubeconfig, Options(dry_run=dry_run, once=once))
     daemon.journal.namespace_uid = lambda name: _namespace_uid(daemon.cache.get("namespaces", name))
     if not once:
-        reporting = Reporting(
-            loaded,
+        reporter = Reporting(
+            loaded_settings,
             daemon.journal,
             daemon.api,
             lambda: _daemon_state(daemon),
             daemon.troubles,
             daemon.market.catalogue,
         )
-        reporting.start(daemon.jobs.every)
+        reporter.start(daemon.jobs.every)
         if not dry_run:
-            _publish_status(daemon, reporting)
+            _start_status_publisher(daemon, reporter)
     daemon.run()
 
 
-def _publish_status(daemon: Daemon, reporting: Reporting) -> None:
-    """Let the daemon publish its status in the cluster while it leads, and vouch for that in its Lease."""
-    reporting.recall_status()
-    publisher = StatusPublisher(daemon.api, daemon.settings, daemon.leadership.leading, reporting.published)
+def _start_status_publisher(daemon: Daemon, reporter: Reporting) -> None:
+    """Have the daemon write its status to a ConfigMap while it is the leader, for commands on other computers."""
+    reporter.recall_status()
+    publisher = StatusPublisher(daemon.api, daemon.settings, daemon.leadership.leading, reporter.published)
+    # Readers trust the ConfigMap only while this annotation on the Lease says that it is up to date.
     daemon.lease.holder_annotations = lambda: {
         names.STATUS_PUBLISHED_BY: daemon.identity if publisher.is_current() else ""
     }
@@ -75,14 +81,18 @@ def _namespace_uid(namespace: Namespace | None) -> str:
 
 def _daemon_state(daemon: Daemon) -> Running:
     """Return the daemon's own state for the status page: version, host, leadership and any read failures."""
-    faults = {"EC2": daemon.machines.fault, "the catalogue": daemon.market.fault, "the API server": daemon.cache.fault}
+    error_by_source = {
+        "EC2": daemon.machines.fault,
+        "the catalogue": daemon.market.fault,
+        "the API server": daemon.cache.fault,
+    }
     return Running(
         version=__version__,
         host=socket.gethostname(),
         leading=daemon.options.dry_run or daemon.leadership.leading(),
         leader=daemon.leadership.holder(),
         dry_run=daemon.options.dry_run,
-        faults=tuple(f"{what} cannot be read: {fault}" for what, fault in faults.items() if fault),
+        faults=tuple(f"{source} cannot be read: {error}" for source, error in error_by_source.items() if error),
         is_denied=daemon.machines.is_denied,
         stuck=daemon.health.stuck(),
     )
@@ -94,7 +104,8 @@ def _create_daemon(settings: Settings, kubeconfig: str | None, options: Options)
     Raises ``ClickException`` if that fails or if Karpenter is running; systemd then restarts the process.
     """
     try:
-        api = KubeApi.from_kubeconfig(kubeconfig or settings.kubeconfig, patience_seconds=0)  # each cycle asks anew
+        # The client need not retry failed requests, because the next cycle does.
+        api = KubeApi.from_kubeconfig(kubeconfig or settings.kubeconfig, patience_seconds=0)
         refuse_beside_karpenter(api)
         return Daemon(settings, api, aws_session(settings), options)
     except (KubeError, AwsError, Refused) as error:
@@ -103,32 +114,37 @@ def _create_daemon(settings: Settings, kubeconfig: str | None, options: Options)
 
 def renderer(settings: Settings) -> structlog.types.Processor:
     """Return the log renderer that the settings choose. "auto" means readable text on a terminal, otherwise JSON."""
-    terminal = sys.stdout.isatty()
-    if settings.log_format == "console" or (settings.log_format == "auto" and terminal):
-        return structlog.dev.ConsoleRenderer(colors=terminal and not os.environ.get("NO_COLOR"))
+    is_terminal = sys.stdout.isatty()
+    if settings.log_format == "console" or (settings.log_format == "auto" and is_terminal):
+        return structlog.dev.ConsoleRenderer(colors=is_terminal and not os.environ.get("NO_COLOR"))
     return structlog.processors.JSONRenderer()
 
 
 def log_to_stdout(settings: Settings) -> None:
-    """Configure logging to write one line for each event, with its fields, to standard output.
-
-    The warnings of libraries get the same format. Their debug lines stay off, because those have keys and tokens.
-    """
+    """Configure logging to write one line for each event, with its fields, to standard output."""
     level = logging.getLevelNamesMapping()[settings.log_level.upper()]
-    fields: list[structlog.types.Processor] = [
+    shared_processors: list[structlog.types.Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
         structlog.processors.format_exc_info,
     ]
     structlog.configure(
-        processors=[*fields, renderer(settings)],
+        processors=[*shared_processors, renderer(settings)],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.WriteLoggerFactory(sys.stdout),  # one write a line, as other threads write too
+        # This logger writes each line in one call, so the lines of several threads do not mix.
+        logger_factory=structlog.WriteLoggerFactory(sys.stdout),
         cache_logger_on_first_use=True,
     )
-    named: list[structlog.types.Processor] = [structlog.stdlib.add_logger_name, structlog.stdlib.ExtraAdder(), *fields]
+
+    # Give the messages of the standard `logging` module, which libraries use, the same format.
+    stdlib_processors: list[structlog.types.Processor] = [
+        structlog.stdlib.add_logger_name,
+        structlog.stdlib.ExtraAdder(),
+        *shared_processors,
+    ]
     handler = logging.StreamHandler(sys.stdout)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer(settings), foreign_pre_chain=named))
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer(settings), foreign_pre_chain=stdlib_processors))
+    # Libraries log nothing below WARNING, whatever the setting, because their debug lines contain keys and tokens.
     logging.basicConfig(level=max(level, logging.WARNING), handlers=[handler])
     logging.getLogger("agent").setLevel(level)

@@ -1,4 +1,11 @@
-"""`joinery sandbox` and `joinery demo`: run Joinery on one machine, with neither AWS nor a cluster."""
+"""`joinery sandbox` and `joinery demo`: run Joinery on one computer, with neither AWS nor a cluster.
+
+``agent.sim`` simulates EC2, the API server and the instances, and runs the real daemon against them. `sandbox` keeps
+that running for the user to experiment with, and `demo` plays a short script on it.
+
+Both first cut the process off from the user's real credentials (``isolate_this_process``), and import the simulator
+only after their first line of output, because that import takes a second.
+"""
 
 import re
 import shlex
@@ -18,8 +25,8 @@ import click
 from agent.sim.credential_isolation import isolate_this_process
 from agent.sim.demo.terminal import Terminal
 
-EXTRA: Final = ("moto", "flask", "flask_cors")
-"""The modules that the extra `sandbox` installs."""
+_SANDBOX_MODULES: Final = ("moto", "flask", "flask_cors")
+"""The modules that the package's optional extra `sandbox` installs."""
 
 
 @click.command(name="sandbox")
@@ -41,11 +48,11 @@ def sandbox(no_daemon: bool, no_fixed_nodes: bool, bare: bool) -> None:
     _require_sandbox_packages()
     isolate_this_process()
     click.echo("starting; this takes a few seconds ...")
-    serving = _import_serving()
-    with temporary_folder() as folder:
+    simulator = _import_simulator()
+    with temporary_folder() as directory:
         try:
-            serving.serve(folder, daemon=not no_daemon, fixed=not no_fixed_nodes, say=click.echo, bare=bare)
-        except serving.SandboxFailed as error:
+            simulator.serve(directory, daemon=not no_daemon, fixed=not no_fixed_nodes, say=click.echo, bare=bare)
+        except simulator.SandboxFailed as error:
             raise click.ClickException(str(error)) from error
         except KeyboardInterrupt:
             click.echo("\nending")
@@ -64,22 +71,22 @@ def demo() -> None:
     terminal = Terminal()
     terminal.line(terminal.paint("Joinery on this machine alone: no AWS, no cluster, no root.", "bold"))
     terminal.line()
-    serving = _import_serving()
-    with temporary_folder() as folder:
+    simulator = _import_simulator()
+    with temporary_folder() as directory:
         try:
-            ended_well = serving.demonstrate(folder, terminal)
-        except serving.SandboxFailed as error:
+            succeeded = simulator.demonstrate(directory, terminal)
+        except simulator.SandboxFailed as error:
             raise click.ClickException(str(error)) from error
         except KeyboardInterrupt:
             raise click.Abort from None
-    sys.exit(0 if ended_well else 1)
+    sys.exit(0 if succeeded else 1)
 
 
-def _import_serving() -> ModuleType:
+def _import_simulator() -> ModuleType:
     """Import and return the module that implements both commands. The import takes a second."""
-    from agent.sim import entry_point as serving  # noqa: PLC0415 - after the first line is printed
+    from agent.sim import entry_point  # noqa: PLC0415 - slow import
 
-    return serving
+    return entry_point
 
 
 def _require_sandbox_packages() -> None:
@@ -87,27 +94,32 @@ def _require_sandbox_packages() -> None:
 
     The message gives the command that installs them. An installation on a control-plane node does not include them.
     """
-    if all(find_spec(name) for name in EXTRA):
+    if all(find_spec(name) for name in _SANDBOX_MODULES):
         return
-    listed = [r.partition(";") for r in requires("joinery-agent") or ()]
-    wanted = shlex.join(name.strip() for name, _, marker in listed if re.search(r"extra == .sandbox.", marker))
+    sandbox_packages = []
+    for requirement in requires("joinery-agent") or ():  # such as: flask>=3; extra == "sandbox"
+        package, _, marker = requirement.partition(";")
+        if re.search(r"extra == .sandbox.", marker):
+            sandbox_packages.append(package.strip())
+
     python = shlex.quote(sys.executable)
-    pip = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
-    raise click.ClickException(f"the sandbox needs packages that are not installed. To install them:\n  {pip} {wanted}")
+    installer = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    command = f"{installer} {shlex.join(sandbox_packages)}"
+    raise click.ClickException(f"the sandbox needs packages that are not installed. To install them:\n  {command}")
 
 
 @contextmanager
 def temporary_folder() -> Iterator[Path]:
-    """Yield a temporary folder that is removed afterwards, even if a signal ends the process.
+    """Yield a temporary directory that is removed afterwards, even if a signal ends the process.
 
     To that end, SIGINT, SIGTERM and SIGHUP raise ``KeyboardInterrupt`` from now on, also after the block.
     """
 
-    def end(_number: int, _frame: FrameType | None) -> NoReturn:
+    def raise_interrupt(_signal_number: int, _frame: FrameType | None) -> NoReturn:
         raise KeyboardInterrupt
 
-    # A shell starts background jobs with SIGINT ignored.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, end)
-    with tempfile.TemporaryDirectory(prefix="joinery-sandbox-") as folder:
-        yield Path(folder)
+    # SIGINT needs a handler too, because a shell starts background jobs with SIGINT ignored.
+    for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, raise_interrupt)
+    with tempfile.TemporaryDirectory(prefix="joinery-sandbox-") as directory:
+        yield Path(directory)

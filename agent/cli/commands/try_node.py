@@ -1,4 +1,12 @@
-"""`joinery try`: launches one node as a test, runs a pod on it, and terminates it."""
+"""`joinery try`: tests a NodePool by launching one node, running pods on it, and terminating it.
+
+A mistake in IAM, the network or the AMI shows only when an instance tries to join. This command finds it before real
+pods depend on the pool. Such a test launch is called a *trial*. ``agent.try_node`` runs its ``STEPS``; this module asks
+for confirmation, prints each step's outcome, and writes a bug report if one fails.
+
+The instance must never be left running. So signals only set a flag, errors in writing to the terminal are ignored, and
+the NodeClaim carries a deadline after which the daemon deletes it, even if this process has been killed.
+"""
 
 import os
 import signal
@@ -52,7 +60,7 @@ from agent.try_node.probe_pods import IMAGE
 from agent.try_node.runner import GivenBack, Outcome, Trial
 from agent.try_node.step_verdicts import STEPS, Failure, Seen
 
-TIMEOUTS: Final = {
+_DEFAULT_TIMEOUTS: Final = {
     "request": 120,
     "ready": 300,
     "pod": 180,
@@ -62,21 +70,28 @@ TIMEOUTS: Final = {
     "peer": 120,
     "pull": 180,
 }
-"""In seconds. From boot to join, a trial has as long as any other machine: registrationTimeoutSeconds."""
-LONGEST_STEP_SECONDS: Final = 7200
-CONSOLE_LINES: Final = 20
-INTERRUPTED: Final = 130
+"""In seconds, by step. The steps from boot to join are not listed: they get registrationTimeoutSeconds, as any node."""
+_MAX_TIMEOUT_SECONDS: Final = 7200
+_LIFETIME_MARGIN_SECONDS: Final = 60
+"""How much longer than all its steps' timeouts the test node may live."""
+_CONSOLE_LINES: Final = 20
+"""How many lines of the instance's console are shown after a failure."""
+_EXIT_CODE_INTERRUPTED: Final = 130
+_NANO_USD_PER_USD: Final = 1e9
 
 
-def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, int]:
+def _parse_timeouts(_context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, int]:
     """Parse the --timeout values into seconds by step. A value without a step name applies to all steps."""
     timeouts: dict[str, int] = {}
-    for step, _, text in sorted(one.rpartition("=") for one in given):
+    # Sorting puts the values without a step name first, so that those for a single step override them.
+    for step, _, text in sorted(value.rpartition("=") for value in values):
         if step and step not in STEPS:
             raise click.BadParameter(f"there is no step {step}; there are: {', '.join(STEPS)}")
-        if not 0 < (seconds := readable_duration(text) or 0) <= LONGEST_STEP_SECONDS:
+        seconds = readable_duration(text) or 0
+        if not 0 < seconds <= _MAX_TIMEOUT_SECONDS:
             raise click.BadParameter(f'"{text}" is not a duration between 1s and 2h, such as 5m')
-        timeouts |= dict.fromkeys((step,) if step else STEPS, seconds)
+        affected_steps = (step,) if step else STEPS
+        timeouts |= dict.fromkeys(affected_steps, seconds)
     return timeouts
 
 
@@ -107,54 +122,71 @@ def try_(
 
     Exit codes: 0 all steps worked, 1 one did not or nothing may be bought, 64 wrong usage, 130 interrupted.
     """
-    name = name.rpartition("/")[2]
+    pool_name = name.rpartition("/")[2]  # also accept nodepool/NAME
     try:
-        loaded = load_settings(settings, kubeconfig)
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api, closing(aws_session(loaded)) as session:
-            ec2 = Ec2(session, loaded.cluster_name, uid_of_cluster(api))
-            wait_until_ready(api, loaded, name)
-            # Whoever cannot see instances could not make sure that this one ends.
+        loaded_settings = load_settings(settings, kubeconfig)
+        with (
+            KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api,
+            closing(aws_session(loaded_settings)) as session,
+        ):
+            ec2 = Ec2(session, loaded_settings.cluster_name, uid_of_cluster(api))
+            wait_until_ready(api, loaded_settings, pool_name)
+            # Fail now if the user may not list instances, and so could not verify that the test instance is terminated.
             ec2.machines()
-            is_sound = check_installation(settings, loaded, admin_kubeconfig(kubeconfig), session, name)
-            snapshot, pool = trial_snapshot(settings, kubeconfig, name)
+            checks_passed = check_installation(
+                settings, loaded_settings, admin_kubeconfig(kubeconfig), session, pool_name
+            )
+
+            snapshot, pool = trial_snapshot(settings, kubeconfig, pool_name)
             launch = cheapest_launch(snapshot, pool)
-            timeouts, longest = _timeouts(loaded, given)
-            _announce(launch, longest)
+            timeouts, max_lifetime = _resolve_timeouts(loaded_settings, overrides=given)
+            _announce(launch, max_lifetime)
             if not yes:
                 _confirm()
-                wait_until_ready(api, loaded, name)
-                snapshot, pool = trial_snapshot(settings, kubeconfig, name)
+                # The pool or the prices may have changed while the prompt was waiting.
+                wait_until_ready(api, loaded_settings, pool_name)
+                snapshot, pool = trial_snapshot(settings, kubeconfig, pool_name)
                 launch = _require_same_offering(launch, cheapest_launch(snapshot, pool))
-            targets = partial(choose, api, session, pool, pull or "")
-            trial = Trial(api, ec2, as_trial(launch.draft, utc_now() + longest), loaded.namespace, image, targets)
-            code = _run(trial, timeouts, launch, snapshot, pool, partial(_tell_system, api, loaded, snapshot, pool))
+
+            claim_draft = as_trial(launch.draft, utc_now() + max_lifetime)
+            choose_probe_targets = partial(choose, api, session, pool, pull or "")
+            trial = Trial(api, ec2, claim_draft, loaded_settings.namespace, image, choose_probe_targets)
+            report_node_software = partial(_report_node_software, api, loaded_settings, snapshot, pool)
+            exit_code = _run_trial(trial, timeouts, launch, snapshot, pool, report_node_software)
     except (AwsError, KubeError, SettingsError, TrialError) as error:
-        raise click.ClickException("\n".join(map(printable, f"{error}. Nothing was bought".split("\n")))) from error
-    if code == 0:
-        _print_line(next_command(snapshot, pool, is_sound=is_sound))
-    raise click.exceptions.Exit(code)
+        lines = f"{error}. Nothing was bought".split("\n")
+        raise click.ClickException("\n".join(printable(line) for line in lines)) from error
+
+    if exit_code == 0:
+        _print_line(next_command(snapshot, pool, is_sound=checks_passed))
+    raise click.exceptions.Exit(exit_code)
 
 
-def _timeouts(settings: Settings, given: Mapping[str, int]) -> tuple[dict[str, int], timedelta]:
-    """Return each step's timeout in seconds, and the maximum lifetime of the trial's machine.
+def _resolve_timeouts(settings: Settings, overrides: Mapping[str, int]) -> tuple[dict[str, int], timedelta]:
+    """Return each step's timeout in seconds, and the maximum lifetime of the test instance.
 
-    ``given`` are the user's --timeout values, which override the defaults.
+    ``overrides`` are the user's --timeout values.
     """
-    timeouts = {**dict.fromkeys(STEPS, settings.registration_timeout_seconds), **TIMEOUTS, **given}
-    joining_seconds = min(settings.registration_timeout_seconds, sum(timeouts[s] for s in STEPS if s not in TIMEOUTS))
-    return timeouts, timedelta(seconds=joining_seconds + sum(timeouts[step] for step in TIMEOUTS) + 60)
+    registration_seconds = settings.registration_timeout_seconds
+    timeouts = {**dict.fromkeys(STEPS, registration_seconds), **_DEFAULT_TIMEOUTS, **overrides}
+
+    # The daemon's registration timeout limits the steps from boot to join together.
+    join_steps = [step for step in STEPS if step not in _DEFAULT_TIMEOUTS]
+    join_seconds = min(registration_seconds, sum(timeouts[step] for step in join_steps))
+    other_seconds = sum(timeouts[step] for step in _DEFAULT_TIMEOUTS)
+    return timeouts, timedelta(seconds=join_seconds + other_seconds + _LIFETIME_MARGIN_SECONDS)
 
 
-def _announce(launch: Launch, longest: timedelta) -> None:
-    """Print which machine the trial would buy, and what it costs if it runs for the ``longest`` time."""
+def _announce(launch: Launch, max_lifetime: timedelta) -> None:
+    """Print which instance the trial would launch, and the most that it can cost."""
     _print_wrapped(
         f"The test buys one {_describe_offering(launch)} for a few minutes. That costs at most "
-        f"{_format_cost(launch, longest.total_seconds())}, plus disk and traffic."
+        f"{_format_cost(launch, max_lifetime.total_seconds())}, plus disk and traffic."
     )
 
 
 def _confirm() -> None:
-    """Ask the user whether to buy the machine, and exit with code 1 on "no".
+    """Ask the user whether to launch the instance, and exit with code 1 on "no".
 
     Raises ``TrialError`` if there is no terminal to ask at.
     """
@@ -174,118 +206,141 @@ def _require_same_offering(agreed: Launch, launch: Launch) -> Launch:
     return launch
 
 
-def _run(
+def _run_trial(
     trial: Trial,
     timeouts: Mapping[str, int],
     launch: Launch,
     snapshot: Snapshot,
     pool: NodePool,
-    on_node: Callable[[Manifest], None],
+    report_node: Callable[[Manifest], None],
 ) -> int:
     """Run the trial, print each step's outcome, and return the exit code.
 
-    The machine is terminated afterwards, whatever happens. If a step fails, a file for a bug report is written.
-    At the end, ``on_node`` gets the Node, which is empty if none has appeared.
+    The instance is terminated afterwards, whatever happens. If a step fails, a file for a bug report is written.
+    At the end, ``report_node`` is called with the Node, or with an empty dict if none has appeared.
     """
-    outcomes, began = list[Outcome](), time.monotonic()
+    outcomes: list[Outcome] = []
+    started_at = time.monotonic()
     with _catch_signals() as interrupted:
         try:
             _print_line("")
             for outcome in trial.run(timeouts, interrupted.is_set):
                 outcomes.append(outcome)
                 _print_outcome(outcome)
-            is_interrupted = len(outcomes) < len(STEPS) and not any(outcome.failure for outcome in outcomes)
-            if is_interrupted:
+            was_interrupted = len(outcomes) < len(STEPS) and not any(outcome.failure for outcome in outcomes)
+            if was_interrupted:
                 _print_line("\ninterrupted; the machine is given back first")
         finally:
-            seen, ended = copy(trial.seen), time.monotonic()
-            given = trial.give_back()
-        outcomes.append(Outcome("give back", time.monotonic() - ended, given.sentence, given.failure))
-        _print_outcome(outcomes[-1])
-    if failures := {outcome.step: outcome.failure for outcome in outcomes if outcome.failure is not None}:
-        _print_failures(failures, seen.console)
-        _print_wrapped(
-            _write_bug_report(bug_report(snapshot, pool, outcomes, seen), f"joinery-try-{launch.draft.name}.json")
-        )
-    elif not is_interrupted:
-        _print_line(f"\nNodePool {pool.name} works: from the request to a working pod in {duration(ended - began)}.")
-    on_node(seen.node)
-    _print_cost(launch, given)
-    return 1 if failures else INTERRUPTED if is_interrupted else 0
+            observed = copy(trial.seen)  # the state before the cleanup, for the bug report
+            finished_at = time.monotonic()
+            cleanup = trial.give_back()
+        cleanup_outcome = Outcome("give back", time.monotonic() - finished_at, cleanup.sentence, cleanup.failure)
+        outcomes.append(cleanup_outcome)
+        _print_outcome(cleanup_outcome)
+
+    failures = {outcome.step: outcome.failure for outcome in outcomes if outcome.failure is not None}
+    if failures:
+        _print_failures(failures, observed.console)
+        report = bug_report(snapshot, pool, outcomes, observed)
+        _print_wrapped(_write_bug_report(report, f"joinery-try-{launch.draft.name}.json"))
+    elif not was_interrupted:
+        elapsed = duration(finished_at - started_at)
+        _print_line(f"\nNodePool {pool.name} works: from the request to a working pod in {elapsed}.")
+    report_node(observed.node)
+    _print_cost(launch, cleanup)
+
+    if failures:
+        return 1
+    return _EXIT_CODE_INTERRUPTED if was_interrupted else 0
 
 
-def _tell_system(api: KubeApi, settings: Settings, snapshot: Snapshot, pool: NodePool, node: Manifest) -> None:
-    """Print how the test node's system differs from the workers', and remember it for `joinery cost`."""
-    if (system := System.of(node)) == System():
+def _report_node_software(api: KubeApi, settings: Settings, snapshot: Snapshot, pool: NodePool, node: Manifest) -> None:
+    """Print how the test node's kernel and containerd differ from those of the workers that the pool was imported from.
+
+    The versions are also stored in the cluster, for `joinery cost`.
+    """
+    software = System.of(node)
+    if software == System():  # no Node has appeared, or it reported no versions
         return
     try:
-        if clause := difference(system, worker_systems(api, workers_of(pool.meta.annotations))):
-            _print_wrapped(f"Note: {clause}.")
-        node_class = next(one for one in snapshot.classes if one.name == pool.node_class)
-        remember_trial(api, settings.namespace, node_class, system)
+        worker_software = worker_systems(api, workers_of(pool.meta.annotations))
+        if message := difference(software, worker_software):
+            _print_wrapped(f"Note: {message}.")
+        node_class = next(candidate for candidate in snapshot.classes if candidate.name == pool.node_class)
+        remember_trial(api, settings.namespace, node_class, software)
     except KubeError as error:
         _print_wrapped(f"Note: its kernel and containerd may not be compared with your workers': {error}")
 
 
 def _print_failures(failures: Mapping[str, Failure], console: str) -> None:
-    """Print the last lines of the machine's console, then advice for each failed step.
+    """Print the last lines of the instance's console, then advice for each failed step.
 
     If there were console lines, each step's cause is printed again with its advice.
     """
     width = _width()
-    if lines := join_progress.read(console).excerpt(width, CONSOLE_LINES):
-        _print_line("\n".join(["", "From the machine's console:", *lines]))
+    console_lines = join_progress.read(console).excerpt(width, _CONSOLE_LINES)
+    if console_lines:
+        _print_line("\n".join(["", "From the machine's console:", *console_lines]))
     for step, failure in failures.items():
         _print_line("")
-        if lines:
+        if console_lines:
             _print_wrapped(f"Step {step} has failed: {failure.cause.rstrip('.')}.")
-        _print_line("\n".join(Message.of("", title="What to do:", advice=failure.advice).lines(width, "")))
+        advice = Message.of("", title="What to do:", advice=failure.advice)
+        _print_line("\n".join(advice.lines(width, "")))
     _print_line("")
 
 
-def _write_bug_report(report: bytes, name: str) -> str:
+def _write_bug_report(report: bytes, file_name: str) -> str:
     """Write the bug report to a new file, and return a message for the user with its path or the error.
 
-    The file goes into the current folder, or into the temporary folder if that fails.
+    The file is written to the current directory, or to the temporary directory if that fails.
     """
-    for path in (Path(name), Path(tempfile.gettempdir(), name)):
+    for path in (Path(file_name), Path(tempfile.gettempdir(), file_name)):
         try:
-            with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            # Only the user may read the file, and an existing one is never overwritten.
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
                 file.write(report)
         except OSError as error:
-            why = system_reason(error)
+            last_error = system_reason(error)
         else:
             return f"For a bug report, read and attach {path.absolute()}"
-    return f"The file for a bug report cannot be written: {why}"
+    return f"The file for a bug report cannot be written: {last_error}"
 
 
-def _print_cost(launch: Launch, given: GivenBack) -> None:
-    if given.billed_seconds:
-        seconds = given.billed_seconds
+def _print_cost(launch: Launch, cleanup: GivenBack) -> None:
+    if seconds := cleanup.billed_seconds:
         _print_wrapped(
             f"It cost about {_format_cost(launch, seconds)}: {duration(seconds)} of {_describe_offering(launch)}."
         )
 
 
 def _describe_offering(launch: Launch) -> str:
-    return f"{launch.instance_type} {launch.capacity_type} in {launch.zone} at ${launch.price_nano_usd / 1e9:.4f}/h"
+    usd_per_hour = launch.price_nano_usd / _NANO_USD_PER_USD
+    return f"{launch.instance_type} {launch.capacity_type} in {launch.zone} at ${usd_per_hour:.4f}/h"
 
 
 def _format_cost(launch: Launch, seconds: float) -> str:
-    return f"${launch.price_nano_usd / 1e9 * seconds / 3600:.4f}"
+    usd_per_hour = launch.price_nano_usd / _NANO_USD_PER_USD
+    return f"${usd_per_hour * seconds / 3600:.4f}"
 
 
 def _print_outcome(outcome: Outcome) -> None:
-    word, colour = ("ok  ", "green") if outcome.failure is None else ("fail", "red")
-    mark = word if os.environ.get("NO_COLOR") else click.style(word, fg=colour)
+    """Print one row of the table of steps: the verdict, the step, its duration and its message."""
+    succeeded = outcome.failure is None
+    verdict = "ok  " if succeeded else "fail"
+    if not os.environ.get("NO_COLOR"):
+        verdict = click.style(verdict, fg="green" if succeeded else "red")
     seconds = "-" if outcome.seconds is None else f"{outcome.seconds:.0f} s"
-    _print_wrapped(outcome.sentence, f"{mark}  {outcome.step:10}  {seconds:>5}  ")
+    _print_wrapped(outcome.sentence, prefix=f"{verdict}  {outcome.step:10}  {seconds:>5}  ")
 
 
-def _print_wrapped(text: str, columns: str = "") -> None:
-    """Print the text to the right of ``columns``, wrapped to the terminal."""
-    indent = " " * len(click.unstyle(columns))
-    _print_line(columns + "\n".join(wrapped(text, _width(), indent, indent)).removeprefix(indent))
+def _print_wrapped(text: str, prefix: str = "") -> None:
+    """Print the text to the right of ``prefix``, wrapped to the terminal."""
+    # The prefix may have color codes, which take no space. So wrap with a plain indent, and swap the prefix in after.
+    indent = " " * len(click.unstyle(prefix))
+    indented_text = "\n".join(wrapped(text, _width(), indent, indent))
+    _print_line(prefix + indented_text.removeprefix(indent))
 
 
 def _width() -> int | None:
@@ -297,7 +352,7 @@ def _width() -> int | None:
 
 
 def _print_line(line: str) -> None:
-    """Print a line and ignore write errors, so that the machine is terminated even if the terminal has closed."""
+    """Print a line and ignore write errors, so that the instance is terminated even if the terminal has closed."""
     with suppress(OSError):
         echo(line)
 
@@ -306,39 +361,43 @@ def _print_line(line: str) -> None:
 def _catch_signals() -> Iterator[threading.Event]:
     """Yield an event that is set on Ctrl-C, SIGTERM or SIGHUP. Inside the block, these do not end the process."""
     interrupted = threading.Event()
-    numbers = [signal.SIGINT, signal.SIGTERM]
+    signals = [signal.SIGINT, signal.SIGTERM]
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # under nohup, the trial goes on without its terminal
-        numbers.append(signal.SIGHUP)
-    before = [signal.signal(number, lambda *_: interrupted.set()) for number in numbers]
+        signals.append(signal.SIGHUP)
+    previous_handlers = [signal.signal(number, lambda *_: interrupted.set()) for number in signals]
     try:
         yield interrupted
     finally:
-        for number, handler in zip(numbers, before, strict=True):
+        for number, handler in zip(signals, previous_handlers, strict=True):
             signal.signal(number, handler)
 
 
-def bug_report(snapshot: Snapshot, pool: NodePool, outcomes: Sequence[Outcome], seen: Seen) -> bytes:
+def bug_report(snapshot: Snapshot, pool: NodePool, outcomes: Sequence[Outcome], observed: Seen) -> bytes:
     """Return the report of a failed test launch as JSON.
 
     It contains no tokens and no userData. The cluster's other pods and nodes are left out too.
     """
-    concerned = Snapshot(
+    reduced_snapshot = Snapshot(
         now=snapshot.now,
         cluster=snapshot.cluster,
         settings=snapshot.settings,
         pools=(pool,),
         classes=tuple(node_class for node_class in snapshot.classes if node_class.name == pool.node_class),
-        claims=(seen.claim,) if seen.claim is not None else (),
+        claims=(observed.claim,) if observed.claim is not None else (),
     )
     body = {
         "apiVersion": API_VERSION,
         "kind": "Trial",
         "version": __version__,
         "steps": outcomes,
-        "console": redacted(seen.console).splitlines(),
-        "events": [{key: event.get(key) for key in ("lastTimestamp", "reason", "message")} for event in seen.events],
-        "node": {key: seen.node.get(key) for key in ("spec", "status")},
-        "pod": seen.pod.get("status"),
-        "objects": msgspec.json.decode(snapshot_file.encode(concerned))["snapshot"],
+        "console": redacted(observed.console).splitlines(),
+        "events": [_pick_keys(event, "lastTimestamp", "reason", "message") for event in observed.events],
+        "node": _pick_keys(observed.node, "spec", "status"),
+        "pod": observed.pod.get("status"),
+        "objects": msgspec.json.decode(snapshot_file.encode(reduced_snapshot))["snapshot"],
     }
     return pretty(body) + b"\n"
+
+
+def _pick_keys(manifest: Manifest, *keys: str) -> Manifest:
+    return {key: manifest.get(key) for key in keys}

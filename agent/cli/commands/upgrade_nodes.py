@@ -1,7 +1,14 @@
-"""`joinery upgrade-nodes`: replaces the nodes with an older kubelet after the control plane was upgraded."""
+"""`joinery upgrade-nodes`: has nodes with an older kubelet replaced, after the control plane was upgraded.
+
+New nodes join with the control plane's version, but existing nodes are not replaced until the user asks. This command
+writes the control plane's version to the annotation ``names.KUBERNETES_VERSION`` of NodePools. The daemon then treats
+their older nodes as drifted, and replaces them within the disruption budgets.
+
+*Fixed nodes*, which Joinery did not launch, are only counted: the user upgrades them with kubeadm.
+"""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import click
@@ -20,6 +27,9 @@ from agent.kube.errors import KubeError, NotFound
 from agent.model import names
 from agent.model.reasons import count
 
+_NO_POOL = ""
+"""Stands for the NodePool of a fixed node."""
+
 
 class _Meta(msgspec.Struct):
     name: str
@@ -33,7 +43,9 @@ class _NodeInfo(msgspec.Struct, frozen=True, rename="camel"):
 
 class _Status(msgspec.Struct, frozen=True, rename="camel"):
     node_info: _NodeInfo = _NodeInfo()
+    """Of a Node."""
     node_name: str = ""
+    """Of a NodeClaim."""
 
 
 class _Object(msgspec.Struct):
@@ -67,77 +79,117 @@ def upgrade_nodes(pools: tuple[str, ...], dry_run: bool, settings: str, kubeconf
         raise click.ClickException(str(error)) from error
 
 
-def _upgrade_pools(api: KubeApi, named: Sequence[str], settings: str, *, dry_run: bool) -> None:
-    """Annotate NodePools with the control plane's release, so that their older nodes drift and are replaced.
+def _upgrade_pools(api: KubeApi, pool_names: Sequence[str], settings_path: str, *, dry_run: bool) -> None:
+    """Annotate NodePools with the control plane's version, and print how many of their nodes will be replaced.
 
-    If ``named`` is empty, all pools are annotated. If the control plane runs several versions, the lowest counts.
-    Prints for each pool how many nodes will be replaced. With ``dry_run``, it only prints.
+    If ``pool_names`` is empty, all pools are annotated. With ``dry_run``, it only prints.
     """
-    versions = control_plane_versions(api)
-    wanted = release_of(versions[0])
-    if not wanted:
-        raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
-    if release_of(versions[-1]) != wanted:
-        sentence = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
-        tell(f"{sentence}; run this again once all of it is upgraded")
+    target_version = _target_version(api)
     pools = {pool.metadata.name: pool for pool in _list_objects(api, api_paths.node_pools())}
-    if unknown := [name for name in named if name not in pools]:
-        raise click.ClickException(f"there is no NodePool {', '.join(unknown)}")
-    nodes = defaultdict[str, dict[str, str]](dict)
-    for node in _list_objects(api, api_paths.nodes()):
-        nodes[node.metadata.labels.get(names.NODEPOOL, "")][node.metadata.name] = node.status.node_info.kubelet_version
-    replaced = set[str]()
-    for name in named or sorted(pools):
+    if unknown_names := [name for name in pool_names if name not in pools]:
+        raise click.ClickException(f"there is no NodePool {', '.join(unknown_names)}")
+    selected_pools = pool_names or sorted(pools)
+    versions_by_pool = _read_kubelet_versions(api)
+
+    nodes_to_replace: set[str] = set()
+    for name in selected_pools:
         # Nodes that are still joining may turn out to be old, so annotate even a pool that has no old nodes now.
-        if not dry_run and pools[name].metadata.annotations.get(names.KUBERNETES_VERSION) != wanted:
-            api.merge_patch(
-                api_paths.node_pools(name), {"metadata": {"annotations": {names.KUBERNETES_VERSION: wanted}}}
-            )
-        old = {node: version for node, version in nodes[name].items() if is_older(version, wanted)}
-        replaced.update(old)
-        echo(f"nodepool/{name}: {_describe_old_nodes([*old.values()], len(nodes[name]), wanted)}")
-    older = (version for version in nodes[""].values() if is_older(version, wanted))
-    if nodes[""]:
-        echo(_describe_fixed_nodes([*older], len(nodes[""]), wanted))
-    others = (one for pool in nodes.keys() - {"", *(named or pools)} for one in nodes[pool].values())
-    if left_out := sum(is_older(version, wanted) for version in others):
-        echo(f"left out: {count(left_out, 'older node')} of other NodePools")
-    if replaced and not dry_run:
-        _retry_failed_upgrades(api, replaced, wanted)
-    if dry_run and replaced:
-        warn_of_moves(api, settings, lambda node: node.name in replaced)
+        if not dry_run and pools[name].metadata.annotations.get(names.KUBERNETES_VERSION) != target_version:
+            patch = {"metadata": {"annotations": {names.KUBERNETES_VERSION: target_version}}}
+            api.merge_patch(api_paths.node_pools(name), patch)
+        version_by_node = versions_by_pool.get(name, {})
+        old_nodes = _older_nodes(version_by_node, target_version)
+        nodes_to_replace.update(old_nodes)
+        echo(f"nodepool/{name}: {_describe_old_nodes(old_nodes, len(version_by_node), target_version)}")
+    _print_nodes_left_out(versions_by_pool, selected_pools, target_version)
+
+    if nodes_to_replace:
+        if dry_run:
+            warn_of_moves(api, settings_path, lambda node: node.name in nodes_to_replace)
+        else:
+            _retry_failed_upgrades(api, nodes_to_replace, target_version)
     if not pools:
         echo("there is no NodePool")
     elif dry_run:
         echo("nothing was changed")
 
 
-def _retry_failed_upgrades(api: KubeApi, old_nodes: set[str], wanted: str) -> None:
-    """Let those of the old nodes drift again that were launched for the wanted version, but did not get it.
+def _target_version(api: KubeApi) -> str:
+    """Return the version that new nodes join with, such as "1.36.3". Warns if the control plane is half upgraded."""
+    versions = control_plane_versions(api)  # lowest first
+    target_version = release_of(versions[0])
+    if not target_version:
+        raise click.ClickException(f"the API server's version, {versions[0]}, cannot be read")
+    if release_of(versions[-1]) != target_version:
+        message = f"the control plane runs {' and '.join(versions)}, and nodes join with the lowest"
+        tell(f"{message}; run this again once all of it is upgraded")
+    return target_version
 
-    The daemon does not retry by itself, because it cannot know when the package source has the release.
+
+def _read_kubelet_versions(api: KubeApi) -> dict[str, dict[str, str]]:
+    """Return each node's kubelet version, as ``{pool name: {node name: version}}``."""
+    versions_by_pool: dict[str, dict[str, str]] = defaultdict(dict)
+    for node in _list_objects(api, api_paths.nodes()):
+        pool_name = node.metadata.labels.get(names.NODEPOOL, _NO_POOL)
+        versions_by_pool[pool_name][node.metadata.name] = node.status.node_info.kubelet_version
+    return versions_by_pool
+
+
+def _older_nodes(version_by_node: Mapping[str, str], target_version: str) -> dict[str, str]:
+    return {node: version for node, version in version_by_node.items() if is_older(version, target_version)}
+
+
+def _print_nodes_left_out(
+    versions_by_pool: Mapping[str, Mapping[str, str]], selected_pools: Sequence[str], target_version: str
+) -> None:
+    """Print how many fixed nodes, and how many older nodes of other NodePools, will not be replaced."""
+    if fixed_nodes := versions_by_pool.get(_NO_POOL):
+        echo(_describe_fixed_nodes(_older_nodes(fixed_nodes, target_version), len(fixed_nodes), target_version))
+
+    other_pools = versions_by_pool.keys() - {_NO_POOL, *selected_pools}
+    old_count = sum(len(_older_nodes(versions_by_pool[name], target_version)) for name in other_pools)
+    if old_count:
+        echo(f"left out: {count(old_count, 'older node')} of other NodePools")
+
+
+def _retry_failed_upgrades(api: KubeApi, old_nodes: set[str], target_version: str) -> None:
+    """Let those of the old nodes drift again that were launched for the target version, but did not get it.
+
+    The daemon does not retry by itself, because it cannot know when the package repository has the release. It takes
+    the annotation on the NodeClaim to mean that the upgrade was tried, so this removes that annotation.
     """
     for claim in _list_objects(api, api_paths.node_claims()):
-        was_launched_for_wanted = claim.metadata.annotations.get(names.KUBERNETES_VERSION) == wanted
-        if was_launched_for_wanted and claim.status.node_name in old_nodes:
+        was_launched_for_target = claim.metadata.annotations.get(names.KUBERNETES_VERSION) == target_version
+        if was_launched_for_target and claim.status.node_name in old_nodes:
             patch = {"metadata": {"annotations": {names.KUBERNETES_VERSION: None}}}
             with suppress(NotFound):
                 api.merge_patch(api_paths.node_claims(claim.metadata.name), patch)
 
 
 def _list_objects(api: KubeApi, path: str) -> list[_Object]:
-    return [item for page in api.pages(path) for item in msgspec.json.decode(page, type=_List).items]
+    objects: list[_Object] = []
+    for page in api.pages(path):
+        objects += msgspec.json.decode(page, type=_List).items
+    return objects
 
 
-def _describe_fixed_nodes(old: Sequence[str], total: int, wanted: str) -> str:
-    lead = f"left out: {count(total, 'fixed node')}"
-    if not old:
-        return f"{lead}, none older than v{wanted}"
-    return f"{lead}, {len(old)} older than v{wanted} ({', '.join(sorted({*old}))}); upgrade those with kubeadm"
+def _describe_fixed_nodes(old_nodes: Mapping[str, str], total: int, target_version: str) -> str:
+    heading = f"left out: {count(total, 'fixed node')}"
+    if not old_nodes:
+        return f"{heading}, none older than v{target_version}"
+    old_versions = _distinct_versions(old_nodes)
+    return f"{heading}, {len(old_nodes)} older than v{target_version} ({old_versions}); upgrade those with kubeadm"
 
 
-def _describe_old_nodes(old: Sequence[str], total: int, wanted: str) -> str:
-    if not old:
-        return f"no node is older than v{wanted}"
-    verb = "is" if len(old) == 1 else "are"
-    return f"{len(old)} of {total} nodes {verb} older than v{wanted} ({', '.join(sorted({*old}))}) and will be replaced"
+def _describe_old_nodes(old_nodes: Mapping[str, str], total: int, target_version: str) -> str:
+    if not old_nodes:
+        return f"no node is older than v{target_version}"
+    verb = "is" if len(old_nodes) == 1 else "are"
+    old_versions = _distinct_versions(old_nodes)
+    return (
+        f"{len(old_nodes)} of {total} nodes {verb} older than v{target_version} ({old_versions}) and will be replaced"
+    )
+
+
+def _distinct_versions(version_by_node: Mapping[str, str]) -> str:
+    return ", ".join(sorted(set(version_by_node.values())))

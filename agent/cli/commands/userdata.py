@@ -1,4 +1,9 @@
-"""`joinery userdata render`: prints exactly the userData that an instance of a class gets."""
+"""`joinery userdata render`: prints exactly the userData that an instance of an EC2NodeClass gets, for debugging.
+
+The userData is rendered from three inputs: the EC2NodeClass, the daemon's settings, and the *join facts*, which are
+what `kubeadm join` must know about the cluster, such as its endpoint, CA and version. The class and the facts come from
+the cluster, or from files. With files for both, the command works offline.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -60,30 +65,39 @@ def render_command(
     if name is None and filename is None:
         raise click.UsageError("name an EC2NodeClass in the cluster, or a manifest with -f")
     with _as_click_errors():
-        loaded = None if filename is not None and facts_file is not None else load(settings)
-        facts = parse_facts(read_text(facts_file)) if facts_file is not None else None
-        if filename is not None and facts is not None:
-            _print(
-                _render_class(_class_from_file(filename, name), facts, _load_render_options(settings)), script=script
-            )
-            return
-        assert loaded is not None  # only the branch above does without settings
-        with KubeApi.from_kubeconfig(kubeconfig or loaded.kubeconfig) as api:
-            node_class = (
-                _class_from_file(filename, name) if filename is not None else _class_from_cluster(api, name or "")
-            )
-            facts = ecr_credential_provider.with_usage(
-                facts or facts_for(api, loaded), ecr_credential_provider.read_usage(api)
-            )
-            text = _render_class(node_class, facts, _load_render_options(settings))
-        _print(text, script=script)
+        if filename is not None and facts_file is not None:
+            facts = parse_facts(read_text(facts_file))
+            user_data = _render_class(_class_from_file(filename, name), facts, _load_render_options(settings))
+        else:
+            user_data = _render_with_cluster(name, filename, facts_file, settings, kubeconfig)
+        _print_user_data(user_data, only_script=script)
 
 
-def _print(user_data: str, *, script: bool) -> None:
-    if script:
+def _render_with_cluster(
+    name: str | None, filename: str | None, facts_file: str | None, settings_path: str, kubeconfig: str | None
+) -> str:
+    """Return the userData. The class and the join facts come from the cluster, unless a file is named for them."""
+    settings = load(settings_path)
+    facts = parse_facts(read_text(facts_file)) if facts_file is not None else None
+    with KubeApi.from_kubeconfig(kubeconfig or settings.kubeconfig) as api:
+        if filename is not None:
+            node_class = _class_from_file(filename, name)
+        else:
+            node_class = _class_from_cluster(api, name or "")
+        if facts is None:
+            facts = facts_for(api, settings)
+        # The userData also depends on whether the cluster pulls images from ECR.
+        facts = ecr_credential_provider.with_usage(facts, ecr_credential_provider.read_usage(api))
+        return _render_class(node_class, facts, _load_render_options(settings_path))
+
+
+def _print_user_data(user_data: str, *, only_script: bool) -> None:
+    if only_script:
         click.echo(script_in(user_data), nl=False)
+    elif sys.stdout.isatty():
+        click.echo(user_data, nl=False)
     else:
-        click.echo(user_data if sys.stdout.isatty() else packed(user_data), nl=False)
+        click.echo(packed(user_data), nl=False)  # the bytes that EC2 gets, which may be gzip
 
 
 @contextmanager
@@ -94,9 +108,9 @@ def _as_click_errors() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-def _load_render_options(settings: str) -> RenderOptions:
+def _load_render_options(settings_path: str) -> RenderOptions:
     """Return the userData options from the settings file, or the defaults if there is no such file."""
-    return render_options(load(settings)) if Path(settings).exists() else RenderOptions()
+    return render_options(load(settings_path)) if Path(settings_path).exists() else RenderOptions()
 
 
 def _class_from_cluster(api: KubeApi, name: str) -> ParsedNodeClass:
@@ -110,19 +124,18 @@ def _class_from_cluster(api: KubeApi, name: str) -> ParsedNodeClass:
 def _class_from_file(path: str, name: str | None) -> ParsedNodeClass:
     """Return the EC2NodeClass with this name from a file. ``name`` may be None if the file has only one class.
 
-    Raises ``TemplateFault`` if the file has faults, or unless exactly one class matches.
+    Raises ``TemplateFault`` if the file has errors, or unless exactly one class matches.
     """
-    documents = read_documents(path)
-    if documents.faults:
-        raise TemplateFault("\n".join(str(fault) for fault in documents.faults))
-    classes = [parse_node_class(d.obj) for d in documents.documents if d.obj.get("kind") == _KIND]
-    chosen = [c for c in classes if name is None or c.meta.name == name]
-    if len(chosen) != 1:
-        there = ", ".join(c.meta.name for c in classes) or "none"
-        raise TemplateFault(
-            f"{path} must contain exactly one {_KIND}{f' {name}' if name else ''}; it contains: {there}"
-        )
-    return chosen[0]
+    file = read_documents(path)
+    if file.faults:
+        raise TemplateFault("\n".join(str(error) for error in file.faults))
+    classes = [parse_node_class(document.obj) for document in file.documents if document.obj.get("kind") == _KIND]
+    matches = [node_class for node_class in classes if name is None or node_class.meta.name == name]
+    if len(matches) != 1:
+        expected = f"{_KIND} {name}" if name else _KIND
+        class_names = ", ".join(node_class.meta.name for node_class in classes) or "none"
+        raise TemplateFault(f"{path} must contain exactly one {expected}; it contains: {class_names}")
+    return matches[0]
 
 
 def _render_class(node_class: ParsedNodeClass, facts: JoinFacts, options: RenderOptions) -> str:

@@ -1,4 +1,8 @@
-"""`joinery workloads`: what consolidation and drift do to each workload, and the edit that helps."""
+"""`joinery workloads`: shows which workloads would have downtime or lose data when their nodes are replaced.
+
+It also suggests edits that prevent this. This module has only the options; ``agent.cli.workloads_report`` does the
+work.
+"""
 
 import click
 
