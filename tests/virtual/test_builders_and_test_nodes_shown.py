@@ -5,8 +5,9 @@ import pytest
 from agent.cli.commands.history import history_table
 from agent.core.explanations.nodes import explain_node
 from agent.report.plans.explain import node_text
-from agent.report.records.cost_history import History, spent
+from agent.report.records.cost_history import History
 from agent.report.records.object_history import Recorded
+from agent.report.records.period_costs import spent
 from agent.report.status import status_text
 from agent.report.status_document import BUILDERS, TEST_NODES
 from tests.report.serving.page_helpers import draw

@@ -84,7 +84,7 @@ def _print_past_cost(
     Raises ``ClickException`` if the file has no entries for that period.
     """
     from agent.cli.commands.history import read_history  # noqa: PLC0415 - slow imports, needed only for --since
-    from agent.report.records.cost_history import spent  # noqa: PLC0415
+    from agent.report.records.period_costs import spent  # noqa: PLC0415
 
     entries = read_history(record, settings_path, folder, kubeconfig)
     costs = spent(entries, since, datetime.now(UTC))

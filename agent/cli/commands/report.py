@@ -48,7 +48,7 @@ from agent.model.names import InstanceTypeName
 from agent.model.plan import Snapshot
 from agent.report.costs import cost_text
 from agent.report.formatting.json_output import API_VERSION, pretty
-from agent.report.records import cost_history, dry_run_text, headroom_text, replay_comparison
+from agent.report.records import cost_history, dry_run_text, headroom_text, period_costs, replay_comparison
 from agent.report.records.dry_run_recorder import read
 from agent.report.records.dry_run_totals import Account, account
 from agent.report.records.jsonl_file import read_lines
@@ -255,14 +255,14 @@ def _print_wait_report(
         click.echo(separator + "\n".join(headroom_text.lines(*headroom)))
 
 
-def _read_history_totals(demand_file: Path, since: datetime, ended: datetime) -> cost_history.Spent | None:
+def _read_history_totals(demand_file: Path, since: datetime, ended: datetime) -> period_costs.Spent | None:
     """Return the totals of the daemon's history file, which has the real waits; None if it has none for the period."""
     history_file = demand_file.with_name(cost_history.NAME)
     try:
         entries, _ = read_lines(history_file, cost_history.Entry)
     except OSError:
         return None
-    return cost_history.spent(entries, since, max(ended, datetime.now(UTC)))
+    return period_costs.spent(entries, since, max(ended, datetime.now(UTC)))
 
 
 def _headroom_proposals(

@@ -9,7 +9,8 @@ from agent.cli.commands.history import history_table
 from agent.core.forecast.history_replay.replay import Replay
 from agent.report.costs import cost_text
 from agent.report.problems.detection import token_not_renewed
-from agent.report.records.cost_history import Entry, spent
+from agent.report.records.cost_history import Entry
+from agent.report.records.period_costs import spent
 from agent.report.records.replay_comparison import comparison_table
 from agent.report.serving.status_page import curve
 from agent.report.status import status_text

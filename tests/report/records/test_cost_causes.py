@@ -12,8 +12,9 @@ from agent.model.kubernetes import Headroom, Workload
 from agent.model.reasons import Reason
 from agent.report.costs import cost_text
 from agent.report.plans import plan_text
-from agent.report.records.cost_history import Entry, History, spent
+from agent.report.records.cost_history import Entry, History
 from agent.report.records.log_and_events import Journal
+from agent.report.records.period_costs import spent
 from agent.report.status_document import Share, pod_groups
 from tests.build import NOW, amounts, meta, pod, pool, snapshot
 from tests.report.fleets import drawn, joined

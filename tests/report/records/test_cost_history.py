@@ -13,9 +13,10 @@ from agent.model import names
 from agent.model.kubernetes import Condition, Node
 from agent.model.plan import Snapshot
 from agent.report.costs import cost_text
-from agent.report.records.cost_history import Entry, History, spent
+from agent.report.records.cost_history import Entry, History
 from agent.report.records.jsonl_file import Record, read_lines
 from agent.report.records.log_and_events import Journal
+from agent.report.records.period_costs import spent
 from agent.report.serving.status_page import curve
 from agent.report.status_document import Change, Share
 from tests.build import NOW, machine, meta, pod, snapshot

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from agent.cli import root
 from agent.model.pod_wait_times import Waits
 from agent.report.costs import cost_text
-from agent.report.records.cost_history import Entry, History, spent
+from agent.report.records.cost_history import Entry, History
 from agent.report.records.jsonl_file import read_lines
 from agent.report.records.log_and_events import Journal
+from agent.report.records.period_costs import spent
 from agent.report.records.pod_wait_times import WaitCounter
 from agent.report.serving.reporter import Reporting
 from agent.report.serving.status_server import Server
