@@ -1,4 +1,22 @@
-"""Carries out plans, one registered effect at a time. No other code writes what a plan decides."""
+"""Executes plans. Every write to Kubernetes or AWS that a plan leads to is made in this package.
+
+``agent.core`` only returns actions as values. Start reading at ``executor``, which runs each action in a worker thread
+by calling its *handler*. A handler performs *effects* in an order that is safe if the daemon crashes between any two.
+An effect is a function that makes one write; see ``effect_registry``.
+
+The handlers and their effects are grouped by subject:
+
+* ``launching``: creating a NodeClaim and launching its instance.
+* ``node_writes``: registering, uncordoning and relabeling nodes, and the writes that other modules share.
+* ``disrupting``: tainting and cordoning nodes before they are removed.
+* ``hand_overs_and_target_groups``: keeping traffic served during a drain.
+* ``keeping_disks``: retaining EBS volumes that hold data.
+* ``terminating``: evicting pods, terminating the instance, and removing the Node and the NodeClaim.
+* ``image_baking``: building and deleting prepared AMIs.
+* ``status_writes``: statuses, the daemon's stored state, and certificate requests.
+
+The executor keeps its bookkeeping in ``failing_actions`` and ``unseen_evictions``.
+"""
 
 from agent.daemon.act.effect_registry import EFFECTS, EffectContext, Fenced
 from agent.daemon.act.executor import Actor, object_of

@@ -1,6 +1,10 @@
-"""Records which actions fail, and reports those that keep failing as troubles.
+"""Tracks failed actions, and reports those that keep failing as problems, for example in `joinery status`.
 
-The words come from the action's class and from the error, so a new kind of action needs no entry here.
+A single failure is normal, because the next cycle plans the action again. But an action that fails every time, for
+example for lack of a permission, needs the user's attention.
+
+The report's wording is derived from the action's class name and from the error, so a new type of action needs no entry
+here. For example, ``RelabelNode`` gives "Joinery has failed to relabel node worker-1 for ...".
 """
 
 import re
@@ -21,34 +25,49 @@ from agent.model.reasons import duration
 from agent.report.problems.detection import LAUNCHES
 from agent.report.status_document import Trouble
 
-PATIENCE: Final = timedelta(minutes=1)
-"""An action keeps failing if it has failed more than once, and first this long ago."""
-UNPLANNED_FOR: Final = timedelta(seconds=30)
-"""A failure is forgotten when no plan has had its action for this long. A plan leaves out what is in progress."""
-TEMPLATES_UNPLANNED_FOR: Final = timedelta(minutes=15)
-"""The same for deleting a launch template, which is planned only once in ten minutes."""
-_LAUNCHING: Final = (a.Launch, a.ContinueLaunch, a.RecordLaunch)
-_DRAINING: Final = (a.BeginTermination, a.EvictPod, a.DeletePod, a.TerminateMachine, a.DeleteNode, a.RemoveFinalizer)
+REPORT_AFTER: Final = timedelta(minutes=1)
+"""An action is reported if it has failed more than once, and its first failure was at least this long ago."""
+FORGET_AFTER: Final = timedelta(seconds=30)
+"""A failure is forgotten when no plan has had its action for this long.
+
+It is not forgotten at once, because a plan also leaves out actions that are in progress.
+"""
+FORGET_TEMPLATE_DELETION_AFTER: Final = timedelta(minutes=15)
+"""The same for the deletion of a launch template, which is planned only every ten minutes."""
+
+_LAUNCH_ACTIONS: Final = (a.Launch, a.ContinueLaunch, a.RecordLaunch)
+_DRAIN_ACTIONS: Final = (
+    a.BeginTermination,
+    a.EvictPod,
+    a.DeletePod,
+    a.TerminateMachine,
+    a.DeleteNode,
+    a.RemoveFinalizer,
+)
+_NAMING_FIELDS: Final = ("instance", "pod", "node", "name", "template_id", "request", "claim", "node_class", "pool")
+"""The fields of actions that can name the action's object, in order of preference."""
 
 
 class Postponed(Retryable):
-    """Raised by an action that must wait for something normal, such as a PodDisruptionBudget. It is no failure."""
+    """Raised by an action that must wait for something normal, such as a PodDisruptionBudget. It is not reported."""
 
 
 class _Failure(msgspec.Struct):
+    """A series of consecutive failures of one action."""
+
     action: Action
     message: str
-    """The last error, and what to do about it."""
-    since: datetime
-    planned_at: datetime
+    """The last error, followed by advice."""
+    first_failed_at: datetime
+    last_planned_at: datetime
     is_repeated: bool
 
 
 class Failures:
-    """The actions whose last attempt has failed. Any thread may use it."""
+    """The actions whose last attempt has failed. Thread-safe."""
 
     def __init__(self, object_key: Callable[[Action], str]) -> None:
-        """Begin without failures. Actions of one class with the same ``object_key`` count as attempts at one thing."""
+        """Actions of the same type and with the same ``object_key`` count as attempts at the same thing."""
         self._object_key = object_key
         self._failures: dict[tuple[type, str], _Failure] = {}
         self._lock = threading.Lock()
@@ -56,72 +75,97 @@ class Failures:
     def add(self, action: Action, error: Exception, now: datetime) -> None:
         """Record a failed attempt."""
         with self._lock:
-            last = self._failures.get(self._key(action))
-            message = f"{str(error).rstrip('.')}; {_cure(error)}"
-            self._failures[self._key(action)] = _Failure(action, message, last.since if last else now, now, bool(last))
+            key = self._key(action)
+            previous = self._failures.get(key)
+            self._failures[key] = _Failure(
+                action=action,
+                message=f"{str(error).rstrip('.')}; {_advice(error)}",
+                first_failed_at=previous.first_failed_at if previous else now,
+                last_planned_at=now,
+                is_repeated=previous is not None,
+            )
 
     def clear(self, action: Action) -> None:
-        """Forget the action's failures, because an attempt has not failed."""
+        """Forget the action's failures, because its last attempt succeeded or was only postponed."""
         with self._lock:
             self._failures.pop(self._key(action), None)
 
     def forget_unplanned(self, planned: Iterable[Action], now: datetime) -> None:
-        """Forget the failures of actions that are no longer wanted. ``planned`` are those of the latest plan."""
+        """Forget the failures of actions that are no longer needed. ``planned`` are the latest plan's actions."""
         with self._lock:
-            wanted = {self._key(action) for action in planned} if self._failures else set()
+            if not self._failures:
+                return
+            planned_keys = {self._key(action) for action in planned}
             for key, failure in list(self._failures.items()):
-                kept = TEMPLATES_UNPLANNED_FOR if isinstance(failure.action, a.DeleteTemplate) else UNPLANNED_FOR
-                if key in wanted:
-                    failure.planned_at = now
-                elif now - failure.planned_at >= kept:
+                is_template_deletion = isinstance(failure.action, a.DeleteTemplate)
+                forget_after = FORGET_TEMPLATE_DELETION_AFTER if is_template_deletion else FORGET_AFTER
+                if key in planned_keys:
+                    failure.last_planned_at = now
+                elif now - failure.last_planned_at >= forget_after:
                     del self._failures[key]
 
     def troubles(self, now: datetime) -> list[Trouble]:
-        """Return one trouble for each class of actions that keep failing. It quotes the oldest failure's last error."""
-        alike: dict[type, list[_Failure]] = {}
+        """Return one problem for each type of action that keeps failing. It quotes the longest-failing action."""
+        failures_by_type: dict[type, list[_Failure]] = {}
         with self._lock:
             for failure in self._failures.values():
-                if failure.is_repeated and now - failure.since >= PATIENCE:
-                    alike.setdefault(type(failure.action), []).append(failure)
-        return [_trouble(first, len(others), now) for first, *others in alike.values()]
+                if failure.is_repeated and now - failure.first_failed_at >= REPORT_AFTER:
+                    failures_by_type.setdefault(type(failure.action), []).append(failure)
+        return [_as_problem(oldest, len(others), now) for oldest, *others in failures_by_type.values()]
 
     def _key(self, action: Action) -> tuple[type, str]:
         return type(action), self._object_key(action)
 
 
 def event_reason(action: Action) -> str:
-    """Return the reason of the Event for a failed action: Karpenter's if it has one, else such as FailedRelabelNode."""
-    if isinstance(action, _LAUNCHING):
+    """Return the reason of a failed action's Event: Karpenter's if there is one, or else like "FailedRelabelNode"."""
+    if isinstance(action, _LAUNCH_ACTIONS):
         return "LaunchFailed"
-    mark = action.annotations[names.CLOSED_FOR] if isinstance(action, a.CordonNode) else None
-    is_draining = isinstance(action, _DRAINING) or (mark or "").startswith(Purpose.DRAIN)
-    return "FailedDraining" if is_draining else f"Failed{type(action).__name__}"
+    if isinstance(action, _DRAIN_ACTIONS) or _is_cordon_for_drain(action):
+        return "FailedDraining"
+    return f"Failed{type(action).__name__}"
 
 
-def subject(action: Action) -> str:
-    """Return the name by which people know the action's object; empty if it has none."""
+def _is_cordon_for_drain(action: Action) -> bool:
+    if not isinstance(action, a.CordonNode):
+        return False
+    cordon_reason = action.annotations[names.CLOSED_FOR]
+    return cordon_reason is not None and cordon_reason.startswith(Purpose.DRAIN)
+
+
+def object_name(action: Action) -> str:
+    """Return the name by which users know the action's object, or "" if it has none."""
     if isinstance(action, a.Launch):
         return f"a node of NodePool {action.draft.pool}"
-    for part in ("instance", "pod", "node", "name", "template_id", "request", "claim", "node_class", "pool"):
-        value = getattr(action, part, None)
+    for field_name in _NAMING_FIELDS:
+        value = getattr(action, field_name, None)
         if isinstance(value, str):
             return value
         if isinstance(value, a.Target):
             return f"{value.namespace}/{value.name}" if value.namespace else value.name
-    return next((one.name for one in msgspec.structs.astuple(action) if isinstance(one, a.Target)), "")
+    # Fall back on any other object that the action refers to, such as a NodeOverlay.
+    for value in msgspec.structs.astuple(action):
+        if isinstance(value, a.Target):
+            return value.name
+    return ""
 
 
-def _trouble(failure: _Failure, others: int, now: datetime) -> Trouble:
-    """Return the trouble for a failure, and for that many ``others`` of the same class."""
-    action, name = failure.action, type(failure.action).__name__
-    verb = " ".join(re.findall("[A-Z][a-z]*", name)).lower()
-    what = f"{verb} {subject(action)}".strip() + (f" (+{others})" if others else "")
-    message = f"Joinery has failed to {what} for {duration((now - failure.since).total_seconds())}: {failure.message}"
-    topic = LAUNCHES if isinstance(action, _LAUNCHING) else ""
-    return Trouble("Action", name, "ActionFailed", message, title=f"Joinery cannot {what}", topic=topic)
+def _as_problem(failure: _Failure, other_count: int, now: datetime) -> Trouble:
+    """Return the report for a failure, which also stands for ``other_count`` more of the same type of action."""
+    action = failure.action
+    class_name = type(action).__name__
+    verb_phrase = " ".join(re.findall("[A-Z][a-z]*", class_name)).lower()
+    task = f"{verb_phrase} {object_name(action)}".strip()
+    if other_count:
+        task += f" (+{other_count})"
+
+    failing_for = duration((now - failure.first_failed_at).total_seconds())
+    message = f"Joinery has failed to {task} for {failing_for}: {failure.message}"
+    topic = LAUNCHES if isinstance(action, _LAUNCH_ACTIONS) else ""
+    return Trouble("Action", class_name, "ActionFailed", message, title=f"Joinery cannot {task}", topic=topic)
 
 
-def _cure(error: Exception) -> str:
+def _advice(error: Exception) -> str:
     if isinstance(error, AwsError):
         return "it keeps trying; to test its rights in AWS: `joinery check`"
     if isinstance(error, KubeError):

@@ -1,87 +1,106 @@
-"""Keeps requests answered while a node goes: hands single replicas over, and changes a node's target groups."""
+"""Makes the writes that keep a service available while its node is drained.
+
+* Evicting a Deployment's only pod would cause downtime. In a *hand-over*, the pod is instead released from its
+  ReplicaSet. The ReplicaSet creates a replacement, and the old pod keeps serving until that one is ready.
+* Instances are registered in ELB target groups, and deregistered before their nodes are removed. An annotation on the
+  NodeClaim lists the groups in which Joinery has registered the instance.
+
+``agent.core`` decides when to do either. Each ``@effect`` function makes one write.
+"""
 
 from collections.abc import Iterable
 
 from agent.aws.errors import AwsError
 from agent.daemon.act.effect_registry import EffectContext, effect
-from agent.daemon.act.node_writes import CLAIMS
+from agent.daemon.act.node_writes import CLAIMS, cached_claim
 from agent.kube import api_paths
 from agent.model import names
 from agent.model.actions import HandOverPod, ReturnPod, SetTargetGroups, Target
-from agent.model.kubernetes import NodeClaim
 from agent.model.target_groups import target_groups_in
 
 PODS = "pods"
+"""The watch cache's key for pods."""
 
 
 @effect
 def release_pod(context: EffectContext, action: HandOverPod) -> None:
-    """Take the pod out of its ReplicaSet, and make its Deployment its owner.
-
-    Without an owner, it would outlive the Deployment, and Argo CD might prune it. It is marked by an annotation,
-    because a new label would change its identity for Cilium.
-    """
-    owner = {
+    """Begin a hand-over: remove the label by which the ReplicaSet selects the pod."""
+    # Without an owner, the pod would outlive its Deployment, and Argo CD might prune it.
+    owner_reference = {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
         "name": action.deployment.name,
         "uid": action.deployment.uid,
     }
-    changes = {
+    metadata = {
         "labels": {names.POD_TEMPLATE_HASH: None},
+        # An annotation rather than a label, because a new label would change the pod's identity for Cilium.
         "annotations": {names.HANDED_OVER: context.clock().isoformat(timespec="seconds")},
-        "ownerReferences": [owner],
+        "ownerReferences": [owner_reference],
     }
-    _patch_pod(context, action.pod, changes)
+    _patch_pod(context, action.pod, metadata)
 
 
 @effect
 def return_pod(context: EffectContext, action: ReturnPod) -> None:
-    """Give a released pod its label back, so that its ReplicaSet adopts it again."""
+    """Undo a hand-over: give the pod its label back, so that its ReplicaSet adopts it again."""
     _patch_pod(context, action.pod, action.metadata)
 
 
 @effect
 def register_target(context: EffectContext, arn: str, action: SetTargetGroups) -> None:
-    """Register the instance in a target group."""
     assert context.targets is not None
     context.targets.change(arn, action.instance, joins=True)
 
 
 @effect
 def deregister_target(context: EffectContext, arn: str, action: SetTargetGroups) -> None:
-    """Deregister the instance from a target group."""
     assert context.targets is not None
     context.targets.change(arn, action.instance, joins=False)
 
 
 @effect
 def record_target_groups(context: EffectContext, claim: Target, arns: Iterable[str]) -> None:
-    """Annotate the claim with the target groups that its instance has joined."""
-    body = {"metadata": {"uid": claim.uid, "annotations": {names.TARGET_GROUPS: ",".join(sorted(arns)) or None}}}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(claim.name), body))
+    """Annotate the NodeClaim with its instance's target groups, or remove the annotation if there are none."""
+    annotation = ",".join(sorted(arns)) or None
+    patch = {"metadata": {"uid": claim.uid, "annotations": {names.TARGET_GROUPS: annotation}}}
+    response = context.api.merge_patch(api_paths.node_claims(claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 def set_target_groups(context: EffectContext, action: SetTargetGroups) -> None:
-    """Change the instance's target groups, and record on its claim what has worked. One refusal stops no other."""
-    claim = context.cache.get(CLAIMS, action.claim.name)
-    if not isinstance(claim, NodeClaim) or claim.uid != action.claim.uid:
+    """Register and deregister the instance, and record on its NodeClaim which changes succeeded.
+
+    An error for one target group does not stop the changes to the others. The first error is raised at the end.
+    """
+    claim = cached_claim(context, action.claim)
+    if claim is None:
         return
-    before, done, errors = set(target_groups_in(claim.meta)), set[str](), list[AwsError]()
+    recorded_arns = set(target_groups_in(claim.meta))
+
+    changed_arns: set[str] = set()
+    errors: list[AwsError] = []
     for arn in (*action.join, *action.leave):
         try:
-            (register_target if arn in action.join else deregister_target)(context, arn, action)
+            if arn in action.join:
+                register_target(context, arn, action)
+            else:
+                deregister_target(context, arn, action)
         except AwsError as error:
             errors.append(error)
         else:
-            done.add(arn)
-    if (after := (before | done) - done.intersection(action.leave)) != before:
-        record_target_groups(context, action.claim, after)
+            changed_arns.add(arn)
+
+    deregistered_arns = changed_arns.intersection(action.leave)
+    current_arns = (recorded_arns | changed_arns) - deregistered_arns
+    if current_arns != recorded_arns:
+        record_target_groups(context, action.claim, current_arns)
     if errors:
         raise errors[0]
 
 
-def _patch_pod(context: EffectContext, pod: Target, changes: dict[str, object]) -> None:
-    """Change the pod's metadata, unless the pod has changed since the decision."""
-    body = {"metadata": {"uid": pod.uid, "resourceVersion": pod.resource_version, **changes}}
-    context.cache.wrote(PODS, context.api.merge_patch(api_paths.pods(pod.namespace, pod.name), body))
+def _patch_pod(context: EffectContext, pod: Target, metadata: dict[str, object]) -> None:
+    """Patch the pod's metadata. Raises ``Conflict`` if the pod has changed since the decision."""
+    patch = {"metadata": {"uid": pod.uid, "resourceVersion": pod.resource_version, **metadata}}
+    response = context.api.merge_patch(api_paths.pods(pod.namespace, pod.name), patch)
+    context.cache.wrote(PODS, response)

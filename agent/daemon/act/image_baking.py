@@ -1,4 +1,15 @@
-"""Carries out baking: records a bake, launches its builder, makes the image, and removes what is no longer needed."""
+"""Makes the writes for *baking*: preparing an AMI for an EC2NodeClass, so that its nodes start faster.
+
+One bake spans several cycles, each of which plans the next action:
+
+1. The bake is recorded in an annotation on the EC2NodeClass, and a temporary *builder* instance is launched from the
+   base image. The builder prepares its disk and powers itself off.
+2. An AMI is created from the stopped builder.
+3. The builder is terminated. Once the AMI is no longer needed, it is deregistered and its EBS snapshot is deleted.
+
+If EC2 rejects step 1 or 2, the error is stored in the bake's record rather than raised. Each ``@effect`` function makes
+one write. ``HANDLERS`` at the end lists the entry points.
+"""
 
 import hashlib
 from collections.abc import Callable, Iterator
@@ -14,7 +25,7 @@ from agent.aws import errors as aws
 from agent.aws.create_fleet import FleetAnswer, offerings_to_leave_out
 from agent.core.state.cluster import target
 from agent.daemon.act.effect_registry import EffectContext, effect
-from agent.daemon.act.launching import ensure_template, pending_machine
+from agent.daemon.act.launching import as_pending_instance, ensure_template
 from agent.daemon.watches import CLASSES
 from agent.join.errors import TemplateFault
 from agent.kube import api_paths
@@ -22,57 +33,67 @@ from agent.manifests import ParsedNodeClass
 from agent.model import actions as a
 from agent.model import names
 from agent.model.baking import BAKED, BakedImage, BakeRecord, bake_records
-from agent.model.ec2 import LaunchRequest
+from agent.model.ec2 import CapacityError, LaunchRequest
 from agent.model.kubernetes import Condition
 from agent.model.plan import Lesson
 
 log = structlog.get_logger(__name__)
 
-_REFUSALS: Final = (aws.Denied, aws.Invalid, aws.Gone, aws.CapacityUnavailable)
+_REJECTIONS: Final = (aws.Denied, aws.Invalid, aws.Gone, aws.CapacityUnavailable)
 """The errors after which it is certain that EC2 has done nothing, and that repeating the request will not help."""
 
 
 class RemovalRefused(aws.Retryable):
-    """EC2 refuses to remove an image or snapshot, for example because somebody has protected it."""
+    """EC2 has rejected the deletion of an AMI or an EBS snapshot, for example because a user has protected it."""
 
     retry_after_seconds = 3600.0
 
 
 @effect
 def write_bake_records(context: EffectContext, node_class: a.Target, records: dict[str, BakeRecord]) -> None:
-    """Store the bake records in an annotation of the class. The write fails if the class has changed meanwhile."""
-    text = msgspec.json.encode(records, order="deterministic").decode() if records else None
-    body = {"metadata": {"resourceVersion": node_class.resource_version, "annotations": {names.BAKES: text}}}
-    context.cache.wrote(CLASSES, context.api.merge_patch(api_paths.node_classes(node_class.name), body))
+    """Store the records, by architecture, on the EC2NodeClass. Raises ``Conflict`` if it has changed meanwhile."""
+    annotation = msgspec.json.encode(records, order="deterministic").decode() if records else None
+    patch = {"metadata": {"resourceVersion": node_class.resource_version, "annotations": {names.BAKES: annotation}}}
+    response = context.api.merge_patch(api_paths.node_classes(node_class.name), patch)
+    context.cache.wrote(CLASSES, response)
 
 
 @effect
-def write_baked_condition(context: EffectContext, held: ParsedNodeClass, conditions: tuple[Condition, ...]) -> None:
-    """Write the class's conditions. The write fails if the class has changed meanwhile."""
-    body = {
-        "metadata": {"resourceVersion": held.meta.resource_version},
+def write_baked_condition(
+    context: EffectContext, node_class: ParsedNodeClass, conditions: tuple[Condition, ...]
+) -> None:
+    """Replace all conditions of the EC2NodeClass. Raises ``Conflict`` if it has changed meanwhile."""
+    patch = {
+        "metadata": {"resourceVersion": node_class.meta.resource_version},
         "status": {"conditions": wire.conditions(conditions)},
     }
-    context.cache.wrote(
-        CLASSES, context.api.merge_patch(api_paths.status(api_paths.node_classes(held.meta.name)), body)
-    )
+    path = api_paths.status(api_paths.node_classes(node_class.meta.name))
+    response = context.api.merge_patch(path, patch)
+    context.cache.wrote(CLASSES, response)
 
 
 @effect
 def create_builder(context: EffectContext, request: LaunchRequest) -> FleetAnswer:
-    """Buy a builder, and return EC2's answer. The client token depends only on the cluster and the bake."""
-    token = hashlib.sha256(f"joinery/{context.cluster.uid}/{request.tags[names.TAG_BAKE]}".encode()).hexdigest()
-    return context.ec2.create_fleet(request, token)
+    """Launch a builder, and return EC2's response.
+
+    The client token depends only on the cluster and the bake's ID, so one bake cannot launch two builders.
+    """
+    bake_id = request.tags[names.TAG_BAKE]
+    client_token = hashlib.sha256(f"joinery/{context.cluster.uid}/{bake_id}".encode()).hexdigest()
+    return context.ec2.create_fleet(request, client_token)
 
 
 @effect
 def create_image(context: EffectContext, action: a.CreateImage) -> None:
-    """Make the image of a builder. Does nothing if it has been made already."""
-    held = context.cache.get(CLASSES, action.node_class)
-    tags = dict(held.spec.tags) if isinstance(held, ParsedNodeClass) and held.spec is not None else {}
-    image_id = ""
+    """Create an AMI from the builder, unless it exists already, and add it to the cache as pending."""
+    node_class = context.cache.get(CLASSES, action.node_class)
+    tags: dict[str, str] = {}
+    if isinstance(node_class, ParsedNodeClass) and node_class.spec is not None:
+        tags = dict(node_class.spec.tags)
+    tags[names.TAG_CLASS] = action.node_class
+
+    image_id = ""  # remains unknown if an earlier attempt has created the AMI
     with suppress(aws.AlreadyExists):
-        tags[names.TAG_CLASS] = action.node_class
         version = context.bakery.kubernetes_version()
         image_id = context.bakery.images.create(action.name, action.bake, action.plain_image_id, version, tags)
     context.bakery.created(BakedImage(image_id, action.bake, action.node_class, "pending", context.clock()))
@@ -80,126 +101,147 @@ def create_image(context: EffectContext, action: a.CreateImage) -> None:
 
 @effect
 def terminate_builder(context: EffectContext, action: a.TerminateBuilder) -> None:
-    """Terminate a builder, provided that its tags still mark it as ours."""
+    """Terminate a builder. The EC2 client first checks that its tags still show that this cluster launched it."""
     context.ec2.terminate(action.name)
     context.machines.terminated(names.InstanceId(action.name))
 
 
 @effect
 def deregister_image(context: EffectContext, action: a.DeregisterImage) -> None:
-    """Deregister a baked image. A later cycle deletes its snapshot."""
-    with _removing(context, action.name):
+    """Deregister a baked AMI. A later cycle deletes its EBS snapshot."""
+    with _recording_removal(context, action.name):
         context.bakery.images.deregister(action.name)
 
 
 @effect
 def delete_snapshot(context: EffectContext, action: a.DeleteSnapshot) -> None:
-    """Delete the snapshot of a baked image that is gone."""
-    with _removing(context, action.name):
+    """Delete the EBS snapshot of a deregistered AMI."""
+    with _recording_removal(context, action.name):
         context.bakery.images.delete_snapshot(action.name)
 
 
 @contextmanager
-def _removing(context: EffectContext, resource_id: str) -> Iterator[None]:
-    """Record the removal of an image or snapshot if the block succeeds. If EC2 refuses, try again in an hour."""
+def _recording_removal(context: EffectContext, resource_id: str) -> Iterator[None]:
+    """Drop an AMI or EBS snapshot from the cache if the block succeeds. If EC2 rejects it, retry in an hour."""
     try:
         yield
     except aws.NoCredentials:
-        raise
+        raise  # says nothing about this resource, so the usual back-off applies
     except (aws.Denied, aws.Invalid) as error:
         raise RemovalRefused(str(error), code=error.code, operation=error.operation) from error
     context.bakery.removed(resource_id)
 
 
 def launch_builder(context: EffectContext, action: a.LaunchBuilder) -> None:
-    """Record the new bake on its class, then launch the builder. A refusal is recorded as the bake's failure.
+    """Record the new bake on its EC2NodeClass, then launch the builder.
 
-    The request is never repeated. If its answer is lost, the builder is found by its tags, or the bake fails.
+    The request is never repeated. If its response is lost, either the builder is found by its tags or the bake fails.
     """
-    node_class, bake = names.ClassName(action.name), action.records[action.architecture].bake
+    class_name = names.ClassName(action.name)
+    bake_id = action.records[action.architecture].bake
     write_bake_records(context, action.node_class, action.records)
-    own = {
-        names.TAG_NAME: f"{context.cluster.name}-{node_class}-builder",
+
+    builder_tags = {
+        names.TAG_NAME: f"{context.cluster.name}-{class_name}-builder",
         names.TAG_CLUSTER: context.cluster.name,
         names.TAG_CLUSTER_UID: context.cluster.uid,
         names.TAG_MANAGED: "true",
-        names.TAG_CLASS: node_class,
-        names.TAG_BAKE: bake,
+        names.TAG_CLASS: class_name,
+        names.TAG_BAKE: bake_id,
     }
     try:
-        content = context.bakery.builder_template(node_class, action.architecture, action.containers)
+        content = context.bakery.builder_template(class_name, action.architecture, action.containers)
+        template_id, template_version = ensure_template(context, content)
         request = LaunchRequest(
-            1, *ensure_template(context, content), "on-demand", action.candidates, content.tags | own
+            attempt=1,
+            template_id=template_id,
+            template_version=template_version,
+            capacity_type="on-demand",
+            overrides=action.candidates,
+            tags=content.tags | builder_tags,
         )
-        answer = create_builder(context, request)
-    except (*_REFUSALS, aws.Throttled, TemplateFault) as error:
-        _record_failure(context, node_class, bake, f"no builder could be launched: {error}")
+        response = create_builder(context, request)
+    except (*_REJECTIONS, aws.Throttled, TemplateFault) as error:
+        _record_bake_failure(context, class_name, bake_id, f"no builder could be launched: {error}")
         return
-    if answer.instance is not None:
-        context.machines.add(pending_machine(answer.instance, request, context.clock()))
+
+    if response.instance is not None:
+        context.machines.add(as_pending_instance(response.instance, request, context.clock()))
         return
+    _avoid_unavailable_offerings(context, request, response)
+    _record_bake_failure(context, class_name, bake_id, f"no builder could be launched: {response.failure}")
+
+
+def _avoid_unavailable_offerings(context: EffectContext, request: LaunchRequest, response: FleetAnswer) -> None:
+    """Tell the next decision for which of the builder's offerings EC2 has no capacity."""
     until = context.clock() + timedelta(seconds=context.capacity_error_seconds)
-    # A full quota is not remembered: it would pass for the refusal of a node, for which other builders are ended.
-    short = (error for error in answer.errors if error.kind is aws.CapacityUnavailable and error.code not in aws.QUOTAS)
-    context.learn(
-        Lesson(capacity_errors=tuple({x: 0 for e in short for x in offerings_to_leave_out(request, e, until)}))
-    )
-    _record_failure(context, node_class, bake, f"no builder could be launched: {answer.failure}")
+    capacity_errors: list[CapacityError] = []
+    for error in response.errors:
+        # An exhausted quota is not passed on. The decision would take it for a node's failed launch, and terminate
+        # other builders to free the quota.
+        if error.kind is aws.CapacityUnavailable and error.code not in aws.QUOTAS:
+            capacity_errors.extend(offerings_to_leave_out(request, error, until))
+    context.learn(Lesson(capacity_errors=tuple(dict.fromkeys(capacity_errors))))
 
 
-def make_image(context: EffectContext, action: a.CreateImage) -> None:
-    """Make the image of a builder. A refusal is recorded as the bake's failure.
-
-    One that is about the builder's state is repeated instead, because EC2's parts learn of a stop at different times.
-    """
+def handle_create_image(context: EffectContext, action: a.CreateImage) -> None:
+    """Create an AMI from the builder. If EC2 rejects that for good, record the bake as failed."""
     try:
         create_image(context, action)
     except aws.NoCredentials:
-        raise
-    except _REFUSALS as error:
-        if error.code == "IncorrectInstanceState" or "Instance is not in state" in str(error):
+        raise  # says nothing about this bake, so a later cycle tries again
+    except _REJECTIONS as error:
+        # EC2 is eventually consistent: CreateImage may not know yet that the builder has stopped.
+        is_about_builder_state = error.code == "IncorrectInstanceState" or "Instance is not in state" in str(error)
+        if is_about_builder_state:
             raise aws.Retryable(str(error), code=error.code, operation=error.operation) from error
-        _record_failure(context, action.node_class, action.bake, str(error))
+        _record_bake_failure(context, action.node_class, action.bake, str(error))
 
 
-def _record_failure(context: EffectContext, node_class: str, bake: str, failure: str) -> None:
-    """Store on the class that a bake has failed. Does nothing if the class is gone."""
-    log.info("bake.refused", node_class=node_class, why=failure)
-    held = context.cache.get(CLASSES, node_class)
-    if isinstance(held, ParsedNodeClass):
-        records = {
-            architecture: msgspec.structs.replace(one, failure=failure, at=context.clock()) if one.bake == bake else one
-            for architecture, one in bake_records(held.meta.annotations).items()
-        }
-        write_bake_records(context, target(held.meta), records)
+def _record_bake_failure(context: EffectContext, class_name: str, bake_id: str, failure: str) -> None:
+    """Store the failure message in the bake's record. Does nothing if the EC2NodeClass has been deleted."""
+    log.info("bake.refused", node_class=class_name, why=failure)
+    node_class = context.cache.get(CLASSES, class_name)
+    if not isinstance(node_class, ParsedNodeClass):
+        return
+
+    records = dict(bake_records(node_class.meta.annotations))
+    for architecture, record in records.items():
+        if record.bake == bake_id:
+            records[architecture] = msgspec.structs.replace(record, failure=failure, at=context.clock())
+    write_bake_records(context, target(node_class.meta), records)
 
 
-def store_records(context: EffectContext, action: a.WriteBakeRecords) -> None:
-    """Store on a class how its bakes have ended."""
+def handle_write_bake_records(context: EffectContext, action: a.WriteBakeRecords) -> None:
     write_bake_records(context, action.node_class, action.records)
 
 
-def set_condition(context: EffectContext, action: a.WriteBakedCondition) -> None:
-    """Set or remove the condition Baked. A new reason is also logged and published as an Event."""
-    held = context.cache.get(CLASSES, action.name)
-    if not isinstance(held, ParsedNodeClass):
+def set_baked_condition(context: EffectContext, action: a.WriteBakedCondition) -> None:
+    """Set or remove an EC2NodeClass's condition Baked. A new reason is also logged and published as an Event."""
+    node_class = context.cache.get(CLASSES, action.name)
+    if not isinstance(node_class, ParsedNodeClass):
         return
+    old_conditions = node_class.conditions
     if action.condition is None:
-        write_baked_condition(context, held, tuple(c for c in held.conditions if c.type != BAKED))
+        other_conditions = tuple(condition for condition in old_conditions if condition.type != BAKED)
+        write_baked_condition(context, node_class, other_conditions)
         return
-    write_baked_condition(context, held, wire.with_condition(held.conditions, action.condition, context.clock()))
-    if not any(c.type == BAKED and c.reason == action.reason.code for c in held.conditions):
+
+    new_conditions = wire.with_condition(old_conditions, action.condition, context.clock())
+    write_baked_condition(context, node_class, new_conditions)
+    had_same_reason = any(old.type == BAKED and old.reason == action.reason.code for old in old_conditions)
+    if not had_same_reason:
         log.info("baking", node_class=action.name, code=action.reason.code, why=action.reason.message)
-        context.events.publish("EC2NodeClass", action.name, action.reason, uid=held.meta.uid, warning=False)
+        context.events.publish("EC2NodeClass", action.name, action.reason, uid=node_class.meta.uid, warning=False)
 
 
-CARRIERS: Final[dict[type, Callable[..., None]]] = {
+HANDLERS: Final[dict[type, Callable[..., None]]] = {
     a.LaunchBuilder: launch_builder,
-    a.WriteBakeRecords: store_records,
-    a.WriteBakedCondition: set_condition,
-    a.CreateImage: make_image,
+    a.WriteBakeRecords: handle_write_bake_records,
+    a.WriteBakedCondition: set_baked_condition,
+    a.CreateImage: handle_create_image,
     a.TerminateBuilder: terminate_builder,
     a.DeregisterImage: deregister_image,
     a.DeleteSnapshot: delete_snapshot,
 }
-"""The function that carries out each action of baking."""
+"""The function that the executor calls for each type of baking action."""

@@ -1,6 +1,10 @@
-"""Tells EC2 which disks outlive their instance.
+"""Lets EBS volumes that hold data outlive their instance, by turning off DeleteOnTermination.
 
-The claim notes a volume from before it is kept until after it is released, so a crash cannot leave one kept for ever.
+Joinery does not remove a node that has data, but EC2 still can, for example by reclaiming a spot instance. So such a
+node's volumes are retained while they hold data, and released afterwards.
+
+An annotation on the NodeClaim lists the retained volumes. It is written before a volume is retained, and removed only
+after the volume is released. So a crash between the two writes cannot leave a retained volume that Joinery forgets.
 """
 
 from contextlib import suppress
@@ -16,33 +20,37 @@ from agent.model.kubernetes import NodeClaim
 
 @effect
 def note_kept_disks(context: EffectContext, claim: Target, volumes: tuple[str, ...]) -> None:
-    """Write the volumes on the claim, or remove the note if there are none."""
-    held, note = context.cache.get(CLAIMS, claim.name), " ".join(volumes) or None
-    if isinstance(held, NodeClaim) and held.meta.annotations.get(names.KEPT_DISKS) != note:
-        body = {"metadata": {"uid": claim.uid, "annotations": {names.KEPT_DISKS: note}}}
-        context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(claim.name), body))
+    """Annotate the NodeClaim with these volume IDs, or remove the annotation if there are none."""
+    cached = context.cache.get(CLAIMS, claim.name)
+    annotation = " ".join(volumes) or None
+    if not isinstance(cached, NodeClaim) or cached.meta.annotations.get(names.KEPT_DISKS) == annotation:
+        return
+    patch = {"metadata": {"uid": claim.uid, "annotations": {names.KEPT_DISKS: annotation}}}
+    response = context.api.merge_patch(api_paths.node_claims(claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 @effect
 def set_delete_on_termination(context: EffectContext, action: KeepDisks | ReleaseDisks) -> None:
-    """Tell EC2 to keep the action's volumes, or to delete them with the instance."""
+    """Turn DeleteOnTermination off for ``KeepDisks``, or on for ``ReleaseDisks``."""
     context.ec2.set_delete_on_termination(action.instance, action.volumes, is_deleted=isinstance(action, ReleaseDisks))
     context.machines.poll_soon()
 
 
-def keep(context: EffectContext, action: KeepDisks) -> None:
-    """Note the volumes on the claim, and then tell EC2 to keep them."""
+def retain_volumes(context: EffectContext, action: KeepDisks) -> None:
     note_kept_disks(context, action.claim, action.volumes)
     set_delete_on_termination(context, action)
 
 
-def release(context: EffectContext, action: ReleaseDisks) -> None:
-    """Tell EC2 to delete the volumes with the instance, and then remove the note."""
+def release_volumes(context: EffectContext, action: ReleaseDisks) -> None:
     set_delete_on_termination(context, action)
     note_kept_disks(context, action.claim, ())
 
 
-def before_termination(context: EffectContext, action: KeepDisks | ReleaseDisks) -> None:
-    """Tell EC2 at the last moment. A lasting refusal, such as that of a missing right, keeps no instance running."""
+def apply_before_termination(context: EffectContext, action: KeepDisks | ReleaseDisks) -> None:
+    """Set DeleteOnTermination just before the instance is terminated.
+
+    A permanent error, such as a missing IAM permission, is ignored, because it would keep the instance running forever.
+    """
     with suppress(aws.Denied, aws.Invalid, aws.Gone):
         set_delete_on_termination(context, action)

@@ -1,7 +1,18 @@
-"""Launches a planned node: creates the claim and the template, stores the request, sends it, records the instance.
+"""Launches the instance of a NodeClaim, in such a way that a crash or a lost response never launches a second one.
 
-The order makes it safe. The claim exists before money is spent, and the exact request (the intent) is stored on the
-claim before it is sent, so that after a crash the same instance can be requested with the same token.
+The steps, in an order that must not change:
+
+1. Create the NodeClaim, so that it exists before money is spent.
+2. Create the launch template, if it is missing.
+3. Store the exact CreateFleet request, called the *intent*, in an annotation on the NodeClaim.
+4. Send the request, with a client token made from the NodeClaim's UID and the attempt number. If the response is lost,
+   a later cycle resends the intent with the same token, and EC2 returns the same instance.
+5. In a later cycle, write the instance to the NodeClaim's status.
+
+Nothing is retried here. If EC2 rejects a request, ``context.learn`` tells the next decision which offerings (instance
+type, zone and capacity type) to avoid, and when the next attempt is due. Each ``@effect`` function makes one write.
+
+A *baked image* is an AMI that Joinery has prepared from a base image. It is tried on a *test node* before pods use it.
 """
 
 from collections.abc import Iterable
@@ -33,11 +44,12 @@ from agent.model.scheduling_constraints import named_value
 log = structlog.get_logger(__name__)
 
 CLAIMS = "nodeclaims"
+"""The watch cache's key for NodeClaims."""
 ENCLAVE_RESOURCE = "eks.amazonaws.com/nitro-sandbox"
-"""As in Karpenter, a node for pods that request it has Nitro Enclaves enabled."""
-FIRST_RETRY = timedelta(seconds=5)
+"""As in Karpenter, a node for pods that request this resource has Nitro Enclaves enabled."""
+FIRST_RETRY_DELAY = timedelta(seconds=5)
 """The wait before a failed launch is retried with the same offerings. It doubles with each attempt."""
-LONGEST_RETRY = timedelta(minutes=2)
+MAX_RETRY_DELAY = timedelta(minutes=2)
 
 
 @effect
@@ -47,63 +59,64 @@ def create_claim(context: EffectContext, draft: ClaimDraft) -> NodeClaim:
     The draft fixes its name, so a second call fails with a conflict instead of creating a duplicate.
     """
     try:
-        raw = context.api.create(api_paths.node_claims(), wire.claim_manifest(draft))
+        response = context.api.create(api_paths.node_claims(), wire.claim_manifest(draft))
     except kube.Retryable:
+        # The NodeClaim may have been created although the response was lost, so the cache must list them again.
         context.cache.unknown(CLAIMS)
         raise
-    context.cache.wrote(CLAIMS, raw)
-    return wire.node_claim(raw)
+    context.cache.wrote(CLAIMS, response)
+    return wire.node_claim(response)
 
 
 @effect
 def ensure_template(context: EffectContext, content: TemplateContent) -> tuple[str, str]:
     """Return the ID and version of the launch template with this content. Create the template if it is missing.
 
-    An existing template is recognised by the hash of its content.
+    An existing template is recognized by the hash of its content.
     """
     return context.templates.ensure(content)
 
 
 @effect
 def write_intent(context: EffectContext, claim: Target, request: LaunchRequest) -> None:
-    """Store the exact launch request (the intent) in an annotation of the claim.
+    """Store the exact launch request in an annotation on the NodeClaim.
 
-    Also adds the finalizer, which a claim made by hand lacks. The patch carries the claim's resourceVersion, so only
-    one of two concurrent writers succeeds.
+    Also add the termination finalizer, which a NodeClaim that a user has created lacks. The patch carries the
+    resourceVersion, so only one of two concurrent writers succeeds.
     """
-    text, held = msgspec.json.encode(request).decode(), context.cache.get(CLAIMS, claim.name)
-    finalizers = held.meta.finalizers if isinstance(held, NodeClaim) else ()
-    body = {
+    request_json = msgspec.json.encode(request).decode()
+    cached = context.cache.get(CLAIMS, claim.name)
+    finalizers = cached.meta.finalizers if isinstance(cached, NodeClaim) else ()
+    patch = {
         "metadata": {
             "resourceVersion": claim.resource_version,
             "uid": claim.uid,
-            "annotations": {names.LAUNCH_INTENT: text},
+            "annotations": {names.LAUNCH_INTENT: request_json},
             "finalizers": list(dict.fromkeys((*finalizers, names.TERMINATION_FINALIZER))),
         }
     }
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(claim.name), body))
+    response = context.api.merge_patch(api_paths.node_claims(claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 @effect
 def create_fleet(context: EffectContext, claim: Target, request: LaunchRequest) -> FleetAnswer:
-    """Buy one instance, and return EC2's answer.
-
-    Repeating the request buys no second instance, because the client token depends only on the claim and the attempt.
-    """
-    context.learn(Lesson(sent=(names.ClaimUid(claim.uid), context.clock())))
-    return context.ec2.create_fleet(request, client_token(names.ClaimUid(claim.uid), request.attempt))
+    """Ask EC2 for one instance, and return its response. The client token makes the request safe to repeat."""
+    claim_uid = names.ClaimUid(claim.uid)
+    context.learn(Lesson(sent=(claim_uid, context.clock())))
+    return context.ec2.create_fleet(request, client_token(claim_uid, request.attempt))
 
 
 @effect
 def label_claim(context: EffectContext, action: RecordLaunch) -> Target:
-    """Label the claim with the instance's properties, and return the updated claim's reference.
+    """Label the NodeClaim with its instance's properties, and return a reference with the new resourceVersion.
 
-    The node gets the labels when it registers.
+    The node gets these labels when it registers.
     """
-    body = {"metadata": {"resourceVersion": action.claim.resource_version, "labels": action.labels}}
-    raw = context.api.merge_patch(api_paths.node_claims(action.claim.name), body)
-    context.cache.wrote(CLAIMS, raw)
-    meta = wire.node_claim(raw).meta
+    patch = {"metadata": {"resourceVersion": action.claim.resource_version, "labels": action.labels}}
+    response = context.api.merge_patch(api_paths.node_claims(action.claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
+    meta = wire.node_claim(response).meta
     return Target(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)
 
 
@@ -111,7 +124,7 @@ def label_claim(context: EffectContext, action: RecordLaunch) -> Target:
 def record_launch(
     context: EffectContext, claim: Target, action: RecordLaunch, conditions: tuple[Condition, ...]
 ) -> None:
-    """Write the claim's status after a launch: provider ID, image, capacity, allocatable and ``conditions``."""
+    """Write the launched instance and the conditions to the NodeClaim's status."""
     status = {
         "providerID": f"aws:///{action.zone}/{action.instance}",
         "imageID": action.image_id,
@@ -119,100 +132,104 @@ def record_launch(
         "allocatable": wire.quantities(action.allocatable),
         "conditions": wire.conditions(conditions),
     }
-    body = {"metadata": {"resourceVersion": claim.resource_version}, "status": status}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.status(api_paths.node_claims(claim.name)), body))
+    patch = {"metadata": {"resourceVersion": claim.resource_version}, "status": status}
+    response = context.api.merge_patch(api_paths.status(api_paths.node_claims(claim.name)), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 def launch(context: EffectContext, action: Launch) -> None:
-    """Carry out a planned launch: create the claim, then request its instance from EC2."""
+    """Create the NodeClaim, then make the first attempt to launch its instance."""
     claim = create_claim(context, action.draft)
-    if not claim.tested_image:  # baking has a rate of its own, so that it takes no launch from a pod
+    # Test nodes do not count toward the launch rate limit, so that they cannot use up a launch that a pod needs.
+    if not claim.tested_image:
         context.learn(Lesson(launched=context.clock()))
-    target = Target(name=claim.name, uid=claim.uid, resource_version=claim.meta.resource_version)
-    reservation = named_value(action.draft.requirements, names.RESERVATION) or ""
-    attempt = _Attempt(target, action.draft.pool, action.draft.node_class, 1, reservation)
-    _buy(context, attempt, action.capacity_type, action.candidates)
+
+    attempt = _Attempt(
+        claim=Target(name=claim.name, uid=claim.uid, resource_version=claim.meta.resource_version),
+        pool=action.draft.pool,
+        node_class=action.draft.node_class,
+        number=1,
+        reservation=named_value(action.draft.requirements, names.RESERVATION) or "",
+    )
+    _start_attempt(context, attempt, action.capacity_type, action.candidates)
 
 
 def continue_launch(context: EffectContext, action: ContinueLaunch) -> None:
-    """Resend the stored request of an existing claim, or start its next attempt."""
+    """Resend the stored request of an existing NodeClaim, or start its next attempt."""
     if action.request is not None:
-        _send_request(context, action.claim, action.request, repeated=True)
+        _send_request(context, action.claim, action.request, is_retry=True)
     else:
         attempt = _Attempt(action.claim, action.pool, action.node_class, action.attempt, action.reservation)
-        _buy(context, attempt, action.capacity_type, action.candidates)
+        _start_attempt(context, attempt, action.capacity_type, action.candidates)
 
 
-def record(context: EffectContext, action: RecordLaunch) -> None:
-    """Record on a claim the instance that was found by its tags: write its labels, its status and Launched=True.
-
-    Does nothing if the claim is gone.
-    """
+def record_launched_instance(context: EffectContext, action: RecordLaunch) -> None:
+    """Write the labels, the status and Launched=True to a NodeClaim whose instance was found by its tags."""
     claim = context.cache.get(CLAIMS, action.claim.name)
     if not isinstance(claim, NodeClaim):
-        return
-    target = label_claim(context, action)
+        return  # deleted since the decision
+    labeled_claim = label_claim(context, action)
+
     launched = Condition("Launched", "True", "Launched", str(action.reason), context.clock())
     conditions = wire.with_condition(claim.conditions, launched, context.clock())
-    record_launch(context, target, action, with_ready(conditions, claim.meta.generation, context.clock()))
+    conditions = with_ready(conditions, claim.meta.generation, context.clock())
+    record_launch(context, labeled_claim, action, conditions)
 
 
-def adopt(context: EffectContext, action: AdoptMachine) -> None:
-    """Create a claim again for an instance that has lost its claim.
+def adopt_instance(context: EffectContext, action: AdoptMachine) -> None:
+    """Recreate the NodeClaim of an instance that has lost it.
 
-    An annotation on the new claim names the instance. The next cycle writes the instance into the claim's status.
+    An annotation on the new NodeClaim names the instance. The next cycle writes the instance to the status.
     """
     create_claim(context, action.draft)
 
 
 class _Attempt(msgspec.Struct, frozen=True):
+    """One attempt to launch a NodeClaim's instance. Each attempt has its own request and client token."""
+
     claim: Target
     pool: PoolName
     node_class: ClassName
     number: int
+    """Starts at 1."""
     reservation: str = ""
+    """The ID of the capacity reservation to launch into, or ""."""
 
 
-def _buy(
+def _start_attempt(
     context: EffectContext, attempt: _Attempt, capacity_type: CapacityType, candidates: tuple[Override, ...]
 ) -> None:
-    """Launch the claim's instance: create the launch template if needed, save the request on the claim, and send it.
+    """Create the launch template if needed, store the request on the NodeClaim, and send it (steps 2 to 4).
 
-    Does nothing if the claim is gone. Raises ``AwsError`` if the template cannot be created. After repeated failures of
-    that kind, the pool's offerings are avoided for a while.
+    ``candidates`` are the offerings that EC2 may choose from, cheapest first.
     """
     claim = context.cache.get(CLAIMS, attempt.claim.name)
     if not isinstance(claim, NodeClaim):
-        return  # deleted in the meantime
-    # One request has one userData. Types with other kubelet settings are left for later attempts.
+        return  # deleted since the decision
+
+    # The kubelet settings are part of the userData, and a request has only one. So candidates that need other settings
+    # than the cheapest one are left for later attempts.
     kubelet = candidates[0].kubelet if candidates else ()
-    candidates = tuple(msgspec.structs.replace(one, kubelet=()) for one in candidates if one.kubelet == kubelet)
-    content = _with_claim_needs(context.blueprint(attempt.node_class, attempt.reservation, kubelet), claim)
+    compatible = (candidate for candidate in candidates if candidate.kubelet == kubelet)
+    overrides = tuple(msgspec.structs.replace(candidate, kubelet=()) for candidate in compatible)
+
+    content = context.blueprint(attempt.node_class, attempt.reservation, kubelet)
+    content = _with_claim_settings(content, claim)
     content = for_capacity_type(content, capacity_type)
     try:
-        template_id, version = ensure_template(context, content)
+        template_id, template_version = ensure_template(context, content)
     except aws.AwsError as error:
-        if fleet.should_try_other_offerings(error, _waited(context, attempt.claim)):
-            refused = CapacityError(
-                "",
-                _left_out_until(context),
-                reservation=attempt.reservation,
-                code=error.code,
-                pool=attempt.pool,
-                message=str(error),
-            )
-            _leave_out(context, [refused])
+        if fleet.should_try_other_offerings(error, _claim_age(context, attempt.claim)):
+            _avoid_pool(context, attempt, error)
         raise
-    attested = {names.TAG_ATTESTED: "true"} if proves_itself(content.user_data) else {}
-    origins = sorted({f"{one.image_id}={one.plain_image_id}" for one in candidates if one.plain_image_id})
-    baked = {names.TAG_BAKED_FROM: " ".join(origins)} if origins else {}
+
     request = LaunchRequest(
         attempt=attempt.number,
         template_id=template_id,
-        template_version=version,
+        template_version=template_version,
         capacity_type=capacity_type,
-        overrides=candidates,
-        tags=content.tags | _instance_tags(context, attempt) | attested | baked,
+        overrides=overrides,
+        tags=_instance_tags(context, attempt, content, overrides),
         reservation=attempt.reservation,
         market=content.market or "",
         placement_group=content.placement_group or "",
@@ -220,26 +237,46 @@ def _buy(
         dedicated=bool(content.dedicated),
     )
     write_intent(context, attempt.claim, request)
-    _send_request(context, attempt.claim, request, repeated=attempt.number > 1)
+    _send_request(context, attempt.claim, request, is_retry=attempt.number > 1)
 
 
-def _with_claim_needs(content: TemplateContent, claim: NodeClaim) -> TemplateContent:
-    """Return the template content with the claim's own needs added: partition, tenancy, enclaves and EFA adapters."""
-    partition, adapters = claim.meta.labels.get(names.PARTITION, ""), claim.adapters
+def _avoid_pool(context: EffectContext, attempt: _Attempt, error: aws.AwsError) -> None:
+    """Avoid the NodePool's offerings for a while, because its launch template keeps failing."""
+    pool_error = CapacityError(
+        "",  # any capacity type
+        _avoid_until(context),
+        reservation=attempt.reservation,
+        code=error.code,
+        pool=attempt.pool,
+        message=str(error),
+    )
+    _avoid_offerings(context, [pool_error])
+
+
+def _with_claim_settings(content: TemplateContent, claim: NodeClaim) -> TemplateContent:
+    """Return the template content with what this NodeClaim needs: partition, tenancy, enclaves and EFA adapters."""
+    partition = claim.meta.labels.get(names.PARTITION, "")
     if partition.isascii() and partition.isdigit():
         content = msgspec.structs.replace(content, partition=int(partition))
-    if DEDICATED in {claim.meta.labels.get(names.TENANCY), named_value(claim.requirements, names.TENANCY)}:
+
+    tenancies = {claim.meta.labels.get(names.TENANCY), named_value(claim.requirements, names.TENANCY)}
+    if DEDICATED in tenancies:
         content = msgspec.structs.replace(content, dedicated=True)
+
     if claim.requests.amount(ENCLAVE_RESOURCE):
         content = msgspec.structs.replace(content, enclaves=True)
-    if adapters and not content.network_interfaces:
-        content = msgspec.structs.replace(content, network_interfaces=interfaces_with_efa(adapters))
+
+    efa_adapters = claim.adapters
+    if efa_adapters and not content.network_interfaces:
+        content = msgspec.structs.replace(content, network_interfaces=interfaces_with_efa(efa_adapters))
     return content
 
 
-def _instance_tags(context: EffectContext, attempt: _Attempt) -> dict[str, str]:
-    """Return the EC2 tags that tie a new instance to its cluster, pool, class, claim and launch attempt."""
-    return {
+def _instance_tags(
+    context: EffectContext, attempt: _Attempt, content: TemplateContent, overrides: tuple[Override, ...]
+) -> dict[str, str]:
+    """Return the EC2NodeClass's tags, plus those by which Joinery later recognizes the instance."""
+    tags = content.tags | {
         names.TAG_NAME: attempt.claim.name,
         names.TAG_CLUSTER: context.cluster.name,
         names.TAG_CLUSTER_UID: context.cluster.uid,
@@ -250,114 +287,152 @@ def _instance_tags(context: EffectContext, attempt: _Attempt) -> dict[str, str]:
         names.TAG_POOL: attempt.pool,
         names.TAG_CLASS: attempt.node_class,
     }
+    # With this tag, the instance's certificate request is approved only with a proof of its EC2 identity.
+    if proves_itself(content.user_data):
+        tags[names.TAG_ATTESTED] = "true"
+
+    baked_overrides = (override for override in overrides if override.plain_image_id)
+    baked_and_base_images = {f"{override.image_id}={override.plain_image_id}" for override in baked_overrides}
+    if baked_and_base_images:
+        tags[names.TAG_BAKED_FROM] = " ".join(sorted(baked_and_base_images))
+    return tags
 
 
-def _send_request(context: EffectContext, claim: Target, request: LaunchRequest, *, repeated: bool) -> None:
-    """Send a launch request to EC2, and record the new instance or EC2's refusal.
+def _send_request(context: EffectContext, claim: Target, request: LaunchRequest, *, is_retry: bool) -> None:
+    """Send a launch request to EC2, and record the new instance or the rejection.
 
-    Offerings that failed are left out of later requests. ``repeated`` means that an earlier request for this claim has
-    failed.
-
-    If it is unknown whether EC2 launched the instance, as after a timeout, the error is raised. A later cycle then
-    sends the same request again. A claim that has waited too long records a refusal instead.
+    ``is_retry`` means that an earlier request for this NodeClaim has failed. If it is unknown whether EC2 launched the
+    instance, as after a timeout, the error is raised, and a later cycle sends the same request again.
     """
-    now, waited = context.clock(), _waited(context, claim) if repeated else timedelta(0)
+    sent_at = context.clock()
+    failing_for = _claim_age(context, claim) if is_retry else timedelta(0)
     try:
-        answer = create_fleet(context, claim, request)
+        response = create_fleet(context, claim, request)
     except aws.CapacityUnavailable as error:
-        _leave_out(context, _lacking(context, request, [FleetError(error.code, str(error))]))
-        _record_refusal(context, claim, request, error)
-        return
+        _avoid_offerings(context, _unavailable_offerings(context, request, [FleetError(error.code, str(error))]))
+        _record_rejection(context, claim, request, error)
     except aws.AwsError as error:
-        lasting = fleet.should_try_other_offerings(error, waited)
-        if lasting:
-            _leave_out(context, fleet.after_failed_request(request, error, context.clock(), _left_out_until(context)))
-        if isinstance(error, aws.Gone | aws.Invalid | aws.Denied):
-            _record_refusal(context, claim, request, error, left=lasting)
-        elif lasting:
-            _report_refusal(context, claim, request, error)  # the next decision gives the claim up
+        has_failed_too_long = fleet.should_try_other_offerings(error, failing_for)
+        if has_failed_too_long:
+            offerings = fleet.after_failed_request(request, error, context.clock(), _avoid_until(context))
+            _avoid_offerings(context, offerings)
+
+        is_definite_rejection = isinstance(error, aws.Gone | aws.Invalid | aws.Denied)
+        if is_definite_rejection:
+            _record_rejection(context, claim, request, error, has_avoided_offerings=has_failed_too_long)
+        elif has_failed_too_long:
+            _report_rejection(context, claim, request, error)  # the next decision deletes the NodeClaim
         else:
             raise
-        return
-    # A reservation that is gone has no capacity either.
-    short = (aws.CapacityUnavailable, aws.Gone) if request.reservation else (aws.CapacityUnavailable,)
-    until = _left_out_until(context)
-    _leave_out(context, _lacking(context, request, [e for e in answer.errors if e.kind in short]))
-    if answer.instance is not None:
-        context.machines.add(pending_machine(answer.instance, request, now))
-    elif answer.failure is not None:
-        failing = [
-            e for e in answer.errors if e.kind not in short and fleet.should_try_other_offerings(e.error, waited)
-        ]
-        _leave_out(context, fleet.after_failed_offerings(request, failing, context.clock(), until))
-        _record_refusal(context, claim, request, answer.failure, left=bool(failing))
+    else:
+        _record_response(context, claim, request, response, sent_at, failing_for)
 
 
-def _lacking(context: EffectContext, request: LaunchRequest, errors: Iterable[FleetError]) -> list[CapacityError]:
-    """Return the offerings to leave out after EC2 has answered the request with these errors of capacity.
+def _record_response(
+    context: EffectContext,
+    claim: Target,
+    request: LaunchRequest,
+    response: FleetAnswer,
+    sent_at: datetime,
+    failing_for: timedelta,
+) -> None:
+    """Record CreateFleet's response, which may list errors for some offerings even if it has an instance."""
+    # A capacity reservation that no longer exists counts as a lack of capacity.
+    capacity_kinds = (aws.CapacityUnavailable, aws.Gone) if request.reservation else (aws.CapacityUnavailable,)
+    until = _avoid_until(context)
+    capacity_errors = [error for error in response.errors if error.kind in capacity_kinds]
+    _avoid_offerings(context, _unavailable_offerings(context, request, capacity_errors))
 
-    A full quota that a bake's test node meets is not remembered. It may have room again when a pod needs it.
+    if response.instance is not None:
+        context.machines.add(as_pending_instance(response.instance, request, sent_at))
+    elif response.failure is not None:
+        other_errors = (error for error in response.errors if error.kind not in capacity_kinds)
+        persistent = [error for error in other_errors if fleet.should_try_other_offerings(error.error, failing_for)]
+        _avoid_offerings(context, fleet.after_failed_offerings(request, persistent, context.clock(), until))
+        _record_rejection(context, claim, request, response.failure, has_avoided_offerings=bool(persistent))
+
+
+def _unavailable_offerings(
+    context: EffectContext, request: LaunchRequest, errors: Iterable[FleetError]
+) -> list[CapacityError]:
+    """Return the offerings to avoid after EC2 has responded to the request with these capacity errors."""
+    is_test_node = request.tags.get(names.TAG_CLAIM, "").endswith(names.TEST_NODE_SUFFIX)
+    offerings: list[CapacityError] = []
+    for error in errors:
+        # A quota that is exhausted for a test node may be available again by the time that a pod needs it.
+        if is_test_node and error.code in aws.QUOTAS:
+            continue
+        offerings.extend(offerings_to_leave_out(request, error, _avoid_until(context)))
+    return offerings
+
+
+def _claim_age(context: EffectContext, claim: Target) -> timedelta:
+    """Return the age of the NodeClaim, or zero if it is unknown.
+
+    A NodeClaim of `joinery try` also gets zero, so that its failures never stop the NodePool from launching nodes.
     """
-    is_test = request.tags.get(names.TAG_CLAIM, "").endswith(names.TEST_NODE_SUFFIX)
-    lasting = (error for error in errors if not (is_test and error.code in aws.QUOTAS))
-    return [one for error in lasting for one in offerings_to_leave_out(request, error, _left_out_until(context))]
+    cached = context.cache.get(CLAIMS, claim.name)
+    if not isinstance(cached, NodeClaim) or cached.is_trial or cached.meta.created_at is None:
+        return timedelta(0)
+    return context.clock() - cached.meta.created_at
 
 
-def _waited(context: EffectContext, target: Target) -> timedelta:
-    """Return the age of the claim, or zero if it is unknown.
-
-    A claim made by `joinery try` also gets zero, so that its failures never stop the pool from buying nodes.
-    """
-    claim = context.cache.get(CLAIMS, target.name)
-    created = claim.meta.created_at if isinstance(claim, NodeClaim) and not claim.is_trial else None
-    return context.clock() - created if created is not None else timedelta(0)
-
-
-def _left_out_until(context: EffectContext) -> datetime:
-    """Return the time until which to avoid an offering that EC2 has just refused."""
+def _avoid_until(context: EffectContext) -> datetime:
+    """Return the time until which to avoid an offering that has just failed."""
     return context.clock() + timedelta(seconds=context.capacity_error_seconds)
 
 
-def _leave_out(context: EffectContext, errors: Iterable[CapacityError]) -> None:
-    if distinct := tuple(dict.fromkeys(errors)):
-        context.learn(Lesson(capacity_errors=distinct))
+def _avoid_offerings(context: EffectContext, errors: Iterable[CapacityError]) -> None:
+    """Tell later decisions not to launch the offerings that these errors name."""
+    distinct_errors = tuple(dict.fromkeys(errors))
+    if distinct_errors:
+        context.learn(Lesson(capacity_errors=distinct_errors))
 
 
-def _record_refusal(
-    context: EffectContext, claim: Target, request: LaunchRequest, error: aws.AwsError, *, left: bool = False
+def _record_rejection(
+    context: EffectContext,
+    claim: Target,
+    request: LaunchRequest,
+    error: aws.AwsError,
+    *,
+    has_avoided_offerings: bool = False,
 ) -> None:
-    """Record and report that EC2 refused the request, and set the time of the next attempt.
+    """Record and report that EC2 rejected the request, and set the time of the next attempt.
 
-    If the next request will use other offerings, it is due at once. Otherwise it follows a backoff. ``left`` means that
-    offerings were ruled out for some reason other than a lack of capacity.
+    ``has_avoided_offerings`` means that the caller has ruled out offerings for a reason other than a lack of capacity.
     """
     now = context.clock()
-    capacity = isinstance(error, aws.CapacityUnavailable)
-    composed_anew = isinstance(error, aws.TokenSpent) or error.code.startswith("InvalidLaunchTemplate")
-    was_baked = any(one.plain_image_id for one in request.overrides)  # the next request names the plain image
+    lacks_capacity = isinstance(error, aws.CapacityUnavailable)
+    needs_new_token_or_template = isinstance(error, aws.TokenSpent) or error.code.startswith("InvalidLaunchTemplate")
+    # The next request falls back to the base image.
+    used_baked_image = any(override.plain_image_id for override in request.overrides)
     lost_reservation = isinstance(error, aws.Gone) and bool(request.reservation)
-    at_once = left or capacity or composed_anew or was_baked or lost_reservation
-    rest = doubled(FIRST_RETRY, LONGEST_RETRY, request.attempt) * context.random.uniform(0.5, 1.0)
-    answer = LastAnswer(
+    # Backing off only helps if the next request will be the same as this one.
+    next_request_differs = (
+        has_avoided_offerings or lacks_capacity or needs_new_token_or_template or used_baked_image or lost_reservation
+    )
+
+    backoff = doubled(FIRST_RETRY_DELAY, MAX_RETRY_DELAY, request.attempt) * context.random.uniform(0.5, 1.0)
+    launch_error = LastAnswer(
         attempt=request.attempt,
         code=error.code,
         message=str(error),
-        capacity=capacity,
+        capacity=lacks_capacity,
         at=now,
-        retry_at=None if at_once else now + rest,
+        retry_at=None if next_request_differs else now + backoff,
     )
-    context.learn(Lesson(answer=(names.ClaimUid(claim.uid), answer)))
-    _report_refusal(context, claim, request, error)
+    context.learn(Lesson(answer=(names.ClaimUid(claim.uid), launch_error)))
+    _report_rejection(context, claim, request, error)
 
 
-def _report_refusal(context: EffectContext, claim: Target, request: LaunchRequest, error: aws.AwsError) -> None:
+def _report_rejection(context: EffectContext, claim: Target, request: LaunchRequest, error: aws.AwsError) -> None:
     code: ReasonCode = "InsufficientCapacity" if isinstance(error, aws.CapacityUnavailable) else "LaunchFailed"
     context.events.publish("NodeClaim", claim.name, Reason(code, str(error)), uid=claim.uid, warning=True)
     log.warning("launch.refused", claim=claim.name, attempt=request.attempt, code=error.code, error=str(error))
 
 
-def pending_machine(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Machine:
-    """Return a ``Machine`` in state pending for an instance that was just launched and may not be listed yet."""
+def as_pending_instance(instance: LaunchedInstance, request: LaunchRequest, now: datetime) -> Machine:
+    """Return the cache entry for an instance that was just launched, which DescribeInstances may not list yet."""
     return Machine(
         id=instance.id,
         instance_type=instance.instance_type,

@@ -1,4 +1,16 @@
-"""Writes to nodes and their claims: registration, initialisation, disruption."""
+"""Makes the writes to a Node and its NodeClaim, from the node's registration to the start of its disruption.
+
+Each ``@effect`` function makes one write. The handlers in the second half of the file call them in an order that is
+safe if the daemon crashes between any two. A patch with a resourceVersion raises ``Conflict`` if the object has changed
+since it was read, and a later cycle then decides again.
+
+A new node is launched for particular pods. Left alone, kube-scheduler would spread the pending pods differently from
+the plan, and some would not fit. So Joinery *nominates* the pods (sets their ``status.nominatedNodeName``) before it
+lets the node become schedulable. Until then, the node has the unregistered taint, or is cordoned because
+
+* it is still *starting*, and cannot run its pods yet, or
+* it is *booked*: reserved for the pods of a ProvisioningRequest.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -38,39 +50,58 @@ from agent.model.kubernetes import DISRUPTED, DISRUPTING, Condition, Node, NodeC
 from agent.model.reasons import Reason
 from agent.model.times import rfc3339
 
+# The watch cache's keys.
 CLAIMS = "nodeclaims"
 NODES = "nodes"
-UNREGISTERED = Taint(names.UNREGISTERED_TAINT, "NoExecute")
-TRIES = 5
-"""How often to try changing a node that others, above all kubelet, write to at the same time."""
-NOMINATION_SECONDS = 0.5
-"""How long a booked node stays cordoned after its pods are nominated, if other pods are pending.
 
-kube-scheduler watches pods and nodes separately. Without a pause, it may see the open node before the nominations.
+UNREGISTERED = Taint(names.UNREGISTERED_TAINT, "NoExecute")
+"""The taint with which a node joins. It keeps pods off until the node has its NodePool's labels and taints."""
+MAX_WRITE_ATTEMPTS = 5
+"""How often to try a write to a node that conflicts with other writers, above all the kubelet."""
+NOMINATION_PAUSE_SECONDS = 0.5
+"""How long a booked node stays cordoned after its pods are nominated, if other pods are pending too.
+
+kube-scheduler watches pods and nodes separately. Without a pause, it may see the uncordon before the nominations.
 """
+
+
+def cached_node(context: EffectContext, reference: Target) -> Node | None:
+    """Return the node from the cache, or None if it is gone or another node has taken its name."""
+    node = context.cache.get(NODES, reference.name)
+    return node if isinstance(node, Node) and node.meta.uid == reference.uid else None
+
+
+def cached_claim(context: EffectContext, reference: Target) -> NodeClaim | None:
+    """Return the NodeClaim from the cache, or None if it is gone or another one has taken its name."""
+    claim = context.cache.get(CLAIMS, reference.name)
+    return claim if isinstance(claim, NodeClaim) and claim.uid == reference.uid else None
 
 
 @effect
 def turn_off_source_dest_check(context: EffectContext, instance_id: str) -> None:
-    """Let the instance carry its pods' packets without a tunnel."""
+    """Let the instance send and receive packets with pod IPs, which a pod network without tunnels needs."""
     context.ec2.turn_off_source_dest_check(instance_id)
 
 
 @effect
 def sync_node(context: EffectContext, action: RegisterNode) -> Target:
-    """Give the node its labels, annotations, finalizer and taints, and return a reference to the updated node.
+    """Give the node its labels, annotations, finalizer and taints, and return a reference with its new version.
 
     The node keeps the unregistered taint. It is also cordoned if the action says so.
     """
-    held = context.cache.get(NODES, action.node.name)
-    finalizers = held.meta.finalizers if isinstance(held, Node) else ()
+    node = context.cache.get(NODES, action.node.name)
+    finalizers = node.meta.finalizers if isinstance(node, Node) else ()
     annotations: dict[str, str | None] = {**action.annotations}
     spec: dict[str, object] = {"taints": wire.taints((*action.taints, UNREGISTERED))}
-    if action.cordon and isinstance(held, Node):
-        purpose = Purpose.START if names.STARTING in annotations else Purpose.BOOKING
-        if closing := difference(held, None, purpose, Wish(Openness.CLOSED, action.reason), context.clock()):
-            annotations |= closing.annotations
-            spec |= cordon_patch(closing)["spec"]
+
+    if action.cordon and isinstance(node, Node):
+        cordon_reason = Purpose.START if names.STARTING in annotations else Purpose.BOOKING
+        cordon_request = Wish(Openness.CLOSED, action.reason)
+        cordon_change = difference(node, None, cordon_reason, cordon_request, context.clock())
+        if cordon_change is not None:
+            annotations |= cordon_change.annotations
+            spec |= cordon_patch(cordon_change)["spec"]
+
     metadata = {
         "resourceVersion": action.node.resource_version,
         "labels": action.labels,
@@ -82,81 +113,91 @@ def sync_node(context: EffectContext, action: RegisterNode) -> Target:
 
 @effect
 def nominate(context: EffectContext, pod: Target, node: Target) -> None:
-    """Set the pod's nominatedNodeName, so that the scheduler tries this node first.
+    """Set the pod's nominatedNodeName, so that kube-scheduler tries this node first.
 
     The patch does not check the pod's resourceVersion. The scheduler changes that version with every failed attempt to
-    place the pod, and each new node triggers an attempt.
+    schedule the pod, and each new node triggers an attempt.
 
     Up to Kubernetes 1.34, other components were meant to write the field. From 1.35 on, KEP-5278 reserves it for the
-    scheduler, which still follows it. If an API server ever refuses the patch, nodes register without nominations.
+    scheduler, which still follows it. If an API server ever rejects the patch, nodes register without nominations.
     """
-    body = {"metadata": {"uid": pod.uid}, "status": {"nominatedNodeName": node.name}}
-    context.api.merge_patch(api_paths.status(api_paths.pods(pod.namespace, pod.name)), body)
+    patch = {"metadata": {"uid": pod.uid}, "status": {"nominatedNodeName": node.name}}
+    context.api.merge_patch(api_paths.status(api_paths.pods(pod.namespace, pod.name)), patch)
 
 
 @effect
 def lift_unregistered_taint(context: EffectContext, node: Target, action: RegisterNode) -> None:
-    """Remove the unregistered taint, so that pods can be scheduled on the node."""
-    body = {"metadata": {"resourceVersion": node.resource_version}, "spec": {"taints": wire.taints(action.taints)}}
-    _patch_node(context, node.name, body)
+    """Remove the unregistered taint, by setting the node's taints to exactly those of the action."""
+    patch = {"metadata": {"resourceVersion": node.resource_version}, "spec": {"taints": wire.taints(action.taints)}}
+    _patch_node(context, node.name, patch)
 
 
 @effect
 def uncordon(context: EffectContext, node: Node, claim: NodeClaim | None, reason: Reason) -> None:
-    """Let the scheduler bind pods to a node that was cordoned for a booking, or while it started.
-
-    The cordon's taint goes in the same write. Otherwise the scheduler could try the nominated pods before
-    kube-controller-manager has removed it, and would drop their nominations.
-    """
-    body: dict[str, Any] = {"metadata": {"resourceVersion": node.meta.resource_version, "annotations": {}}}
-    if opening := difference(node, claim, Purpose.START, open_because(reason), context.clock()):
-        kept = tuple(taint for taint in node.taints if opening.is_cordoned or taint.key != UNSCHEDULABLE.key)
-        body = cordon_patch(replace(opening, taints=kept))
-    body["metadata"]["annotations"] |= {names.STARTING: None}
-    _patch_node(context, node.name, body)
+    """Lift Joinery's cordon from a starting or booked node, and remove the annotation that says it is starting."""
+    patch: dict[str, Any] = {"metadata": {"resourceVersion": node.meta.resource_version, "annotations": {}}}
+    cordon_change = difference(node, claim, Purpose.START, open_because(reason), context.clock())
+    if cordon_change is not None:
+        taints = node.taints
+        # The node remains cordoned if someone else has cordoned it too.
+        if not cordon_change.is_cordoned:
+            # Remove the cordon's taint in the same write. Otherwise kube-scheduler could try the nominated pods before
+            # kube-controller-manager has removed it, and would drop their nominations.
+            taints = tuple(taint for taint in taints if taint.key != UNSCHEDULABLE.key)
+        patch = cordon_patch(replace(cordon_change, taints=taints))
+    patch["metadata"]["annotations"] |= {names.STARTING: None}
+    _patch_node(context, node.name, patch)
 
 
 @effect
 def end_booking(context: EffectContext, booked: BookedNode) -> None:
-    """Remove any booking from the claim, and record which pods were nominated to its node."""
-    pods = msgspec.json.encode([f"{pod.namespace}/{pod.name}" for pod in booked.pods]).decode()
-    body = {"metadata": {"uid": booked.claim.uid, "annotations": {names.BOOKED_FOR: None, names.PODS: pods}}}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(booked.claim.name), body))
+    """Remove any booking from the NodeClaim, and record on it which pods were nominated to its node."""
+    pod_keys = [f"{pod.namespace}/{pod.name}" for pod in booked.pods]
+    annotations = {names.BOOKED_FOR: None, names.PODS: msgspec.json.encode(pod_keys).decode()}
+    patch = {"metadata": {"uid": booked.claim.uid, "annotations": annotations}}
+    response = context.api.merge_patch(api_paths.node_claims(booked.claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 @effect
 def set_condition(context: EffectContext, claim: Target, condition: Condition, node_name: str = "") -> None:
-    """Set one condition of a claim and update Ready to match. Also set status.nodeName if it is given."""
-    held, now = context.cache.get(CLAIMS, claim.name), context.clock()
-    if not isinstance(held, NodeClaim) or held.uid != claim.uid:
+    """Set one condition of a NodeClaim, and update Ready to match. Also set status.nodeName if it is given."""
+    cached = cached_claim(context, claim)
+    now = context.clock()
+    if cached is None:
         return
-    conditions = with_ready(wire.with_condition(held.conditions, condition, now), held.meta.generation, now)
+    conditions = wire.with_condition(cached.conditions, condition, now)
+    conditions = with_ready(conditions, cached.meta.generation, now)
+
     status: dict[str, object] = {"conditions": wire.conditions(conditions)}
     if node_name:
         status["nodeName"] = node_name
-    body = {"metadata": {"resourceVersion": held.meta.resource_version}, "status": status}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.status(api_paths.node_claims(claim.name)), body))
+    patch = {"metadata": {"resourceVersion": cached.meta.resource_version}, "status": status}
+    response = context.api.merge_patch(api_paths.status(api_paths.node_claims(claim.name)), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
-def mark_disrupted(context: EffectContext, action: DisruptNode) -> None:
-    """Set the claim's DisruptionReason condition.
+def set_disruption_reason(context: EffectContext, action: DisruptNode) -> None:
+    """Set the NodeClaim's condition DisruptionReason.
 
-    A conflict is retried once right away, because the claim's node is already tainted at this point.
+    A conflict is retried once right away, because the node is already tainted at this point.
     """
-    why = Condition("DisruptionReason", "True", action.reason.code, str(action.reason))
+    condition = Condition("DisruptionReason", "True", action.reason.code, str(action.reason))
     try:
-        set_condition(context, action.claim, why)
+        set_condition(context, action.claim, condition)
     except kube.Conflict:
-        context.cache.wrote(CLAIMS, context.api.get(api_paths.node_claims(action.claim.name)))
-        set_condition(context, action.claim, why)
+        latest = context.api.get(api_paths.node_claims(action.claim.name))
+        context.cache.wrote(CLAIMS, latest)
+        set_condition(context, action.claim, condition)
 
 
 @effect
 def write_pod_event(context: EffectContext, action: RecordPodEvent) -> None:
-    """Write the claim's status.lastPodEventTime."""
+    """Write the NodeClaim's status.lastPodEventTime, from which consolidateAfter is counted."""
     path = api_paths.status(api_paths.node_claims(action.claim.name))
-    body = {"metadata": {"uid": action.claim.uid}, "status": {"lastPodEventTime": rfc3339(action.at)}}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(path, body))
+    patch = {"metadata": {"uid": action.claim.uid}, "status": {"lastPodEventTime": rfc3339(action.at)}}
+    response = context.api.merge_patch(path, patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 @effect
@@ -167,9 +208,10 @@ def label_initialized(context: EffectContext, action: InitializeNode) -> None:
 
 @effect
 def relabel_node(context: EffectContext, action: RelabelNode) -> None:
-    """Change labels of the node. That of `joinery replace` changes only if the node is as the decision saw it."""
+    """Change the node's labels, and its annotations if the action has any."""
     metadata: dict[str, object] = {"uid": action.node.uid, "labels": action.labels}
-    if names.REPLACE in action.labels:  # a late write would begin a drain again that a person has just undone
+    # The label of `joinery replace` starts a drain. A late write must not restart one that the user has just undone.
+    if names.REPLACE in action.labels:
         metadata["resourceVersion"] = action.node.resource_version
     if action.annotations:
         metadata["annotations"] = action.annotations
@@ -178,57 +220,62 @@ def relabel_node(context: EffectContext, action: RelabelNode) -> None:
 
 @effect
 def relabel_claim(context: EffectContext, action: RelabelNode) -> None:
-    """Apply the node's label changes to its claim."""
+    """Apply the node's label changes to its NodeClaim."""
     assert action.claim is not None
-    body = {"metadata": {"uid": action.claim.uid, "labels": action.labels}}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(action.claim.name), body))
+    patch = {"metadata": {"uid": action.claim.uid, "labels": action.labels}}
+    response = context.api.merge_patch(api_paths.node_claims(action.claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
 @effect
-def taint_disrupted(context: EffectContext, node: Node, *more: Taint, keeps_traffic: bool = False) -> None:
-    """Add the disrupted taint to the node, along with the taints in ``more``.
+def taint_disrupted(context: EffectContext, node: Node, *extra_taints: Taint, keeps_traffic: bool = False) -> None:
+    """Add Karpenter's disrupted taint and the ``extra_taints`` to the node.
 
-    With ``keeps_traffic``, it gets the taint that leaves it in load balancers instead. Raises ``Conflict`` if the node
-    has changed since it was read.
+    The load balancer controller deregisters a node that has Karpenter's taint. So with ``keeps_traffic``, the node gets
+    Joinery's own taint ``DISRUPTING`` instead.
     """
-    given = (DISRUPTING if keeps_traffic else DISRUPTED, *more)
-    kept = tuple(t for t in node.undisrupted_taints if t.key not in {g.key for g in given})
-    body = {
+    disruption_taint = DISRUPTING if keeps_traffic else DISRUPTED
+    new_taints = (disruption_taint, *extra_taints)
+    new_keys = {taint.key for taint in new_taints}
+    other_taints = tuple(taint for taint in node.undisrupted_taints if taint.key not in new_keys)
+    patch = {
         "metadata": {"resourceVersion": node.meta.resource_version},
-        "spec": {"taints": wire.taints((*kept, *given))},
+        "spec": {"taints": wire.taints((*other_taints, *new_taints))},
     }
-    _patch_node(context, node.name, body)
+    _patch_node(context, node.name, patch)
 
 
-def lacks_taint(node: Node, *, keeps_traffic: bool) -> bool:
-    """Return whether the node has yet to be tainted. Karpenter's taint is never taken back for the other one."""
-    return not (node.is_disrupted if keeps_traffic else node.has_taint(names.DISRUPTED_TAINT))
+def _needs_disrupted_taint(node: Node, *, keeps_traffic: bool) -> bool:
+    if keeps_traffic:
+        # Either taint will do. A node that has Karpenter's is never switched back to Joinery's.
+        return not node.is_disrupted
+    return not node.has_taint(names.DISRUPTED_TAINT)
 
 
-def keep_pods_off(context: EffectContext, node: Node, *, keeps_traffic: bool = False) -> None:
-    """Taint the node as disrupted, unless it has the taint. Retries on conflicts."""
+def ensure_disrupted_taint(context: EffectContext, node: Node, *, keeps_traffic: bool = False) -> None:
+    """Taint the node as in ``taint_disrupted``, unless it has the taint already. Retries on conflicts."""
 
-    def taint(found: Node) -> None:
-        if lacks_taint(found, keeps_traffic=keeps_traffic):
-            taint_disrupted(context, found, keeps_traffic=keeps_traffic)
+    def taint_if_needed(latest: Node) -> None:
+        if _needs_disrupted_taint(latest, keeps_traffic=keeps_traffic):
+            taint_disrupted(context, latest, keeps_traffic=keeps_traffic)
 
-    _retry_on_conflict(context, node, taint)
+    _retry_on_conflict(context, node, taint_if_needed)
 
 
 def _retry_on_conflict(context: EffectContext, node: Node, write: Callable[[Node], None]) -> None:
-    """Call ``write`` with the node. After a conflict, read the node again and retry, up to ``TRIES`` times in all."""
-    found = node
-    for left in reversed(range(TRIES)):
-        if found.meta.uid != node.meta.uid:
-            return
+    """Call ``write`` with the node. After a conflict, read the node again and retry. The last conflict is raised."""
+    latest = node
+    for attempt in range(1, MAX_WRITE_ATTEMPTS + 1):
+        if latest.meta.uid != node.meta.uid:
+            return  # another node has taken the name
         try:
-            write(found)
+            write(latest)
         except kube.Conflict:
-            if not left:
+            if attempt == MAX_WRITE_ATTEMPTS:
                 raise
-            raw = context.api.get(api_paths.nodes(node.name))
-            context.cache.wrote(NODES, raw)
-            found = wire.node(raw)
+            response = context.api.get(api_paths.nodes(node.name))
+            context.cache.wrote(NODES, response)
+            latest = wire.node(response)
         else:
             return
 
@@ -242,184 +289,195 @@ def lift_disrupted_taint(context: EffectContext, node: Node) -> None:
 
 @effect
 def delete_claim(context: EffectContext, claim: Target) -> None:
-    """Delete the claim; its finalizer takes it through drain and termination."""
+    """Delete the NodeClaim. Its finalizer keeps the object until the node is drained and the instance terminated."""
     with suppress(kube.NotFound):
-        raw = context.api.delete(api_paths.node_claims(claim.name), uid=claim.uid)
-        if wire.uid(raw) == claim.uid:
-            context.cache.wrote(CLAIMS, raw)
+        response = context.api.delete(api_paths.node_claims(claim.name), uid=claim.uid)
+        # The response is the NodeClaim if a finalizer keeps it. Otherwise it may be a Status.
+        if wire.uid(response) == claim.uid:
+            context.cache.wrote(CLAIMS, response)
 
 
 @effect
 def date_deadline(context: EffectContext, claim: Target, deadline: datetime) -> None:
-    """Annotate the claim with its drain deadline, after which PodDisruptionBudgets are ignored.
+    """Annotate the NodeClaim with its drain deadline, after which PodDisruptionBudgets are ignored.
 
-    Storing the deadline ensures that a later edit of the pool does not move it.
+    Storing the deadline ensures that a later edit of the NodePool does not move it.
     """
-    body = {"metadata": {"uid": claim.uid, "annotations": {names.TERMINATION_TIMESTAMP: deadline.isoformat()}}}
-    context.cache.wrote(CLAIMS, context.api.merge_patch(api_paths.node_claims(claim.name), body))
+    patch = {"metadata": {"uid": claim.uid, "annotations": {names.TERMINATION_TIMESTAMP: deadline.isoformat()}}}
+    response = context.api.merge_patch(api_paths.node_claims(claim.name), patch)
+    context.cache.wrote(CLAIMS, response)
 
 
+# The handlers of actions.
 def register(context: EffectContext, action: RegisterNode) -> None:
-    """Register a node: sync it with its claim, nominate its pods, lift the unregistered taint and set Registered.
-
-    If its class turns the source/destination check off, that comes first: the node takes no pods until it has worked.
-    """
+    """Register a node: sync it with its NodeClaim, nominate its pods, remove the unregistered taint, set Registered."""
     claim = context.cache.get(CLAIMS, action.claim.name)
-    if isinstance(claim, NodeClaim) and claim.provider_id and _is_without_source_dest_check(context, claim):
-        turn_off_source_dest_check(context, claim.provider_id.rpartition("/")[2])
+    # This comes first, so that the node gets no pods until their traffic can pass.
+    if isinstance(claim, NodeClaim) and claim.provider_id and _needs_source_dest_check_off(context, claim):
+        _, _, instance_id = claim.provider_id.rpartition("/")
+        turn_off_source_dest_check(context, instance_id)
+
     if not action.synced:
         node = sync_node(context, action)
         _nominate_all(context, action.pods, node)
         lift_unregistered_taint(context, node, action)
+
     condition = Condition("Registered", "True", "Registered", str(action.reason))
     set_condition(context, action.claim, condition, node_name=action.node.name)
 
 
-def _is_without_source_dest_check(context: EffectContext, claim: NodeClaim) -> bool:
-    held = context.cache.get("ec2nodeclasses", claim.node_class)
-    return isinstance(held, ParsedNodeClass) and held.spec is not None and held.spec.source_dest_check is False
+def _needs_source_dest_check_off(context: EffectContext, claim: NodeClaim) -> bool:
+    node_class = context.cache.get("ec2nodeclasses", claim.node_class)
+    if not isinstance(node_class, ParsedNodeClass) or node_class.spec is None:
+        return False
+    return node_class.spec.source_dest_check is False
 
 
 def _nominate_all(context: EffectContext, pods: Iterable[Target], node: Target) -> None:
     for pod in pods:
-        with suppress(kube.KubeError):  # a hint: the pod may have changed or gone, and the node opens without it
+        # A nomination is only a hint. The pod may have been changed or deleted, which must not hold up the node.
+        with suppress(kube.KubeError):
             nominate(context, pod, node)
 
 
 def nominate_pods(context: EffectContext, action: OpenNode) -> None:
-    """Nominate the pods of a node that is about to be opened. If that fails, the node opens all the same.
-
-    Pods for which the node was not bought are first recorded on its claim, as for a booking. Otherwise their
-    nominations would look like the scheduler's own, for a preemption.
-    """
+    """Nominate the pods of a node that is about to be uncordoned. Errors from the API server are ignored."""
     claim = context.cache.get(CLAIMS, action.claim.name)
-    promised = promised_pods(claim) if isinstance(claim, NodeClaim) else ()
+    recorded_pod_keys = promised_pods(claim) if isinstance(claim, NodeClaim) else ()
+    has_unrecorded_pods = any(f"{pod.namespace}/{pod.name}" not in recorded_pod_keys for pod in action.pods)
     with suppress(kube.KubeError):
-        if any(f"{pod.namespace}/{pod.name}" not in promised for pod in action.pods):
+        # Pods for which the node was not launched are first recorded on the NodeClaim, as at the end of a booking.
+        # Otherwise their nominations would look like those that kube-scheduler makes for a preemption.
+        if has_unrecorded_pods:
             end_booking(context, BookedNode(action.claim, action.node, action.pods))
         _nominate_all(context, action.pods, action.node)
 
 
 def open_node(context: EffectContext, action: OpenNode) -> None:
-    """Uncordon a node that has started, unless somebody has made the cordon their own by removing its annotation."""
-    _lift_cordon(context, action.node, action.claim, action.reason, is_booked=False)
+    """Uncordon a node that has finished starting. The executor has already called ``nominate_pods`` for it."""
+    _uncordon_with_retries(context, action.node, action.claim, action.reason, is_booked=False)
 
 
-def open_nodes(context: EffectContext, action: OpenNodes) -> None:
-    """Open each booked node: nominate its pods, uncordon it, and end the booking on its claim."""
+def uncordon_booked_nodes(context: EffectContext, action: OpenNodes) -> None:
+    """For each booked node in turn: nominate its pods, uncordon it, and end the booking on its NodeClaim."""
     for booked in action.nodes:
+        # Other pending pods could take the node if kube-scheduler saw the uncordon before the nominations.
         if action.has_rivals and booked.pods:
             _nominate_all(context, booked.pods, booked.node)
-            context.sleep(NOMINATION_SECONDS)
+            context.sleep(NOMINATION_PAUSE_SECONDS)
         # After a pause, this restores the nominations that kube-scheduler has dropped meanwhile.
         _nominate_all(context, booked.pods, booked.node)
-        _lift_cordon(context, booked.node, booked.claim, action.reason, is_booked=True)
+        _uncordon_with_retries(context, booked.node, booked.claim, action.reason, is_booked=True)
         end_booking(context, booked)
 
 
-def _lift_cordon(context: EffectContext, target: Target, claim: Target, reason: Reason, *, is_booked: bool) -> None:
-    """Uncordon a node that is booked, or still annotated as starting.
+def _uncordon_with_retries(
+    context: EffectContext, node_ref: Target, claim_ref: Target, reason: Reason, *, is_booked: bool
+) -> None:
+    """Uncordon a booked or starting node.
 
-    A conflict is retried at once, because its pods are nominated already. Left on a cordoned node, their nominations
-    would be dropped. Each drop makes kube-scheduler retry all pending pods, which drops those to the next node too.
+    A conflict is retried at once, because the pods are already nominated, and kube-scheduler drops nominations to a
+    cordoned node. Each drop makes it retry all pending pods, which drops the nominations to the next node too.
     """
-    owner = context.cache.get(CLAIMS, claim.name)
+    cached = context.cache.get(CLAIMS, claim_ref.name)
+    claim = cached if isinstance(cached, NodeClaim) else None
 
-    def write(node: Node) -> None:
-        if is_booked or names.STARTING in node.meta.annotations:
-            uncordon(context, node, owner if isinstance(owner, NodeClaim) else None, reason)
+    def uncordon_if_ours(latest: Node) -> None:
+        # A user who removes the annotation from a starting node takes over the cordon.
+        if is_booked or names.STARTING in latest.meta.annotations:
+            uncordon(context, latest, claim, reason)
 
-    held = context.cache.get(NODES, target.name)
-    if isinstance(held, Node) and held.meta.uid == target.uid:
-        _retry_on_conflict(context, held, write)
+    node = cached_node(context, node_ref)
+    if node is not None:
+        _retry_on_conflict(context, node, uncordon_if_ours)
 
 
-def initialize(context: EffectContext, action: InitializeNode) -> None:
-    """Label the node as initialized, then set the claim's Initialized condition."""
+def initialize_node(context: EffectContext, action: InitializeNode) -> None:
     label_initialized(context, action)
     set_condition(context, action.claim, Condition("Initialized", "True", "Initialized", str(action.reason)))
 
 
-def relabel(context: EffectContext, action: RelabelNode) -> None:
-    """Change the labels of the node, then those of its claim."""
+def relabel_node_and_claim(context: EffectContext, action: RelabelNode) -> None:
     relabel_node(context, action)
     if action.claim is not None:
         relabel_claim(context, action)
 
 
-def disrupt(context: EffectContext, action: DisruptNode) -> None:
-    """Taint the node, record the reason on its claim and delete the claim.
+def disrupt_immediately(context: EffectContext, action: DisruptNode) -> None:
+    """Taint the node, record the reason on its NodeClaim, and delete the NodeClaim, without waiting for replacements.
 
-    If the node goes because it is unused, its pods are listed again after tainting. If a pod has arrived since the
-    decision, the taint is removed and the node stays.
+    If the node is being removed because it is unused, but a pod has arrived since the decision, the node is kept.
     """
     if action.node is not None:
-        node = context.cache.get(NODES, action.node.name)
-        if not isinstance(node, Node) or node.meta.uid != action.node.uid:
+        node = cached_node(context, action.node)
+        if node is None:
             return
-        if lacks_taint(node, keeps_traffic=action.keeps_traffic):
+        if _needs_disrupted_taint(node, keeps_traffic=action.keeps_traffic):
             taint_disrupted(context, node, keeps_traffic=action.keeps_traffic)
+
+        # The pods are listed only after tainting, because another one could be scheduled until then.
         is_unused = action.reason.code in {"Empty", "GangIncomplete"}
-        if is_unused and (found := _unexpected_pod(context, node.name, action.expendable)):
-            _cancel_disruption(context, node.name, found)
+        new_pod = _unexpected_pod(context, node.name, action.expendable) if is_unused else None
+        if new_pod is not None:
+            _keep_node_for_pod(context, node.name, new_pod)
             return
-    mark_disrupted(context, action)
+
+    set_disruption_reason(context, action)
     delete_claim(context, action.claim)
     if action.deadline is not None:
         date_deadline(context, action.claim, action.deadline)
 
 
-def undisrupt(context: EffectContext, action: UndisruptNode) -> None:
-    """Cancel a disruption: remove the node's taint and set the claim's DisruptionReason to False."""
-    node = context.cache.get(NODES, action.node.name)
-    if isinstance(node, Node) and node.meta.uid == action.node.uid and node.is_disrupted:
+def cancel_disruption(context: EffectContext, action: UndisruptNode) -> None:
+    """Remove the node's disrupted taint, and set the NodeClaim's condition DisruptionReason to False."""
+    node = cached_node(context, action.node)
+    if node is not None and node.is_disrupted:
         lift_disrupted_taint(context, node)
+
     claim = context.cache.get(CLAIMS, action.claim.name)
     if isinstance(claim, NodeClaim) and claim.is_true("DisruptionReason"):
-        undone = Condition("DisruptionReason", "False", action.reason.code, str(action.reason))
-        set_condition(context, action.claim, undone)
+        condition = Condition("DisruptionReason", "False", action.reason.code, str(action.reason))
+        set_condition(context, action.claim, condition)
 
 
-def give_up(context: EffectContext, action: DeleteClaim) -> None:
-    """Delete the claim."""
+def handle_delete_claim(context: EffectContext, action: DeleteClaim) -> None:
     delete_claim(context, action.claim)
 
 
-def condition(context: EffectContext, action: SetCondition) -> None:
-    """Set a condition of a claim."""
+def handle_set_condition(context: EffectContext, action: SetCondition) -> None:
     set_condition(context, action.claim, action.condition)
 
 
-def pods_of(context: EffectContext, node: str) -> Iterator[Pod]:
+def fetch_pods_on_node(context: EffectContext, node_name: str) -> Iterator[Pod]:
     """Yield the pods of a node, read from the API server and not from the cache."""
-    for page in context.api.pages(api_paths.pods(), {"fieldSelector": f"spec.nodeName={node}"}):
+    for page in context.api.pages(api_paths.pods(), {"fieldSelector": f"spec.nodeName={node_name}"}):
         yield from wire.pods(page)
 
 
-def _unexpected_pod(context: EffectContext, node: str, expendable: tuple[str, ...]) -> Pod | None:
-    """Return a pod that would have to move off the node, or None if there is none.
+def _unexpected_pod(context: EffectContext, node_name: str, expendable: tuple[str, ...]) -> Pod | None:
+    """Return a pod on the node that would have to be rescheduled, or None if there is none.
 
     The pods named in ``expendable`` are ignored, because the decision has already taken them into account.
     """
-    return next((pod for pod in pods_of(context, node) if is_reschedulable(pod) and pod.key not in expendable), None)
+    for pod in fetch_pods_on_node(context, node_name):
+        if is_reschedulable(pod) and pod.key not in expendable:
+            return pod
+    return None
 
 
-def _cancel_disruption(context: EffectContext, name: str, found: Pod) -> None:
-    """Remove the node's disruption taint and publish a DisruptionBlocked event.
-
-    ``found`` is the pod that was scheduled on the node in the meantime.
-    """
-    node = context.cache.get(NODES, name)
-    if isinstance(node, Node):
-        lift_disrupted_taint(context, node)
-        reason = Reason(
-            "DisruptionBlocked", f"pod {found.key} was scheduled on node {name} in the meantime, so the node stays"
-        )
-        context.events.publish("Node", name, reason, uid=node.meta.uid)
+def _keep_node_for_pod(context: EffectContext, node_name: str, new_pod: Pod) -> None:
+    """Remove the disrupted taint from a node that is no longer empty, and publish an Event that says why."""
+    node = context.cache.get(NODES, node_name)
+    if not isinstance(node, Node):
+        return
+    lift_disrupted_taint(context, node)
+    message = f"pod {new_pod.key} was scheduled on node {node_name} in the meantime, so the node stays"
+    context.events.publish("Node", node_name, Reason("DisruptionBlocked", message), uid=node.meta.uid)
 
 
-def _patch_node(context: EffectContext, name: str, body: object) -> Target:
-    raw = context.api.merge_patch(api_paths.nodes(name), body)
-    context.cache.wrote(NODES, raw)
-    meta = wire.node(raw).meta
+def _patch_node(context: EffectContext, name: str, patch: object) -> Target:
+    """Patch the node, and return a reference with its new resourceVersion. Call this only from an effect."""
+    response = context.api.merge_patch(api_paths.nodes(name), patch)
+    context.cache.wrote(NODES, response)
+    meta = wire.node(response).meta
     return Target(name=meta.name, uid=meta.uid, resource_version=meta.resource_version)

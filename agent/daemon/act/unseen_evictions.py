@@ -1,6 +1,9 @@
-"""Remembers each eviction until the cache shows it, so that no other replica takes the evicted pod's turn.
+"""Remembers each eviction until the watch cache shows it.
 
-The cache overlays other writes with the API server's answer, but an eviction is answered with a bare Status:
+Until then, the evicted pod looks as if it were still running. A decision could then evict a second replica of the same
+workload, although the workload can spare only one.
+
+For other writes, the cache stores the API server's response. But the response to an eviction is a Status, not the pod:
 https://github.com/kubernetes/kubernetes/blob/master/pkg/registry/core/pod/storage/eviction.go
 Reading the pod back would double a drain's requests, and cause a new list of all pods whenever their watch lags.
 """
@@ -16,7 +19,7 @@ from agent.model.actions import Target
 from agent.model.kubernetes import Pod
 from agent.snapshot.watched_kinds import PODS
 
-SEEN_WITHIN: Final = timedelta(seconds=STALE_SECONDS)
+MAX_AGE: Final = timedelta(seconds=STALE_SECONDS)
 """How long an eviction is remembered. By then the cache either shows it, or is too stale to decide from."""
 
 
@@ -24,24 +27,23 @@ class UnseenEvictions:
     """The pods that the API server may have evicted, although the cache shows them running. Thread-safe."""
 
     def __init__(self) -> None:
-        self._evicted_at = dict[Target, datetime]()
+        self._evicted_at: dict[Target, datetime] = {}
         self._lock = threading.Lock()
 
     def add(self, pod: Target, now: datetime) -> None:
-        """Remember a pod whose eviction has succeeded, or has failed in a way that leaves its result open."""
+        """Remember a pod whose eviction has succeeded, or may have succeeded although the request failed."""
         with self._lock:
             self._evicted_at[pod] = now
 
     def forget_seen(self, cache: Cache, now: datetime) -> None:
-        """Forget the pods that the cache shows as ending or gone, and those that have outlasted ``SEEN_WITHIN``."""
+        """Forget the pods that the cache shows as terminating or deleted, and evictions older than ``MAX_AGE``."""
         with self._lock:
             for pod, evicted_at in list(self._evicted_at.items()):
                 cached = cache.get(PODS.key, f"{pod.namespace}/{pod.name}")
-                still_runs = isinstance(cached, Pod) and cached.meta.uid == pod.uid and is_active(cached)
-                if not still_runs or now - evicted_at >= SEEN_WITHIN:
+                appears_running = isinstance(cached, Pod) and cached.meta.uid == pod.uid and is_active(cached)
+                if not appears_running or now - evicted_at >= MAX_AGE:
                     del self._evicted_at[pod]
 
     def uids(self) -> list[str]:
-        """Return the UIDs of these pods."""
         with self._lock:
             return [pod.uid for pod in self._evicted_at]
