@@ -1,4 +1,16 @@
-"""The command line. Each command only parses arguments, calls the layers below and prints the result."""
+"""The `joinery` command line. A command only parses arguments, calls the lower layers, and prints the result.
+
+This module has the entry point, ``main``, and the root group. Importing all commands would take about a second, so only
+the one that runs is imported. For the same reason, many modules here import slow dependencies inside functions.
+
+To add a command, write it in ``commands`` and list it in ``SECTIONS``. The other subpackages support groups of commands
+(``planning``, ``installer``, ``fixed_workers``). The modules beside this one are shared helpers, mainly for:
+
+* options: ``options``, ``kubeconfig_options``, ``admin_kubeconfig``, ``ssh_options`` and ``file_arguments``;
+* the daemon's state, also from another computer: ``daemon_client``, ``daemon_settings``, ``published_status``,
+  ``leader_check`` and ``record_files``;
+* output: ``printing``, ``progress`` and ``scripts``.
+"""
 
 import errno
 import gc
@@ -16,8 +28,8 @@ import click
 
 from agent import __version__
 
-USAGE: Final = 64
-"""Exit code of a wrong command line (sysexits.h EX_USAGE); click's own 2 would mean "something to do"."""
+USAGE_EXIT_CODE: Final = 64
+"""EX_USAGE of sysexits.h. Click's default, 2, is what Joinery's commands return if there is something to do."""
 SECTIONS: Final = {
     "What most people need": {
         "cost": (
@@ -88,72 +100,92 @@ SECTIONS: Final = {
         "sandbox": ("sandbox", "Run a whole cluster on this machine until Ctrl-C."),
     },
 }
-"""The commands by help section, each with its module and the first sentence of its help. The sentences are repeated
-here because importing all the modules to read them would take a second.
+"""The commands of each section of `--help`, as ``name: (module in agent.cli.commands, summary)``.
+
+A summary repeats the first sentence of the command's docstring, so that `--help` needs no imports. A test checks that
+the two are equal.
 """
 HIDDEN: Final = {"notify": "notify", "credentials": "install", "scheduler-config": "scheduler_config"}
-"""The commands that only systemd runs, each with its module. The help leaves them out."""
-MODULES: Final = {name: module for section in SECTIONS.values() for name, (module, _) in section.items()} | HIDDEN
-BRIEF: Final = frozenset({"plan", "explain", "cost"})
-"""Commands that read a lot and end soon, and so run without garbage collection. It would find nothing, and would take
-a twentieth of their time (most of it, with large YAML files).
+"""The commands that only systemd runs, each with its module. `--help` leaves them out."""
+
+
+def _modules_by_command() -> dict[str, str]:
+    modules = {}
+    for commands in SECTIONS.values():
+        for name, (module, _summary) in commands.items():
+            modules[name] = module
+    return modules | HIDDEN
+
+
+MODULES: Final = _modules_by_command()
+"""The module of every command, by the command's name."""
+COMMANDS_WITHOUT_GC: Final = frozenset({"plan", "explain", "cost"})
+"""Short-lived commands that read a lot of data.
+
+Garbage collection would free nothing in them, and would take 5% of their time, or most of it with large YAML files.
 """
-UNWRITTEN: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EPIPE})
-"""The errors of a write to a full disk or to a pipe that nobody reads."""
+OUTPUT_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EPIPE})
+"""The errors of a write to a full disk or to a closed pipe."""
 
 
 @contextmanager
-def _hidden(package: str) -> Iterator[None]:
+def _blocking_import(package: str) -> Iterator[None]:
     """Make imports of the package fail inside the block, unless it is loaded already."""
     modules: dict[str, Any] = sys.modules
+    # Importing a module whose entry is None raises ModuleNotFoundError.
     modules.setdefault(package, None)
     try:
         yield
     finally:
-        if modules.get(package, True) is None:
+        if package in modules and modules[package] is None:
             del modules[package]
 
 
 class Commands(click.Group):
-    """The root command group. It imports each command on demand, because importing all of them is slow."""
+    """The root command group, which imports each command on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's signature
         """Return the command names in the order of the help."""
         return list(MODULES)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's signature
-        """Import and return the named command, or None if there is no such command.
-
-        Garbage collection is off during startup. This turns it back on, unless the command is listed in ``BRIEF`` as
-        short-lived.
-        """
+        """Import and return the named command, or None if there is no such command."""
         module = MODULES.get(cmd_name)
         if module is None:
             return None
-        if cmd_name not in BRIEF:
-            gc.enable()
-        name = cmd_name.replace("-", "_") + "_" * keyword.iskeyword(cmd_name)
-        with _hidden("rich"):  # the CEL library installs it, and structlog would then load its 4 MB for nothing
-            command: click.Command = getattr(importlib.import_module(f"agent.cli.commands.{module}"), name)
+        if cmd_name not in COMMANDS_WITHOUT_GC:
+            gc.enable()  # ``main`` has disabled it
+
+        function_name = cmd_name.replace("-", "_")
+        if keyword.iskeyword(cmd_name):
+            function_name += "_"  # such as ``import_`` and ``try_``
+        # The CEL library depends on rich. If structlog finds it, it loads those 4 MB, although Joinery never uses them.
+        with _blocking_import("rich"):
+            command: click.Command = getattr(importlib.import_module(f"agent.cli.commands.{module}"), function_name)
         return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Return the command that the arguments begin with. For an unknown one, the error suggests a similar name."""
-        if args[0] not in MODULES and not args[0].startswith("-") and not ctx.resilient_parsing:
+        name = args[0]
+        is_unknown_command = name not in MODULES and not name.startswith("-")
+        # Click sets resilient_parsing for shell completion, which must not fail.
+        if is_unknown_command and not ctx.resilient_parsing:
             from agent.manifests.validation.did_you_mean import similar  # noqa: PLC0415 - only a mistyped command needs it
 
-            if meant := similar(args[0], MODULES.keys() - HIDDEN.keys()):
-                ctx.fail(f"No such command {args[0]!r}. Did you mean {meant!r}?")
+            suggestion = similar(name, MODULES.keys() - HIDDEN.keys())
+            if suggestion:
+                ctx.fail(f"No such command {name!r}. Did you mean {suggestion!r}?")
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 - click's signature
-        """Write the list of commands for the help, in sections by purpose."""
-        widest = max(map(len, MODULES))
+        """Write the list of commands for the help, with the summaries aligned across all sections."""
+        name_width = max(map(len, MODULES))
         for title, commands in SECTIONS.items():
+            rows = [(name.ljust(name_width), summary) for name, (_module, summary) in commands.items()]
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(widest), summary) for name, (_, summary) in commands.items()])
+                formatter.write_dl(rows)
 
     def make_context(
         self,
@@ -167,26 +199,38 @@ class Commands(click.Group):
             return super().make_context(info_name, _with_command_first(args), parent, **extra)
 
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's signature
-        """Run the command and flush its output. The commands that an error advises are laid out as on any screen."""
+        """Run the command and flush its output. Commands that an error suggests get the user's cluster options."""
         with _reporting_write_errors():
             try:
-                answer = super().invoke(ctx)
+                result = super().invoke(ctx)
             except click.ClickException as error:
                 from agent.cli.kubeconfig_options import with_context  # noqa: PLC0415 - `--help` does not need it
 
-                error.message = with_context(error.message)  # type: ignore[misc]  # its class and exit code must stay
+                # Changed in place, because the error must keep its class and exit code.
+                error.message = with_context(error.message)  # type: ignore[misc]
                 raise
             sys.stdout.flush()
-            return answer
+            return result
 
 
 def _with_command_first(args: list[str]) -> list[str]:
-    """Move a leading --context or --kubeconfig behind the command, because kubectl takes them in either place."""
-    start = 0
-    while start < len(args) and args[start].partition("=")[0] in {"--context", "--kubeconfig"}:
-        start += 1 if "=" in args[start] else 2
-    command = list(itertools.takewhile(lambda word: not word.startswith("-"), args[start:]))
-    return [*command, *args[:start], *args[start + len(command) :]] if command else args[start:]
+    """Move a leading --context or --kubeconfig behind the command, because kubectl accepts them in either position.
+
+    For example, ``--context prod token show -v`` becomes ``token show --context prod -v``.
+    """
+    position = 0
+    while position < len(args):
+        option, equals_sign, _value = args[position].partition("=")
+        if option not in {"--context", "--kubeconfig"}:
+            break
+        position += 1 if equals_sign else 2
+    cluster_options = args[:position]
+    remaining = args[position:]
+
+    command_words = list(itertools.takewhile(lambda word: not word.startswith("-"), remaining))
+    if not command_words:
+        return remaining  # the root group itself has no such options
+    return [*command_words, *cluster_options, *remaining[len(command_words) :]]
 
 
 @contextmanager
@@ -195,7 +239,8 @@ def _reporting_write_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno not in UNWRITTEN or error.filename is not None:
+        is_output_error = error.errno in OUTPUT_ERRNOS and error.filename is None
+        if not is_output_error:
             raise
         # Python flushes the remaining output at exit, which would fail again.
         sys.stdout = _open_devnull()
@@ -206,7 +251,9 @@ def _reporting_write_errors() -> Iterator[None]:
 
 def _forgot_filename_option(command: click.Command, message: str) -> bool:
     """Return whether the usage error suggests that the user gave a file name without the -f before it."""
-    return message.startswith("Got unexpected extra argument") and any("-f" in p.opts for p in command.params)
+    if not message.startswith("Got unexpected extra argument"):
+        return False
+    return any("-f" in parameter.opts for parameter in command.params)
 
 
 def _open_devnull() -> TextIO:
@@ -225,19 +272,20 @@ def root() -> None:
 
 def main() -> None:
     """Run the ``joinery`` command and exit with its exit code."""
-    # A shell's `>&-` closes the stream. The first file to be opened would then take its descriptor.
+    # After a shell's `>&-`, the stream is None, and the first file to be opened would take over its descriptor.
     sys.stdout = sys.stdout or _open_devnull()
     sys.stderr = sys.stderr or _open_devnull()
     # Otherwise pydantic searches every installed package for plugins.
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
-    gc.disable()  # until it is known that the command needs it
+    gc.disable()  # ``Commands.get_command`` enables it if the command needs it
+
     try:
-        code = root.main(prog_name="joinery", standalone_mode=False)
+        exit_code = root.main(prog_name="joinery", standalone_mode=False)
     except click.UsageError as error:
         error.show()
         if error.ctx is not None and _forgot_filename_option(error.ctx.command, error.message):
             click.echo("Files are named with -f.", err=True)
-        sys.exit(USAGE)
+        sys.exit(USAGE_EXIT_CODE)
     except click.ClickException as error:
         error.show()
         sys.exit(error.exit_code)
@@ -245,10 +293,12 @@ def main() -> None:
         click.echo("aborted", err=True)
         sys.exit(1)
     except MemoryError as error:
-        # The tracebacks keep all that was read, and printing needs some memory too.
-        error.__traceback__ = error.__context__ = None
+        # The tracebacks refer to all the data that was read. Free it, because printing needs some memory too.
+        error.__traceback__ = None
+        error.__context__ = None
         gc.collect()
         sys.exit("Error: the input does not fit into the memory; name fewer objects, or use JSON instead of YAML")
+
     # Skip the garbage collection at exit, which would take a tenth of the time of `joinery status`.
     gc.freeze()
-    sys.exit(code if isinstance(code, int) else 0)
+    sys.exit(exit_code if isinstance(exit_code, int) else 0)

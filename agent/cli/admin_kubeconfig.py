@@ -1,4 +1,8 @@
-"""Finds an administrator's kubeconfig, for the commands that must not use the daemon's rights."""
+"""Finds the user's own kubeconfig, for commands that must not run with the daemon's permissions.
+
+The daemon's kubeconfig is never a fallback here: it deliberately lacks the permissions to install Joinery, to pause it,
+or to approve anything on the user's behalf.
+"""
 
 import os
 from collections.abc import Sequence
@@ -7,29 +11,31 @@ from pathlib import Path
 from agent.cli.kubeconfig_options import PLACES, cluster_options
 from agent.kube.errors import KubeError
 
+# Each decorator adds --kubeconfig and --context to a command. The two differ only in their help text.
 kubeconfig_option = cluster_options(
-    f"An administrator's kubeconfig.  [default: $KUBECONFIG, {', '.join(PLACES)}]", lambda _: admin_kubeconfig(None)
+    f"An administrator's kubeconfig.  [default: $KUBECONFIG, {', '.join(PLACES)}]",
+    default_path=lambda _arguments: admin_kubeconfig(None),
 )
 reader_kubeconfig_option = cluster_options(
-    "A kubeconfig that may read the cluster. Only that cluster's daemon is asked.", lambda _: admin_kubeconfig(None)
+    "A kubeconfig that may read the cluster. Only that cluster's daemon is asked.",
+    default_path=lambda _arguments: admin_kubeconfig(None),
 )
 
 
-def admin_kubeconfig(named: str | None, places: Sequence[str] = PLACES) -> str:
-    """Return the path of an administrator's kubeconfig.
-
-    That is ``named`` if given, else $KUBECONFIG, else the first existing file in ``places``. The daemon's own
-    kubeconfig is never used: it has no right to install, pause or allow anything.
+def admin_kubeconfig(explicit_path: str | None, default_paths: Sequence[str] = PLACES) -> str:
+    """Return ``explicit_path`` if it is given, else $KUBECONFIG, else the first of ``default_paths`` that exists.
 
     Raises:
         KubeError: no kubeconfig was named or found.
     """
-    if chosen := named or os.environ.get("KUBECONFIG"):
-        return chosen
-    for place in places:
-        if os.access(path := Path(place).expanduser(), os.F_OK):
+    chosen_path = explicit_path or os.environ.get("KUBECONFIG")
+    if chosen_path:
+        return chosen_path
+    for default_path in default_paths:
+        path = Path(default_path).expanduser()
+        if os.access(path, os.F_OK):
             return str(path)
     raise KubeError(
-        f"no kubeconfig: $KUBECONFIG is not set, and there is neither {' nor '.join(places)}; name one with "
+        f"no kubeconfig: $KUBECONFIG is not set, and there is neither {' nor '.join(default_paths)}; name one with "
         "--kubeconfig"
     )

@@ -1,4 +1,4 @@
-"""Creates the AWS session of a command, and says why it fails."""
+"""Gives commands an AWS session with the daemon's region and proxies, and short descriptions of AWS errors."""
 
 import os
 
@@ -11,14 +11,15 @@ from agent.settings import Settings
 def aws_session(settings: Settings) -> AwsSession:
     """Return an AWS session for the configured region, and export the configured proxies as environment variables.
 
-    botocore and urllib read those variables. Calls to the API server do not use the proxies.
+    botocore and urllib read those variables. Calls to the Kubernetes API server do not use the proxies.
     """
-    os.environ.update(render_options(settings).proxies.environment(None))
+    proxies = render_options(settings).proxies
+    os.environ.update(proxies.environment(None))
     return AwsSession(settings.region)
 
 
 def short_reason(error: Exception) -> str:
-    """Return a short clause for an error, without the advice that is meant for the daemon."""
+    """Return a phrase that describes the error, without the advice in its message, which is meant for the daemon."""
     if isinstance(error, NoCredentials):
         return "there are no AWS credentials that work"
     if isinstance(error, Denied) and error.denial is not None:

@@ -1,4 +1,10 @@
-"""What `joinery try` does before it buys: it waits for the pool, checks the installation, and reads the prices."""
+"""Prepares `joinery try`, which launches one test node (a *trial*) to show that a NodePool works.
+
+Users run the command right after applying a NodePool or granting IAM permissions, when the daemon may not have noticed
+either yet. A trial would then fail for no lasting reason. So the command first waits for the daemon
+(``wait_until_ready``), then runs the preflight checks (``check_installation``), and finally reads the cluster and the
+prices to choose an instance type from (``trial_snapshot``).
+"""
 
 import secrets
 import time
@@ -28,96 +34,133 @@ from agent.settings import Settings
 from agent.try_node.instance_choice import TrialError
 
 CATCH_UP_SECONDS: Final = 120.0
-"""How long the daemon may take to see a new pool or class, or to use new rights: it asks AWS again each minute."""
+"""How long to wait for the daemon to notice a new NodePool or new permissions. It polls AWS every minute."""
 _FIRST_STATUS_SECONDS: Final = 20.0
-"""How long a daemon that has just started may take to publish its status. One of an old release never does."""
-_QUIET_SECONDS: Final = 3.0
+"""How long a daemon that has just started may take to publish its status. A daemon of an old release never does."""
+_ANNOUNCE_WAIT_AFTER_SECONDS: Final = 3.0
 
 
-def wait_until_ready(api: KubeApi, settings: Settings, name: str) -> None:
-    """Wait until the daemon has judged the latest pool and class, and has begun to use its rights in AWS.
+def wait_until_ready(api: KubeApi, settings: Settings, pool_name: str) -> None:
+    """Wait until the daemon has evaluated the NodePool and its EC2NodeClass, and has working access to AWS.
 
-    A pool that is not ready for a known reason ends the wait, and ``cheapest_launch`` tells that reason.
+    The wait also ends if the NodePool turns out not to be ready, because ``cheapest_launch`` reports the reason.
 
     Raises:
-        TrialError: there is no such pool, no daemon leads, or it has not judged the pool in time.
+        TrialError: there is no such NodePool, no daemon is the leader, or it has not evaluated the NodePool in time.
     """
-    began, told = time.monotonic(), ""
+    started_at = time.monotonic()
+    has_announced_wait = False
     while True:
-        pool, leader = _pool(api, name), published(api, settings.namespace)
+        pool = _read_pool(api, pool_name)
+        leader = published(api, settings.namespace)
         if leader.unled:
             raise TrialError(f"{leader.unled}; {START}")
-        unjudged, waited = _why_unjudged(api, pool), time.monotonic() - began
-        if not (awaited := unjudged or _awaited_rights(leader.status, waited)):
+
+        pending_evaluation = _pending_evaluation(api, pool)
+        waited_seconds = time.monotonic() - started_at
+        wait_reason = pending_evaluation or _pending_aws_access(leader.status, waited_seconds)
+        if not wait_reason:
             return
-        if waited > CATCH_UP_SECONDS and unjudged:
-            raise TrialError(f"{unjudged}; see: `joinery status`")
-        if waited > CATCH_UP_SECONDS:
-            return
-        if waited > _QUIET_SECONDS and not told:
-            tell(told := f"Waiting, because {awaited}. With new rights or a new pool, that takes up to a minute.")
+
+        if waited_seconds > CATCH_UP_SECONDS:
+            if pending_evaluation:
+                raise TrialError(f"{pending_evaluation}; see: `joinery status`")
+            return  # go on to the preflight checks, which test the access to AWS
+        if waited_seconds > _ANNOUNCE_WAIT_AFTER_SECONDS and not has_announced_wait:
+            tell(f"Waiting, because {wait_reason}. With new rights or a new pool, that takes up to a minute.")
+            has_announced_wait = True
         time.sleep(1)
 
 
-def _pool(api: KubeApi, name: str) -> NodePool:
-    pools = {pool["metadata"]["name"]: pool for pool in items(api, api_paths.node_pools())}
-    if name not in pools:
-        there = f"there are: {', '.join(sorted(pools))}" if pools else "create one with kubectl apply"
-        raise TrialError(f"there is no NodePool {name}; {there}")
-    return parse_node_pool(pools[name])
+def _read_pool(api: KubeApi, name: str) -> NodePool:
+    manifests = {manifest["metadata"]["name"]: manifest for manifest in items(api, api_paths.node_pools())}
+    if name not in manifests:
+        hint = f"there are: {', '.join(sorted(manifests))}" if manifests else "create one with kubectl apply"
+        raise TrialError(f"there is no NodePool {name}; {hint}")
+    return parse_node_pool(manifests[name])
 
 
-def _why_unjudged(api: KubeApi, pool: NodePool) -> str:
-    """Return a clause if the daemon has yet to say whether the pool and its class are ready as they are now."""
-    stored = read(api, api_paths.node_classes(pool.node_class)) if not pool.faults else None
-    if stored is None or (node_class := parse_node_class(stored)).faults:
+def _pending_evaluation(api: KubeApi, pool: NodePool) -> str:
+    """Return what the daemon has yet to report as ready or not ready, or "" if there is nothing to wait for."""
+    # Waiting does not fix an invalid or missing manifest.
+    if pool.faults:
         return ""
-    of_class, of_pool = _ready(node_class.conditions, node_class.meta), _ready(pool.conditions, pool.meta)
-    if of_class is not None and of_class.status == "Unknown":
-        return f"EC2NodeClass {pool.node_class} is not ready yet: {printable(of_class.message)}"
-    is_judged = of_class is not None and (of_class.status == "False" or (of_pool and of_pool.status != "Unknown"))
-    return "" if is_judged else f"NodePool {pool.name} is not ready yet"
+    class_manifest = read(api, api_paths.node_classes(pool.node_class))
+    if class_manifest is None:
+        return ""
+    node_class = parse_node_class(class_manifest)
+    if node_class.faults:
+        return ""
+
+    class_ready = _current_ready_condition(node_class.conditions, node_class.meta)
+    pool_ready = _current_ready_condition(pool.conditions, pool.meta)
+    if class_ready is not None:
+        if class_ready.status == "Unknown":
+            return f"EC2NodeClass {pool.node_class} is not ready yet: {printable(class_ready.message)}"
+        is_pool_evaluated = pool_ready is not None and pool_ready.status != "Unknown"
+        if class_ready.status == "False" or is_pool_evaluated:
+            return ""
+    return f"NodePool {pool.name} is not ready yet"
 
 
-def _ready(conditions: tuple[Condition, ...], meta: Meta) -> Condition | None:
-    return next((one for one in conditions if one.type == "Ready" and one.observed_generation == meta.generation), None)
+def _current_ready_condition(conditions: tuple[Condition, ...], meta: Meta) -> Condition | None:
+    """Return the condition Ready, or None if it is missing or refers to an earlier generation of the object."""
+    for condition in conditions:
+        if condition.type == "Ready" and condition.observed_generation == meta.generation:
+            return condition
+    return None
 
 
-def _awaited_rights(status: LeaderStatus | None, waited_seconds: float) -> str:
-    """Return a clause if the daemon cannot yet do in AWS what a new node needs, or has yet to say whether it can."""
+def _pending_aws_access(status: LeaderStatus | None, waited_seconds: float) -> str:
+    """Return why the daemon may not be able to do in AWS what a new node needs, or "" if there is no need to wait."""
     if status is None:
         return "the daemon has not published its status" if waited_seconds < _FIRST_STATUS_SECONDS else ""
-    if not status.reads_ec2 or (status.fleet.daemon is not None and status.fleet.daemon.faults):
+
+    daemon = status.fleet.daemon
+    has_read_errors = daemon is not None and bool(daemon.faults)
+    if not status.reads_ec2 or has_read_errors:
         return "the daemon cannot read all that it needs"
-    has_token = all(trouble.code != "TokenNotRenewed" for trouble in status.fleet.trouble)
-    return "" if has_token else "the daemon has not stored the token that machines join with"
+    if any(problem.code == "TokenNotRenewed" for problem in status.fleet.trouble):
+        return "the daemon has not stored the token that machines join with"
+    return ""
 
 
-def check_installation(path: str, settings: Settings, kubeconfig: str, session: AwsSession, pool: str) -> bool:
-    """Run the checks of the installation without other pools and their classes, and return whether none has failed.
+def check_installation(
+    settings_path: str, settings: Settings, kubeconfig: str, session: AwsSession, pool_name: str
+) -> bool:
+    """Run the preflight checks, leaving out other NodePools. Print the result, and return whether all have passed.
 
-    A failure does not stop the trial, which shows what becomes of it on a machine.
+    Warnings count as passed. Even a failure does not stop the trial, which then shows its effect on a real instance.
     """
-    with progress() as doing:
-        doing("checking the installation")
-        findings = list(run_checks(path, settings, kubeconfig, session, only_pool=pool))
+    with progress() as show_progress:
+        show_progress("checking the installation")
+        findings = list(run_checks(settings_path, settings, kubeconfig, session, only_pool=pool_name))
     show_failures(findings)
-    failed, warned = (sum(finding.level == level for finding in findings) for level in ("fail", "warn"))
-    verdict = f"{count(failed, 'check') if failed else 'no check'} of the installation failed"
-    if warned:
-        verdict += f", and there {'is' if warned == 1 else 'are'} {count(warned, 'warning')}"
-    show([Message.of("", title=verdict, advice="`joinery check`" if warned else "")])
-    return not failed
+
+    failure_count = sum(finding.level == "fail" for finding in findings)
+    warning_count = sum(finding.level == "warn" for finding in findings)
+    failed_checks = count(failure_count, "check") if failure_count else "no check"
+    summary = f"{failed_checks} of the installation failed"
+    if warning_count:
+        summary += f", and there {'is' if warning_count == 1 else 'are'} {count(warning_count, 'warning')}"
+    show([Message.of("", title=summary, advice="`joinery check`" if warning_count else "")])
+    return failure_count == 0
 
 
-def trial_snapshot(path: str, kubeconfig: str | None, name: str) -> tuple[Snapshot, NodePool]:
-    """Return the cluster's snapshot with the region's prices, and the named pool. Raises ``TrialError``."""
-    reading = read_cluster(path, kubeconfig)
+def trial_snapshot(settings_path: str, kubeconfig: str | None, pool_name: str) -> tuple[Snapshot, NodePool]:
+    """Return a snapshot (the cluster's objects and the region's prices), and the named NodePool from it.
+
+    Raises ``TrialError`` if the region's instance types cannot be read, or if the NodePool has been deleted.
+    """
+    reading = read_cluster(settings_path, kubeconfig)
+    # ``provided`` is the list of instance types that ships with Joinery. It is a fallback for estimates only.
     if reading.provided is not None:
         raise TrialError("; ".join(reading.notes))
     say([*reading.notes, *reading.published.version_note()])
-    # The seed names the NodeClaim.
+
+    # The NodeClaim's name is derived from the seed, so each trial needs a new one.
     snapshot = replace(reading.with_refusals, now=utc_now(), seed=secrets.token_hex())
-    if (pool := next((pool for pool in snapshot.pools if pool.name == name), None)) is None:
-        raise TrialError(f"NodePool {name} is gone")
-    return snapshot, pool
+    for pool in snapshot.pools:
+        if pool.name == pool_name:
+            return snapshot, pool
+    raise TrialError(f"NodePool {pool_name} is gone")

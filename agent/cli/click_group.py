@@ -1,6 +1,8 @@
-"""A command group whose help shows whole sentences; click's own cuts them off after one line."""
+"""A click group whose help shows each subcommand's whole summary. Click's own group cuts it off after one line."""
 
 import click
+
+_UNLIMITED_LENGTH = 10**6
 
 
 class Group(click.Group):
@@ -8,6 +10,10 @@ class Group(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List each command with the whole first sentence of its help."""
-        commands = ((name, self.get_command(ctx, name)) for name in self.list_commands(ctx))
+        rows = []
+        for name in self.list_commands(ctx):
+            command = self.get_command(ctx, name)
+            if command is not None:
+                rows.append((name, command.get_short_help_str(limit=_UNLIMITED_LENGTH)))
         with formatter.section("Commands"):
-            formatter.write_dl([(name, c.get_short_help_str(limit=10**6)) for name, c in commands if c is not None])
+            formatter.write_dl(rows)

@@ -1,4 +1,9 @@
-"""Asks the daemon, but only that of the cluster which the command line means."""
+"""Sends HTTP requests to the daemon, and makes sure that it belongs to the cluster that the user means.
+
+The daemon's address comes from its settings file, but the cluster comes from a kubeconfig. With another kubeconfig, or
+with a tunnel at the default address, a command could show the state of the wrong cluster. So if the user has chosen a
+kubeconfig, its cluster's UID is compared with the one that the daemon reports.
+"""
 
 import os
 from functools import cache
@@ -9,44 +14,65 @@ from agent.kube.kubeconfigs.context import context_of
 from agent.report.serving.status_client import Unanswered, ask, listen_address
 
 NO_DAEMON_HERE = "this is not the daemon's machine"
-_THIS_MACHINE = "/etc/kubernetes/admin.conf"
+_LOCAL_ADMIN_KUBECONFIG = "/etc/kubernetes/admin.conf"
+"""kubeadm's kubeconfig on a control-plane node. It belongs to the same cluster as the daemon on that node."""
 
 
-def ask_own_daemon(path: str, settings: str, kubeconfig: str | None, address: str | None = None) -> bytes:
-    """Request ``path`` from the daemon at ``address``, or else at the address in the settings, and return the body.
+def ask_own_daemon(url_path: str, settings_path: str, kubeconfig: str | None, address: str | None = None) -> bytes:
+    """Request ``url_path`` from the daemon, and return the response's body.
 
-    If a kubeconfig is given, the daemon must be that cluster's. $KUBECONFIG counts as given unless it is this
-    machine's, or the daemon was chosen by an address or by other settings.
-
-    A computer without settings may have a tunnel at the default address. That is asked only if no kubeconfig is given.
+    Args:
+        url_path: Such as "/api/v1/leader".
+        settings_path: The settings file, which has the daemon's address.
+        kubeconfig: If given, the daemon must belong to this kubeconfig's cluster.
+        address: Overrides the address in the settings.
 
     Raises:
-        Unanswered: no daemon answers, it is or may be another cluster's, or the named settings cannot be read.
+        Unanswered: no daemon responds, it is or may be another cluster's, or the named settings cannot be read.
     """
-    is_elsewhere = address is None and settings == SETTINGS and not os.access(SETTINGS, os.F_OK)
-    if address is None and settings == SETTINGS and os.environ.get("KUBECONFIG") != _THIS_MACHINE:
+    uses_default_daemon = address is None and settings_path == SETTINGS
+    is_other_computer = uses_default_daemon and not os.access(SETTINGS, os.F_OK)
+    # $KUBECONFIG counts as a choice of cluster only if the user has not chosen a daemon by its address or settings.
+    if uses_default_daemon and os.environ.get("KUBECONFIG") != _LOCAL_ADMIN_KUBECONFIG:
         kubeconfig = kubeconfig or os.environ.get("KUBECONFIG")
-    if address is None and settings != SETTINGS and not (Path(settings).is_file() and os.access(settings, os.R_OK)):
-        raise Unanswered(f"there is no readable file {settings}, so no daemon is asked")
-    if is_elsewhere and kubeconfig:
+
+    if address is None and settings_path != SETTINGS and not _is_readable_file(settings_path):
+        raise Unanswered(f"there is no readable file {settings_path}, so no daemon is asked")
+    # Another computer may have a tunnel at the default address. That is tried only if no kubeconfig was chosen.
+    if is_other_computer and kubeconfig:
         raise Unanswered(NO_DAEMON_HERE)
-    address = address or listen_address(settings)
+
+    address = address or listen_address(settings_path)
     try:
-        body = ask(address, path)
+        body = ask(address, url_path)
     except Unanswered:
-        if is_elsewhere:
+        if is_other_computer:
             raise Unanswered(NO_DAEMON_HERE) from None
         raise
     if kubeconfig:
-        name = f"context {context} of {kubeconfig}" if (context := context_of(kubeconfig)) else kubeconfig
-        if ask(address, "/api/v1/cluster").decode(errors="replace") != _cluster_uid(kubeconfig, name):
-            raise Unanswered(f"the daemon at {address} is of another cluster than {name}")
+        _check_same_cluster(address, kubeconfig)
     return body
 
 
+def _is_readable_file(path: str) -> bool:
+    return Path(path).is_file() and os.access(path, os.R_OK)
+
+
+def _check_same_cluster(address: str, kubeconfig: str) -> None:
+    """Raise ``Unanswered`` unless the daemon at this address belongs to the kubeconfig's cluster."""
+    context = context_of(kubeconfig)
+    description = f"context {context} of {kubeconfig}" if context else kubeconfig
+    daemon_cluster_uid = ask(address, "/api/v1/cluster").decode(errors="replace")
+    if daemon_cluster_uid != _cluster_uid(kubeconfig, description):
+        raise Unanswered(f"the daemon at {address} is of another cluster than {description}")
+
+
 @cache
-def _cluster_uid(kubeconfig: str, name: str) -> str:
-    """Return the UID of the cluster's namespace kube-system. Raises ``Unanswered`` if it cannot be read."""
+def _cluster_uid(kubeconfig: str, description: str) -> str:
+    """Return the UID of the namespace kube-system, which identifies a cluster. Raises ``Unanswered``.
+
+    ``description`` names the kubeconfig in the error. It also keeps the cached results of different contexts apart.
+    """
     from agent.kube.api import KubeApi  # noqa: PLC0415 - slow imports, not needed without a kubeconfig
     from agent.kube.errors import KubeError  # noqa: PLC0415
     from agent.kube.installation.object_kinds import uid_of_cluster  # noqa: PLC0415
@@ -55,4 +81,4 @@ def _cluster_uid(kubeconfig: str, name: str) -> str:
         with KubeApi.from_kubeconfig(kubeconfig, patience_seconds=0) as api:
             return uid_of_cluster(api)
     except KubeError as error:
-        raise Unanswered(f"the daemon may be of another cluster than {name}, which cannot be asked") from error
+        raise Unanswered(f"the daemon may be of another cluster than {description}, which cannot be asked") from error

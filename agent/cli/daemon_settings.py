@@ -1,7 +1,14 @@
-"""Finds the daemon's settings for a command: in their file or, on a computer that has none, in the cluster."""
+"""Finds the daemon's settings, so that a command works with the same region, namespace and limits as the daemon.
+
+The settings file exists only on the control-plane nodes. On any other computer, commands read the copy that
+`joinery install` stores in the cluster. Commands that also work before an installation fall back on defaults.
+
+One setting, handOver, matters to every forecast. In a *hand-over*, a Deployment's only pod keeps serving until its
+replacement is ready. The daemon needs permission to patch pods for that, so its ClusterRole reveals the setting even if
+neither the file nor the copy can be read.
+"""
 
 import os
-from contextlib import suppress
 
 import click
 from msgspec.structs import replace
@@ -19,110 +26,121 @@ from agent.kube.installation.recorded_settings import Recorded, read_settings
 from agent.model.plan import Cluster, DecisionSettings, Snapshot
 from agent.settings import Settings, SettingsError, load
 
-_INSTALL = "`joinery install USER@HOST`"
+_INSTALL_COMMAND = "`joinery install USER@HOST`"
 
 
-class NoSettings(SettingsError):  # noqa: N818 - a state, not a fault
+class NoSettings(SettingsError):  # noqa: N818 - a state, not an error
     """Neither this computer nor the cluster has the daemon's settings."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__([f"{SETTINGS} cannot be read on this computer, and {why}"])
+    def __init__(self, cluster_problem: str) -> None:
+        super().__init__([f"{SETTINGS} cannot be read on this computer, and {cluster_problem}"])
 
 
 def has_file(path: str) -> bool:
-    """Return whether the settings come from a file: one that the user has named, or the daemon's on this machine."""
+    """Return whether the settings come from a file: one that the user has named, or a readable default one."""
     return path != SETTINGS or os.access(path, os.R_OK)
 
 
 def load_settings(path: str, kubeconfig: str | None) -> Settings:
-    """Return the daemon's settings: those in the file or, if ``has_file`` denies that, the copy in the cluster.
+    """Return the daemon's settings, from the file if ``has_file`` is true, and otherwise from the cluster's copy.
 
-    Raises ``NoSettings`` if there are none, another ``SettingsError`` if they are not valid, or ``KubeError``.
+    Raises ``NoSettings`` if there are none, another ``SettingsError`` if they are invalid, or ``KubeError``.
     """
     return load(path) if has_file(path) else recorded_settings(kubeconfig).settings
 
 
 def known_settings(path: str, kubeconfig: str | None) -> Settings | None:
-    """Return what ``load_settings`` does, or None, for a command that also works before an installation."""
+    """Like ``load_settings``, but return None if there are no settings, as before an installation."""
+    if path != SETTINGS and not os.access(path, os.F_OK):
+        return None
     try:
-        return load_settings(path, kubeconfig) if path == SETTINGS or os.access(path, os.F_OK) else None
+        return load_settings(path, kubeconfig)
     except NoSettings:
         return None
 
 
 def recorded_settings(kubeconfig: str | None) -> Recorded:
-    """Return the settings that `joinery install` has left in the cluster. Raises like ``load_settings``.
+    """Return the cluster's copy of the settings, which is read once per command. Raises like ``load_settings``.
 
-    Prints a note if the leader runs with others.
+    Prints a note if the leading daemon runs with different settings.
     """
+    return once_per_command("settings", lambda: _fetch_recorded_settings(kubeconfig))
 
-    def read() -> Recorded:
-        with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            try:
-                recorded = read_settings(api)
-            except Denied as error:
-                raise NoSettings(f"neither can the cluster's copy: {error}") from error
-            if recorded is None:
-                raise NoSettings(f"the cluster has no copy; to install or upgrade Joinery: {_INSTALL}")
-            status = published(api, recorded.settings.namespace).status
-        if status is not None and status.settings_digest != recorded.digest:
-            outdated = "the daemon runs with other settings than the cluster's copy, by which this command goes"
-            tell(f"note: {outdated}; to make them the same: {_INSTALL}")
-        return recorded
 
-    return once_per_command("settings", read)
+def _fetch_recorded_settings(kubeconfig: str | None) -> Recorded:
+    with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
+        try:
+            recorded = read_settings(api)
+        except Denied as error:
+            raise NoSettings(f"neither can the cluster's copy: {error}") from error
+        if recorded is None:
+            raise NoSettings(f"the cluster has no copy; to install or upgrade Joinery: {_INSTALL_COMMAND}")
+        leader_status = published(api, recorded.settings.namespace).status
+
+    if leader_status is not None and leader_status.settings_digest != recorded.digest:
+        mismatch = "the daemon runs with other settings than the cluster's copy, by which this command goes"
+        tell(f"note: {mismatch}; to make them the same: {_INSTALL_COMMAND}")
+    return recorded
 
 
 def settings_in(path: str) -> DecisionSettings | None:
-    """Return the settings in the file, or None if it cannot be opened. Raises ``ClickException`` if it has faults."""
+    """Return the file's settings for decisions, or None if it is unreadable. Raises ``ClickException`` if invalid."""
+    if not os.access(path, os.R_OK):
+        return None
     try:
-        return load(path).for_decisions if os.access(path, os.R_OK) else None
+        return load(path).for_decisions
     except SettingsError as error:
         raise click.ClickException(str(error)) from error
 
 
 def copied_settings(api: KubeApi) -> Settings | None:
-    """Return the cluster's copy of the settings, or None if it is missing, closed or invalid. Raises ``KubeError``."""
-    with suppress(Denied, SettingsError):
-        if (recorded := read_settings(api)) is not None:
-            return recorded.settings
-    return None
+    """Return the cluster's copy of the settings; None if it is missing, forbidden or invalid. Raises ``KubeError``."""
+    try:
+        recorded = read_settings(api)
+    except Denied, SettingsError:
+        return None
+    return recorded.settings if recorded is not None else None
 
 
 def cluster_settings(api: KubeApi, path: str) -> tuple[Snapshot, str]:
-    """Return a snapshot that has only the daemon's settings, and a note on what is assumed. Raises ``KubeError``.
+    """Return an empty snapshot with the daemon's settings, to which the caller adds the cluster's objects.
 
-    Without the file or its copy, the daemon's rights show whether it hands pods over. Without those,
-    install.sh's choice counts.
+    The second result is a note for the user if default settings had to be assumed, or else "". Raises ``KubeError``.
     """
+    # Whether the daemon's ClusterRole allows hand-overs. None means unknown.
     try:
         is_granted = is_hand_over_granted(api)
-        why = "Joinery is not installed"
+        why_unknown = "Joinery is not installed"
     except Denied:
         is_granted = None
-        why = "you may not read Joinery's ClusterRole"
+        why_unknown = "you may not read Joinery's ClusterRole"
+    # If unknown, assume what install.sh would choose: hand-overs if the cluster has ValidatingAdmissionPolicies.
     may_hand_over = serves_admission_policies(api) if is_granted is None else is_granted
-    loaded = settings_in(path)
-    if loaded is None and (copied := copied_settings(api)) is not None:
-        loaded = copied.for_decisions
-    if loaded is not None:
-        may_patch_pods = may_hand_over or not loaded.hand_over
-        return Snapshot(utc_now(), Cluster("", ""), loaded, may_patch_pods=may_patch_pods), ""
-    state = f"{'with' if may_hand_over else 'without'} hand-overs"
+
+    settings = settings_in(path)
+    if settings is None and (cluster_copy := copied_settings(api)) is not None:
+        settings = cluster_copy.for_decisions
+    if settings is not None:
+        # The permission counts as missing only if the settings need it.
+        may_patch_pods = may_hand_over or not settings.hand_over
+        return Snapshot(utc_now(), Cluster("", ""), settings, may_patch_pods=may_patch_pods), ""
+
+    hand_overs = f"{'with' if may_hand_over else 'without'} hand-overs"
     if is_granted is None:
-        note = f"{why}, so this assumes a new installation's settings, {state}"
+        note = f"{why_unknown}, so this assumes a new installation's settings, {hand_overs}"
     else:
-        note = f"{path} cannot be read here, so this assumes default settings, {state} as the daemon's rights show"
+        note = f"{path} cannot be read here, so this assumes default settings, {hand_overs} as the daemon's rights show"
     return Snapshot(utc_now(), Cluster("", ""), DecisionSettings(hand_over=may_hand_over)), note
 
 
 def with_cluster_settings(snapshot: Snapshot, path: str, kubeconfig: str | None) -> Snapshot:
-    """Return a live cluster's snapshot with handOver as ``cluster_settings`` finds it, if there is no settings file."""
+    """Return the snapshot with the setting handOver taken from the cluster, unless the settings file is readable."""
     if os.access(path, os.R_OK):
         return snapshot
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            found, _ = cluster_settings(api, path)
+            from_cluster, _note = cluster_settings(api, path)
     except KubeError as error:
         raise click.ClickException(str(error)) from error
-    return replace(snapshot, settings=replace(snapshot.settings, hand_over=found.settings.hand_over))
+    settings = replace(snapshot.settings, hand_over=from_cluster.settings.hand_over)
+    return replace(snapshot, settings=settings)

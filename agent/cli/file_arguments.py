@@ -1,4 +1,9 @@
-"""Reads the files that are named on the command line."""
+"""Reads the manifests that the user names with -f: files, directories, or ``-`` for standard input.
+
+As with kubectl, a directory stands for the YAML and JSON files directly in it. Real directories also have files that
+are not manifests, such as a Helm chart's values. Those are skipped with a note, but a manifest with a mistake must
+still be read, so that the mistake is reported. ``_may_have_objects`` tells the two apart.
+"""
 
 import re
 import sys
@@ -17,74 +22,106 @@ from agent.manifests.validation.yaml_parser import TextError, decode_text
 from agent.model.reasons import system_reason
 
 _SUFFIXES: Final = (".yaml", ".yml", ".json")
-_MOST_NAMED: Final = 8
+_MAX_NAMES_IN_NOTE: Final = 8
 _OBJECT_FIELDS: Final = frozenset({"apiVersion", "kind", "metadata", "spec"})
-_AT_THE_TOP: Final = re.compile(rf"^({'|'.join(_OBJECT_FIELDS)}):", re.MULTILINE)
-_ANYWHERE: Final = re.compile(rf"\b({'|'.join(_OBJECT_FIELDS)})[\"']? *:")
+_TOP_LEVEL_FIELD: Final = re.compile(rf"^({'|'.join(_OBJECT_FIELDS)}):", re.MULTILINE)
+"""Matches one of these fields as an unindented YAML key."""
+_FIELD_AT_ANY_LEVEL: Final = re.compile(rf"\b({'|'.join(_OBJECT_FIELDS)})[\"']? *:")
+"""Matches one of these fields as any key in YAML or JSON."""
 
 
 def expand_folders(
-    files: Iterable[str], *more: str | None, also: Callable[[str], bool] = lambda _file: False
+    files: Iterable[str], *other_files: str | None, also: Callable[[str], bool] = lambda _file: False
 ) -> tuple[str, ...]:
-    """Return the paths in ``files``, with each folder replaced by the manifests in it, as kubectl does.
+    """Return the paths in ``files``, with each directory replaced by the manifests in it.
 
-    ``more`` are the command's other file arguments. They are only validated, not returned. A folder's files
-    without Kubernetes objects are left out with a note, unless ``also`` accepts them.
+    Args:
+        files: The values of -f.
+        *other_files: The command's other file arguments. They are only validated, not returned.
+        also: Returns True for a file in a directory that should be read although it has no Kubernetes objects.
 
     Raises:
         click.UsageError: standard input is named twice, or a name is empty.
     """
-    listed = tuple(files)
-    if "" in (*listed, *more):
+    paths = tuple(files)
+    all_paths = (*paths, *other_files)
+    if "" in all_paths:
         raise click.UsageError("the name of a file is empty")
-    if (*listed, *more).count(STDIN) > 1:
+    if all_paths.count(STDIN) > 1:
         raise click.UsageError("standard input (-) can be read only once; put one of the two into a file")
-    return tuple(name for file in listed for name in _expand_folder(file, also))
+
+    expanded: list[str] = []
+    for path in paths:
+        expanded.extend(_expand_directory(path, also))
+    return tuple(expanded)
 
 
-def _expand_folder(file: str, also: Callable[[str], bool]) -> list[str]:
-    """Return the manifest files in a folder, sorted.
+def _expand_directory(argument: str, is_also_wanted: Callable[[str], bool]) -> list[str]:
+    """Return the manifests in a directory, sorted, or ``[argument]`` if it is not a directory.
 
-    Returns ``[file]`` if the path is not a folder, or if the folder has no manifests. A note names unread subfolders.
+    Prints notes about the files and subdirectories that are skipped.
     """
-    if file == STDIN or not Path(file).is_dir():
-        return [file]
-    inside = sorted(Path(file).iterdir())
-    subfolders = [path for path in inside if path.is_dir() and not path.name.startswith(".")]
-    if unread := [path.name for path in subfolders if any(map(_is_manifest, path.rglob("*")))]:
-        named = _first(unread)
-        tell(f"note: {file}: the manifests in its subfolders are not read ({named}); name each with -f")
-    manifests = [path for path in inside if _is_manifest(path)]
-    unrelated = [path.name for path in manifests if not _may_have_objects(path) and not also(str(path))]
-    if unrelated:
-        tell(f"note: {file}: files without Kubernetes objects are not read ({_first(unrelated)})")
-    return [str(path) for path in manifests if path.name not in unrelated] or [file]
+    if argument == STDIN or not Path(argument).is_dir():
+        return [argument]
+    entries = sorted(Path(argument).iterdir())
+
+    subdirectories = [path for path in entries if path.is_dir() and not path.name.startswith(".")]
+    skipped_directories = [path.name for path in subdirectories if any(map(_is_yaml_or_json, path.rglob("*")))]
+    if skipped_directories:
+        listed = _shortened_list(skipped_directories)
+        tell(f"note: {argument}: the manifests in its subfolders are not read ({listed}); name each with -f")
+
+    manifests = []
+    skipped_files = []
+    for path in filter(_is_yaml_or_json, entries):
+        if _may_have_objects(path) or is_also_wanted(str(path)):
+            manifests.append(str(path))
+        else:
+            skipped_files.append(path.name)
+    if skipped_files:
+        tell(f"note: {argument}: files without Kubernetes objects are not read ({_shortened_list(skipped_files)})")
+
+    # A directory without manifests is passed on, so that ``read_documents`` reports it.
+    return manifests or [argument]
 
 
-def _first(names: list[str]) -> str:
-    return ", ".join(names[:_MOST_NAMED]) + ", ..." * (len(names) > _MOST_NAMED)
+def _shortened_list(names: list[str]) -> str:
+    text = ", ".join(names[:_MAX_NAMES_IN_NOTE])
+    return text + ", ..." if len(names) > _MAX_NAMES_IN_NOTE else text
 
 
 def _may_have_objects(path: Path) -> bool:
-    """Return whether a file has two of the four fields of a Kubernetes object, or cannot be read.
+    """Return whether a file has at least two of the four fields of a Kubernetes object.
 
-    So a manifest with a mistake is still read and reported, but a chart's values or a CloudFormation template is not.
+    So a manifest that lacks a field still counts, but a chart's values or a CloudFormation template does not.
     """
     try:
         text = read_text(str(path))
     except click.ClickException:
+        return True  # so that the error is reported when the file is read
+
+    # Most files need no parsing. But the copy of Joinery's settings in Git, agent.yaml, also has these fields: it is
+    # disguised as an empty List, so that GitOps tools can apply its directory.
+    may_be_settings = "items: []" in text
+    if _has_two_fields(_TOP_LEVEL_FIELD, text) and not may_be_settings:
         return True
-    may_be_settings = "items: []" in text  # The agent.yaml in Git also has the fields of an empty List.
-    if len(set(_AT_THE_TOP.findall(text))) > 1 and not may_be_settings:
-        return True
-    loaded = load_documents(text, str(path))
-    if loaded.faults:
-        return len(set(_ANYWHERE.findall(text))) > 1
-    contents = (document.content for document in loaded.documents)
-    return loaded.lists or any(not isinstance(one, dict) or len(one.keys() & _OBJECT_FIELDS) > 1 for one in contents)
+
+    parsed = load_documents(text, str(path))
+    if parsed.faults:
+        return _has_two_fields(_FIELD_AT_ANY_LEVEL, text)
+    return parsed.lists or any(_may_be_object(document.content) for document in parsed.documents)
 
 
-def _is_manifest(path: Path) -> bool:
+def _has_two_fields(pattern: re.Pattern[str], text: str) -> bool:
+    return len(set(pattern.findall(text))) > 1
+
+
+def _may_be_object(content: object) -> bool:
+    """Return False only for a mapping that has fewer than two of the fields of a Kubernetes object."""
+    return not isinstance(content, dict) or len(content.keys() & _OBJECT_FIELDS) > 1
+
+
+def _is_yaml_or_json(path: Path) -> bool:
     return path.suffix.lower() in _SUFFIXES and path.is_file()
 
 
@@ -102,7 +139,8 @@ def read_documents(file: str) -> Documents:
 def read_text(file: str) -> str:
     """Return the decoded text of a file; ``-`` is standard input. Raises ``ClickException`` if it cannot be read."""
     try:
-        return decode_text(read_stream(sys.stdin.buffer) if file == STDIN else read_limited(Path(file)))
+        data = read_stream(sys.stdin.buffer) if file == STDIN else read_limited(Path(file))
+        return decode_text(data)
     except OSError as error:
         raise click.ClickException(f"{file}: cannot be read: {system_reason(error)}") from error
     except TextError as error:
@@ -110,11 +148,14 @@ def read_text(file: str) -> str:
 
 
 def unusable_class_faults(documents: Iterable[Document], *, attested: bool = False) -> Iterable[Fault]:
-    """Return faults for the EC2NodeClasses that pass validation but that the daemon still could not use."""
-    classes = (document for document in documents if document.kind == "EC2NodeClass" and document.model is not None)
-    doubtful = [document for document in classes if not is_surely_valid_class(document.obj)]
-    if not doubtful:
-        return ()
-    from agent.join.nodeclass_readiness import node_class_faults  # noqa: PLC0415 - loads AWS's client, which plain classes do not need
+    """Return errors for the EC2NodeClasses that pass schema validation, but that the daemon still could not use.
 
-    return node_class_faults(doubtful, attested=attested)
+    ``attested`` means that the setting ``admission`` requires new instances to prove their EC2 identity.
+    """
+    classes = (document for document in documents if document.kind == "EC2NodeClass" and document.model is not None)
+    classes_to_check = [document for document in classes if not is_surely_valid_class(document.obj)]
+    if not classes_to_check:
+        return ()
+    from agent.join.nodeclass_readiness import node_class_faults  # noqa: PLC0415 - slow, because it loads the AWS client
+
+    return node_class_faults(classes_to_check, attested=attested)

@@ -1,4 +1,7 @@
-"""Tells a person who has nodes replaced which workloads that interrupts, and which keep their nodes."""
+"""Warns about the effect on workloads when a command has nodes replaced.
+
+The user should learn at once which workloads will have downtime, and which will block the removal of their nodes.
+"""
 
 from collections.abc import Callable
 
@@ -13,12 +16,14 @@ from agent.model.user_messages import Message
 from agent.report.plans import workloads_table
 
 
-def warn_of_moves(api: KubeApi, settings: str, is_replaced: Callable[[Node], bool]) -> None:
-    """Name the workloads on the replaced nodes that are interrupted or keep their node. Raises ``KubeError``."""
-    base, assumed = cluster_settings(api, settings)
-    snapshot, _ = workload_snapshot(api, base)
-    nodes = {node.name for node in snapshot.nodes if is_replaced(node)}
-    moving = answers(snapshot, lambda pod: pod.node_name in nodes)
-    lines = [*workloads_table.warnings(moving), *workloads_table.blockers(moving)]
+def warn_of_moves(api: KubeApi, settings_path: str, is_replaced: Callable[[Node], bool]) -> None:
+    """Print warnings about the workloads on the nodes that ``is_replaced`` selects. Raises ``KubeError``."""
+    empty_snapshot, assumed_settings_note = cluster_settings(api, settings_path)
+    snapshot, _forbidden_kinds = workload_snapshot(api, empty_snapshot)
+    replaced_nodes = {node.name for node in snapshot.nodes if is_replaced(node)}
+    forecasts = answers(snapshot, lambda pod: pod.node_name in replaced_nodes)
+
+    lines = [*workloads_table.warnings(forecasts), *workloads_table.blockers(forecasts)]
     show((Message.of(line, level="warn") for line in lines), err=True)
-    say([assumed] if assumed and moving else [])
+    # The assumed settings matter only if a workload is affected.
+    say([assumed_settings_note] if assumed_settings_note and forecasts else [])

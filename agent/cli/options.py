@@ -1,4 +1,7 @@
-"""Options that several commands share."""
+"""Click options and parameter types that several commands share.
+
+Nearly every command imports this module, so its own imports must be fast.
+"""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -10,7 +13,10 @@ import click
 from agent.model.durations import DurationError, parse_duration
 
 SETTINGS: Final = "/etc/joinery/agent.yaml"
-"""The same path as in ``agent.settings``, repeated because that import takes longer than all of `joinery status`."""
+"""The default path of the daemon's settings file.
+
+It is repeated from ``agent.settings``, because importing that module takes longer than all of `joinery status`.
+"""
 SETTINGS_VARIABLE: Final = "JOINERY_SETTINGS"
 STDIN: Final = "-"
 """The file name that stands for standard input or output."""
@@ -33,7 +39,8 @@ record_option = click.option(
 )
 
 
-_DAYS: Final = re.compile(r"(?:([0-9]{1,4})d)?(.*)", re.ASCII)
+_DAYS_AND_REMAINDER: Final = re.compile(r"(?:([0-9]{1,4})d)?(.*)", re.ASCII)
+"""Splits ``1d12h`` into ``1`` and ``12h``. Go's durations have no unit for days."""
 
 
 class Since(click.ParamType[datetime]):
@@ -50,28 +57,29 @@ class Since(click.ParamType[datetime]):
         try:
             return datetime.now(UTC) - _parse_days_and_duration(text)
         except DurationError:
-            pass
+            pass  # it may be a timestamp instead
         try:
-            when = datetime.fromisoformat(text)
+            timestamp = datetime.fromisoformat(text)
         except ValueError:
             self.fail(f'"{text}" is neither a duration such as 7d nor a time such as 2026-03-01T08:00:00Z', param, ctx)
-        return when if when.tzinfo is not None else when.replace(tzinfo=UTC)
+        return timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)
 
 
 def _parse_days_and_duration(text: str) -> timedelta:
     """Parse a Go duration that may also begin with days, such as ``1d12h``. Raises ``DurationError``."""
-    found = _DAYS.fullmatch(text)
-    if found is None or found[1] is None:
+    match = _DAYS_AND_REMAINDER.fullmatch(text)
+    if match is None or match[1] is None:
         return timedelta(seconds=parse_duration(text))
-    return timedelta(days=int(found[1]), seconds=parse_duration(found[2] or "0"))
+    days, remainder = match.groups()
+    return timedelta(days=int(days), seconds=parse_duration(remainder or "0"))
 
 
 def objects(
-    _context: click.Context, _parameter: click.Parameter, named: tuple[str, ...]
+    _context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]
 ) -> tuple[tuple[str, str], ...]:
-    """Parse KIND/NAME option values into pairs of kind (singular, lower case) and name."""
+    """Parse KIND/NAME values into (kind, name), with the kind in lower case and singular. This is a click callback."""
     pairs = []
-    for text in named:
+    for text in values:
         kind, _, name = text.partition("/")
         if not kind or not name:
             raise click.BadParameter(f'"{text}" is not of the form KIND/NAME, such as nodepool/default')
@@ -80,6 +88,10 @@ def objects(
 
 
 def _normalize_kind(kind: str) -> str:
-    """Normalize a kind as kubectl spells it: ``nodepools`` and ``nodepool.karpenter.sh`` both become ``nodepool``."""
+    """Accept kubectl's spellings of a kind: ``nodepools`` and ``NodePool.karpenter.sh`` both become ``nodepool``."""
     word = kind.partition(".")[0].lower()
-    return word.removesuffix("es") if word.endswith("sses") else word if word.endswith("ss") else word.removesuffix("s")
+    if word.endswith("sses"):  # ec2nodeclasses
+        return word.removesuffix("es")
+    if word.endswith("ss"):  # ec2nodeclass, which is singular already
+        return word
+    return word.removesuffix("s")

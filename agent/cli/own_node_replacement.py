@@ -1,4 +1,9 @@
-"""`joinery replace` for Joinery's own nodes: their NodeClaims are annotated, and then count as drifted."""
+"""Implements `joinery replace` and its `--undo` for nodes that Joinery has launched.
+
+The command does not drain such a node itself. It annotates the NodeClaim, which then counts as drifted, and the daemon
+replaces the node as it would after any drift, within the NodePool's disruption budgets. The command predicts what that
+will have to wait for by running the daemon's decision on a *snapshot* of the cluster's objects.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,84 +31,114 @@ from agent.model.plan import Snapshot
 from agent.model.user_messages import Message, shell
 from agent.report.plans import workloads_table
 
-_NEED_A_PERSON: Final = frozenset({HoldKind.ANNOTATION, HoldKind.DATA, HoldKind.LOST_TAG, HoldKind.NO_CONTROLLER})
-"""Holds for which the request is refused. It would otherwise take effect some day, when nobody expects it."""
+_BLOCKERS_NEEDING_USER_ACTION: Final = frozenset(
+    {HoldKind.ANNOTATION, HoldKind.DATA, HoldKind.LOST_TAG, HoldKind.NO_CONTROLLER}
+)
+"""The disruption blockers that do not end by themselves.
+
+The request is rejected for such a node. Otherwise it would take effect some day, when nobody expects it any more.
+"""
 
 
 def request(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], *, dry_run: bool) -> bool:
-    """Ask the daemon to replace the nodes, and say what that waits for. Returns False if one has to stay."""
+    """Ask the daemon to replace the nodes, and print what will happen. Return False if any node was rejected."""
     cluster = ClusterState.of(snapshot)
-    claims, refusals = dict[str, NodeClaim](), list[Message]()
+    claims_by_node: dict[str, NodeClaim] = {}
+    rejections: list[Message] = []
     for node in nodes:
         claim = cluster.claim_of(node.name)
-        if why := _why_refused(cluster, claim, node):
-            refusals.append(Message.of(why, title=f"node {node.name} stays as it is", level="fail"))
+        rejection = _rejection_reason(cluster, claim, node)
+        if rejection:
+            rejections.append(Message.of(rejection, title=f"node {node.name} stays as it is", level="fail"))
         elif claim is not None and claim.is_leaving:
             echo(f"node {node.name} is being replaced already")
         elif claim is not None:
-            claims[node.name] = claim
-    harms = workloads_table.warnings(answers(snapshot, lambda pod: pod.node_name in claims))
-    show([*refusals, *(Message.of(harm, level="warn") for harm in harms)], err=True)
+            claims_by_node[node.name] = claim
 
-    waits = _waits(snapshot, list(claims.values()))
-    for name, claim in claims.items():
+    forecasts = answers(snapshot, lambda pod: pod.node_name in claims_by_node)
+    warnings = [Message.of(line, level="warn") for line in workloads_table.warnings(forecasts)]
+    show([*rejections, *warnings], err=True)
+
+    delays_by_node = _predict_delays(snapshot, list(claims_by_node.values()))
+    for name, claim in claims_by_node.items():
         if not dry_run:
             _annotate(api, claim, {names.REPLACE_REQUESTED: "true"}, uid=claim.uid)
-        wait = f"; that waits, because {waits[name]}" if name in waits else ""
-        echo(f"node {name} {'would be' if dry_run else 'will be'} replaced like a drifted one, and terminated{wait}")
-    if claims and not dry_run:
-        echo(f"To call that off: `joinery replace --undo {shell(*claims)}`")
-        echo(f"Next: `joinery explain node/{shell(next(iter(claims)))}`")
-    return not refusals
+        delay = f"; that waits, because {delays_by_node[name]}" if name in delays_by_node else ""
+        echo(f"node {name} {'would be' if dry_run else 'will be'} replaced like a drifted one, and terminated{delay}")
+
+    if claims_by_node and not dry_run:
+        node_names = list(claims_by_node)
+        echo(f"To call that off: `joinery replace --undo {shell(*node_names)}`")
+        echo(f"Next: `joinery explain node/{shell(node_names[0])}`")
+    return not rejections
 
 
-def _why_refused(cluster: ClusterState, claim: NodeClaim | None, node: Node) -> str:
-    """Return a sentence if only a person could let the node go, else ""."""
-    if claim is None or (pool := cluster.pool_of(claim)) is None:
-        missing = "NodeClaim" if claim is None else "NodePool"
-        return f"it has no {missing}, so nothing could replace it; see: `joinery explain node/{shell(node.name)}`"
-    found = holds(cluster, as_candidate(cluster, claim, node, pool), Drifted.reason)
-    return next((hold.message for hold in found if hold.kind in _NEED_A_PERSON), "")
+def _rejection_reason(cluster: ClusterState, claim: NodeClaim | None, node: Node) -> str:
+    """Return why the node cannot be replaced unless the user acts, or "" if it can."""
+    pool = cluster.pool_of(claim) if claim is not None else None
+    if claim is None or pool is None:
+        missing_kind = "NodeClaim" if claim is None else "NodePool"
+        return f"it has no {missing_kind}, so nothing could replace it; see: `joinery explain node/{shell(node.name)}`"
+
+    candidate = as_candidate(cluster, claim, node, pool)
+    for blocker in holds(cluster, candidate, Drifted.reason):
+        if blocker.kind in _BLOCKERS_NEEDING_USER_ACTION:
+            return blocker.message
+    return ""
 
 
-def _waits(snapshot: Snapshot, claims: Sequence[NodeClaim]) -> dict[str, str]:
-    """Return, by the name of the node, the first thing that would hold up the replacement of these claims now."""
+def _predict_delays(snapshot: Snapshot, claims: Sequence[NodeClaim]) -> dict[str, str]:
+    """Return, by node name, the first thing that would delay each replacement if it were requested now."""
     if not claims:
         return {}
-    notes = {names.REPLACE_REQUESTED: "true"}
-    asked = {one.name: replace(one, meta=replace(one.meta, annotations=one.meta.annotations | notes)) for one in claims}
-    marked = tuple(asked.get(claim.name, claim) for claim in snapshot.claims)
-    blocked = decide(replace(snapshot, claims=marked, busy=(), disrupt=True, consolidate=False)).blocked
-    return {entry.node: entry.message for entry in reversed(blocked) if entry.reason == Drifted.reason}
+    annotated_claims = {}
+    for claim in claims:
+        annotations = claim.meta.annotations | {names.REPLACE_REQUESTED: "true"}
+        annotated_claims[claim.name] = replace(claim, meta=replace(claim.meta, annotations=annotations))
+    all_claims = tuple(annotated_claims.get(claim.name, claim) for claim in snapshot.claims)
+    plan = decide(replace(snapshot, claims=all_claims, busy=(), disrupt=True, consolidate=False))
+
+    delays_by_node: dict[str, str] = {}
+    for blocked_node in plan.blocked:
+        if blocked_node.reason == Drifted.reason:
+            delays_by_node.setdefault(blocked_node.node, blocked_node.message)
+    return delays_by_node
 
 
 def undo(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node]) -> None:
-    """Take back the requests to replace these nodes, also if their drains have begun."""
+    """Withdraw the requests to replace these nodes, even if their drains have begun."""
     cluster = ClusterState.of(snapshot)
     for node in nodes:
         claim = cluster.claim_of(node.name)
-        if claim is not None and _withdraw(api, claim):
+        if claim is not None and _withdraw_request(api, claim):
             echo(f"the request to replace node {node.name} is taken back; pods that have moved stay where they are")
         else:
             echo(f"nobody has asked to replace node {node.name}")
 
 
-def _withdraw(api: KubeApi, seen: NodeClaim) -> bool:
-    """Remove the claim's request, and call off the drift that has followed from it. Returns False if it has none."""
-    while names.REPLACE_REQUESTED in (claim := _read(api, seen)).meta.annotations:
-        notes: dict[str, str | None] = {names.REPLACE_REQUESTED: None}
-        if (reason := marked_reason(claim)) is not None and reason.code == Drifted.reason:
-            # A disruption that names no replacement is cancelled.
-            notes |= {names.UNDO: CALLED_OFF} if claim.meta.deleted_at else {names.REPLACED_BY: None}
-        with suppress(Conflict):  # the daemon has taken its next step meanwhile
-            _annotate(api, claim, notes, resourceVersion=claim.meta.resource_version)
+def _withdraw_request(api: KubeApi, claim: NodeClaim) -> bool:
+    """Remove the request from the NodeClaim, and cancel any disruption for drift. Return False if it has no request."""
+    while True:
+        latest = wire.node_claim(api.get(api_paths.node_claims(claim.name)))
+        if names.REPLACE_REQUESTED not in latest.meta.annotations:
+            return False
+
+        annotations: dict[str, str | None] = {names.REPLACE_REQUESTED: None}
+        disruption_reason = marked_reason(latest)
+        if disruption_reason is not None and disruption_reason.code == Drifted.reason:
+            if latest.meta.deleted_at:
+                # A deletion cannot be reverted, so ask the daemon to keep the node under a new NodeClaim.
+                annotations[names.UNDO] = CALLED_OFF
+            else:
+                # The daemon cancels a disruption that names no replacement.
+                annotations[names.REPLACED_BY] = None
+
+        # A conflict means that the daemon has taken its next step meanwhile, so read the NodeClaim again.
+        with suppress(Conflict):
+            _annotate(api, latest, annotations, resourceVersion=latest.meta.resource_version)
             return True
-    return False
 
 
-def _read(api: KubeApi, claim: NodeClaim) -> NodeClaim:
-    return wire.node_claim(api.get(api_paths.node_claims(claim.name)))
-
-
-def _annotate(api: KubeApi, claim: NodeClaim, notes: dict[str, str | None], **precondition: str) -> None:
-    api.merge_patch(api_paths.node_claims(claim.name), {"metadata": {"annotations": notes, **precondition}})
+def _annotate(api: KubeApi, claim: NodeClaim, annotations: dict[str, str | None], **precondition: str) -> None:
+    """Patch the annotations; None removes one. ``precondition`` is the ``uid`` or ``resourceVersion`` to require."""
+    api.merge_patch(api_paths.node_claims(claim.name), {"metadata": {"annotations": annotations, **precondition}})

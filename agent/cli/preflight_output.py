@@ -1,4 +1,9 @@
-"""`joinery check` without files: checks the installation and prints what it finds, failures first."""
+"""Runs the checks of the installation for `joinery check` (without -f) and `joinery try`, and prints the findings.
+
+The checks themselves are in ``agent.preflight``. There are many, and their full output would bury the failures. So
+without `-v`, failures come first and in full, other problems in a *brief* form of one line and perhaps a command, and
+passed checks are only counted.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,87 +28,126 @@ from agent.preflight.finding import Brief, Remark, Untried
 from agent.report.formatting.json_output import API_VERSION, pretty
 from agent.settings import Settings, SettingsError, left_empty
 
-_UNTRIED: Final = Brief("not fully checked without a test launch", "`joinery try NODEPOOL`")
+_NEEDS_TEST_LAUNCH: Final = Brief("not fully checked without a test launch", "`joinery try NODEPOOL`")
+"""The brief form of all findings that only a real launch can settle. It is printed once, because they are all equal."""
+_SUBJECT_AND_TEXT: Final = re.compile(r"([a-z0-9.-]+): (.*)", re.DOTALL)
+"""Matches a message that begins with the name of the object that it is about."""
 
 
-def check_installation(settings: str, kubeconfig: str | None, output: str, *, only_test: bool, verbose: bool) -> None:
-    """Run all preflight checks and print their findings as text or JSON. Exit with code 1 if any failed.
+def check_installation(
+    settings_path: str, kubeconfig: str | None, output: str, *, only_test: bool, verbose: bool
+) -> None:
+    """Run all preflight checks, and print their findings as text or JSON. Exit with code 1 if any failed.
 
-    With ``only_test``, a test message and a heartbeat are sent instead. Without ``verbose``, the text is brief.
+    With ``only_test``, run no checks, but send a test alert and a heartbeat instead.
     """
     try:
-        loaded = load_settings(settings, kubeconfig or default_path())
-        session = aws_session(loaded)
-        findings = list(send_test(loaded) if only_test else run_checks(settings, loaded, kubeconfig, session))
+        settings = load_settings(settings_path, kubeconfig or default_path())
+        session = aws_session(settings)
+        if only_test:
+            findings = list(send_test(settings))
+        else:
+            findings = list(run_checks(settings_path, settings, kubeconfig, session))
         session.close()
     except (SettingsError, KubeError, AwsError) as error:
         raise click.ClickException(str(error)) from error
+
     if output == "json":
-        listed = [msgspec.structs.replace(finding, fix=unmarked(finding.fix), brief=None) for finding in findings]
-        body = {"apiVersion": API_VERSION, "kind": "Check", "findings": listed}
-        click.echo(pretty(body).decode())
+        _print_json(findings)
     else:
         show_findings(findings, verbose=verbose or only_test)
     if any(finding.level == "fail" for finding in findings):
         raise click.exceptions.Exit(1)
 
 
+def _print_json(findings: Sequence[preflight.Finding]) -> None:
+    # The backticks around commands and the brief form are only for the terminal.
+    entries = [msgspec.structs.replace(finding, fix=unmarked(finding.fix), brief=None) for finding in findings]
+    document = {"apiVersion": API_VERSION, "kind": "Check", "findings": entries}
+    click.echo(pretty(document).decode())
+
+
 def show_findings(findings: Sequence[preflight.Finding], *, verbose: bool) -> None:
-    """Print the findings and their count. Without ``verbose``, what is no failure is brief, and what is ok left out."""
-    notable = (finding for finding in findings if verbose or finding.level != "ok" or isinstance(finding, Remark))
-    show(_messages(notable, verbose=verbose))
-    failed = sum(finding.level == "fail" for finding in findings)
-    click.echo(f"{len(findings)} checks, {failed} failed{'' if verbose else '; -v shows reasons and remedies'}")
+    """Print the findings, followed by a line that counts them."""
+    # A ``Remark`` is a passed check with something to say.
+    shown = (finding for finding in findings if verbose or finding.level != "ok" or isinstance(finding, Remark))
+    show(_as_messages(shown, verbose=verbose))
+
+    failure_count = sum(finding.level == "fail" for finding in findings)
+    hint = "" if verbose else "; -v shows reasons and remedies"
+    click.echo(f"{len(findings)} checks, {failure_count} failed{hint}")
 
 
 def show_failures(findings: Iterable[preflight.Finding]) -> None:
-    """Print only the failures."""
-    show(_messages(finding for finding in findings if finding.level == "fail"))
+    show(_as_messages(finding for finding in findings if finding.level == "fail"))
 
 
 def run_checks(
-    path: str, settings: Settings, kubeconfig: str | None, session: AwsSession, only_pool: str = ""
+    settings_path: str, settings: Settings, kubeconfig: str | None, session: AwsSession, only_pool: str = ""
 ) -> Iterator[preflight.Finding]:
-    """Yield the findings of all checks. With ``only_pool``, other NodePools and their classes are left out."""
-    for name in left_empty(path) if has_file(path) else ():
-        means = "no amount of dollars limits what Joinery buys" if name == "maxPricePerHour" else "it counts as unset"
+    """Yield the findings of all checks. With ``only_pool``, other NodePools and their EC2NodeClasses are left out."""
+    if has_file(settings_path):
+        yield from _empty_setting_warnings(settings_path)
+
+    kubeconfig = kubeconfig or settings.kubeconfig or default_path()
+    # The cluster's copy of the settings withholds some values, so the checks must know which ones are missing.
+    withheld = None if has_file(settings_path) else recorded_settings(kubeconfig).withheld
+    with KubeApi.from_kubeconfig(kubeconfig) as api:
+        context = preflight.Site(settings, api, kubeconfig, session, utc_now, withheld=withheld, only_pool=only_pool)
+        yield from preflight.run_checks(context)
+
+
+def _empty_setting_warnings(path: str) -> Iterator[preflight.Finding]:
+    """Yield a warning for each key in the settings file that has no value."""
+    for name in left_empty(path):
+        if name == "maxPricePerHour":
+            consequence = "no amount of dollars limits what Joinery buys"
+        else:
+            consequence = "it counts as unset"
         yield preflight.Finding(
-            "settings", "warn", f"{name} is empty in {path}, so {means}", "give it a value, or remove the line"
+            "settings", "warn", f"{name} is empty in {path}, so {consequence}", "give it a value, or remove the line"
         )
-    chosen = kubeconfig or settings.kubeconfig or default_path()
-    withheld = None if has_file(path) else recorded_settings(chosen).withheld
-    with KubeApi.from_kubeconfig(chosen) as api:
-        site = preflight.Site(settings, api, chosen, session, utc_now, withheld=withheld, only_pool=only_pool)
-        yield from preflight.run_checks(site)
 
 
-def _in_brief(finding: preflight.Finding) -> Brief | None:
-    """Return the line and command of a finding that is no failure, or None if it is to be printed in full.
-
-    Unless it has a brief of its own, its message stays whole, because that names the harm. A remedy of several clauses
-    is left to `-v`, but a command keeps the words that say when to run it.
-    """
+def _brief_form(finding: preflight.Finding) -> Brief | None:
+    """Return how to print the finding without `-v`, or None to print it in full."""
     if isinstance(finding, Untried):
-        return _UNTRIED
-    if finding.brief is not None or finding.level == "fail" or "`" in finding.message:
+        return _NEEDS_TEST_LAUNCH
+    if finding.brief is not None:
         return finding.brief
+    if finding.level == "fail" or "`" in finding.message:  # backticks mark a command
+        return None
+
+    # The message is never shortened, because it names the harm.
     if "`" in finding.fix:
+        # Keep the whole fix, because the words around its command say when to run it.
         return Brief(finding.message, finding.fix)
-    return Brief(finding.message + f"; {finding.fix}" * (bool(finding.fix) and "; " not in finding.fix))
+    if finding.fix and "; " not in finding.fix:
+        return Brief(f"{finding.message}; {finding.fix}")
+    return Brief(finding.message)  # a fix with several parts is left to `-v`
 
 
-def _messages(findings: Iterable[preflight.Finding], *, verbose: bool = True) -> Iterator[Message]:
-    """Yield the findings as messages about their checks. What a check says of several objects is said once."""
-    by_check = dict[str, list[Message]]()
+def _as_messages(findings: Iterable[preflight.Finding], *, verbose: bool = True) -> Iterator[Message]:
+    """Yield the findings as messages that begin with the name of their check."""
+    messages_by_check: dict[str, list[Message]] = {}
     for finding in findings:
-        brief = None if verbose else _in_brief(finding)
-        text, advice = brief or (finding.message, finding.fix)
-        named = re.match(r"([a-z0-9.-]+): (.*)", text, re.DOTALL)
-        subject, line = named.groups() if named else ("", text)
-        level: Level = "note" if isinstance(finding, Remark) else finding.level
-        message = Message.of(
-            "" if brief else line, title=line if brief else "", advice=advice, level=level, subject=subject
-        )
-        by_check.setdefault(finding.check, []).append(message)
-    for check, messages in by_check.items():
-        yield from (msgspec.structs.replace(one, title=one.heading, subjects=(check,)) for one in in_order(messages))
+        messages_by_check.setdefault(finding.check, []).append(_as_message(finding, verbose=verbose))
+
+    for check, messages in messages_by_check.items():
+        # ``in_order`` merges messages that differ only in their objects. The heading has those objects' names, so they
+        # move into the title, and the check becomes the subject.
+        for message in in_order(messages):
+            yield msgspec.structs.replace(message, title=message.heading, subjects=(check,))
+
+
+def _as_message(finding: preflight.Finding, *, verbose: bool) -> Message:
+    brief = None if verbose else _brief_form(finding)
+    text = finding.message if brief is None else brief.line
+    subject = ""
+    if match := _SUBJECT_AND_TEXT.match(text):
+        subject, text = match.groups()
+
+    level: Level = "note" if isinstance(finding, Remark) else finding.level
+    if brief is None:
+        return Message.of(text, advice=finding.fix, level=level, subject=subject)
+    return Message.of("", title=text, advice=brief.command, level=level, subject=subject)

@@ -1,4 +1,4 @@
-"""Shows what a slow command is doing."""
+"""Shows a temporary status line on standard error while a slow command runs."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -9,13 +9,14 @@ import click
 
 @contextmanager
 def progress() -> Iterator[Callable[[str], None]]:
-    """Yield a function that shows, on a terminal, what is being done. Whatever is printed next overwrites that."""
+    """Yield a function that sets the status line, if there is a terminal. The line is cleared when the block ends."""
 
-    def show(text: str) -> None:
+    def show_status(text: str) -> None:
         if sys.stderr.isatty():
+            # Erase the old line, and return the cursor to the start, so that the next output overwrites this text.
             click.echo(f"\x1b[K{text}\r", err=True, nl=False)
 
     try:
-        yield show
+        yield show_status
     finally:
-        show("")
+        show_status("")

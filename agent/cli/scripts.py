@@ -1,4 +1,9 @@
-"""Prints shell scripts, tied to the cluster that they were made for. Their commands are never rewritten."""
+"""Prints shell scripts for the user to review and run, tied to the cluster that they were made for.
+
+A script may be run much later, when kubectl's current context is a different one. So each script begins with a preamble
+that applies the user's --kubeconfig and --context, and exits if kubectl reaches another cluster. Unlike the commands
+that messages suggest, the commands in a script are printed unchanged.
+"""
 
 import shlex
 from collections.abc import Iterable, Iterator
@@ -14,15 +19,16 @@ from agent.model.commands import kubectl
 
 
 def print_script(lines: Iterable[str], cluster_uid: str, kubeconfig: str | None) -> None:
-    """Print a script, after the lines that let its commands reach this cluster or none.
+    """Print the preamble and the script's lines.
 
-    A snapshot that was made without the daemon's settings has no UID, which is then read with the kubeconfig.
+    ``cluster_uid`` is "" if the caller lacks the daemon's settings. The UID is then read with the kubeconfig.
     """
-    click.echo("\n".join([*_head(cluster_uid or read_cluster_uid(kubeconfig)), "", *lines]))
+    preamble = _preamble(cluster_uid or read_cluster_uid(kubeconfig))
+    click.echo("\n".join([*preamble, "", *lines]))
 
 
 def read_cluster_uid(kubeconfig: str | None) -> str:
-    """Return the UID by which a script and a folder know their cluster. Raises ``ClickException``."""
+    """Return the UID of the namespace kube-system, which identifies the cluster. Raises ``ClickException``."""
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
             return uid_of_cluster(api)
@@ -30,21 +36,23 @@ def read_cluster_uid(kubeconfig: str | None) -> str:
         raise click.ClickException(f"this cluster cannot be told from others: {error}") from error
 
 
-def _head(cluster_uid: str) -> Iterator[str]:
-    """Yield the functions that give each command the user's options, and the check of the cluster.
+def _preamble(cluster_uid: str) -> Iterator[str]:
+    """Yield shell functions that add the user's options to `kubectl` and `joinery`, then the check of the cluster."""
+    cluster_choice = choice()
+    kubectl_options = cluster_choice.arguments()
+    if kubectl_options:
+        yield f'kubectl() {{ command kubectl {shlex.join(kubectl_options)} "$@"; }}'
+    joinery_options = cluster_choice.arguments(accepted=list(cluster_choice.options))
+    if joinery_options:
+        yield f'joinery() {{ command joinery "$@" {shlex.join(joinery_options)}; }}'
 
-    The check also holds for what no option shows, such as $KUBECONFIG or a later change of the current context.
-    """
-    chosen = choice()
-    if options := chosen.arguments():
-        yield f'kubectl() {{ command kubectl {shlex.join(options)} "$@"; }}'
-    if options := chosen.arguments(list(chosen.options)):
-        yield f'joinery() {{ command joinery "$@" {shlex.join(options)}; }}'
-    uid = kubectl("get", "namespace", "kube-system", "-o", "jsonpath={.metadata.uid}")
-    refusal = "This script is for another cluster than the one that kubectl reaches. Nothing was changed."
-    yield f'[ "$({uid.line})" = {shlex.quote(cluster_uid)} ] ||\n  {{ echo "{refusal}" >&2; exit 1; }}'
+    # The check also covers what no option shows, such as $KUBECONFIG or a later change of the current context.
+    get_uid = kubectl("get", "namespace", "kube-system", "-o", "jsonpath={.metadata.uid}")
+    error_message = "This script is for another cluster than the one that kubectl reaches. Nothing was changed."
+    yield f'[ "$({get_uid.line})" = {shlex.quote(cluster_uid)} ] ||\n  {{ echo "{error_message}" >&2; exit 1; }}'
 
 
-def printing(sentence: str) -> str:
-    """Return a script's command that prints a sentence as a screen would."""
-    return shlex.join(("printf", r"%s\n", *with_context(sentence).splitlines()))
+def printing(message: str) -> str:
+    """Return a shell command that prints the message, laid out as Joinery itself would print it."""
+    lines = with_context(message).splitlines()
+    return shlex.join(("printf", r"%s\n", *lines))

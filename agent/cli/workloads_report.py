@@ -1,4 +1,12 @@
-"""The work of `joinery workloads`: reads the cluster or files, and prints the answers with what they assume."""
+"""Implements `joinery workloads`, which predicts what happens to each workload when its node is removed.
+
+The workloads come from the live cluster, or with -f from manifests. Either source is turned into a *snapshot* of
+Kubernetes objects, from which ``agent.core.forecast`` makes a forecast for each workload.
+
+Neither source shows everything: the user may lack permissions, and files say nothing about actual memory use. So each
+step also collects *notes* on what it had to assume, and these are printed below the result. One such assumption is
+whether the daemon may do *hand-overs*, in which a Deployment's only pod keeps serving until its replacement is ready.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -22,7 +30,7 @@ from agent.core.draining.memory_leaks import REMEDY, describe, leaks
 from agent.core.draining.workloads.pod_storage import Data
 from agent.core.forecast.effects_on_workloads import WorkloadAnswer, answers
 from agent.core.forecast.jobs_without_requests import job_cautions
-from agent.core.forecast.low_memory_requests import low_requests
+from agent.core.forecast.low_memory_requests import LowRequest, low_requests
 from agent.core.forecast.scaled_to_zero_workloads import IdleWorkload
 from agent.core.memory_usage.workload_peaks import pods_by_workload
 from agent.core.state.cluster import ClusterState
@@ -34,6 +42,7 @@ from agent.kube.state_configmap import read_state_configmap
 from agent.manifests import Document
 from agent.manifests.validation.yaml_parser import TextError
 from agent.migration.autoscaled_workloads import read_idle_workloads
+from agent.model.names import PodKey
 from agent.model.plan import Cluster, DecisionSettings, Snapshot, StateConfigMap
 from agent.model.reasons import count
 from agent.model.user_messages import wrapped
@@ -50,154 +59,237 @@ from agent.snapshot.from_files.unreadable_workloads import ignored_hints, servic
 from agent.snapshot.pod_templates import is_unusual_hook
 from agent.wire import WireFault
 
-_USUAL_WIDTH: Final = 80
-_ASSUMED_EBS: Final = "a volume whose StorageClass is not in the files counts as EBS; a local one would keep its node"
-_ONLY_MANIFESTS: Final = "if this is Helm's output, use helm template, and keep its warnings out: no --dry-run, no 2>&1"
+_DEFAULT_WIDTH: Final = 80
+_ASSUMED_EBS_NOTE: Final = (
+    "a volume whose StorageClass is not in the files counts as EBS; a local one would keep its node"
+)
+_HELM_OUTPUT_HINT: Final = (
+    "if this is Helm's output, use helm template, and keep its warnings out: no --dry-run, no 2>&1"
+)
 
 
 def print_workloads(
     files: Sequence[str],
     namespace: str | None,
-    settings: str,
+    settings_path: str,
     kubeconfig: str | None,
     output: str,
     *,
     is_verbose: bool = False,
 ) -> None:
-    """Print the answer for each workload in the files, or else in the cluster."""
-    if settings != SETTINGS and settings_in(settings) is None:
-        raise click.ClickException(f"there is no readable file {settings}")
+    """Print the forecast for each workload in the files, or in the cluster if there are no files.
+
+    ``output`` is "text", "wide" or "json". Without a ``namespace``, all namespaces are included.
+    """
+    if settings_path != SETTINGS and settings_in(settings_path) is None:
+        raise click.ClickException(f"there is no readable file {settings_path}")
     is_brief = not is_verbose and output == "text"
+
+    low_memory_requests: list[LowRequest] = []
     if files:
-        snapshot, notes = _read_manifests(files, namespace, settings)
-        low = []
+        snapshot, notes = _read_manifests(files, namespace, settings_path)
     else:
-        snapshot, idle, notes = _read_cluster(namespace, settings, kubeconfig, is_brief=is_brief)
-        leaking = leaks(snapshot)
-        low = [one for one in low_requests(snapshot, idle) if str(one.workload) not in leaking]
-        notes += [f"{describe(key)}; {REMEDY}" for key in sorted(leaking.keys() & pods_by_workload(snapshot).keys())]
-        cluster = ClusterState.of(snapshot)
-        notes += job_cautions(cluster, idle or (), None)
-        notes += workload_notes(cluster, has_all_namespaces=not namespace)
-    found = answers(snapshot, lambda pod: not namespace or pod.meta.namespace == namespace)
-    notes += _notes(snapshot, found, is_brief=is_brief)
-    if not is_brief or not found:
+        snapshot, idle_workloads, notes = _read_cluster(namespace, settings_path, kubeconfig, is_brief=is_brief)
+        low_memory_requests, usage_notes = _analyze_running_pods(snapshot, idle_workloads, namespace)
+        notes += usage_notes
+
+    forecasts = answers(snapshot, lambda pod: not namespace or pod.meta.namespace == namespace)
+    notes += _forecast_caveats(snapshot, forecasts, is_brief=is_brief)
+    if not is_brief or not forecasts:
         notes.append("no move is shown for DaemonSets, static pods and workloads without pods")
-        notes += [_ASSUMED_EBS] if files and any(answer.data is Data.VOLUME for answer in found) else []
+        if files and any(forecast.data is Data.VOLUME for forecast in forecasts):
+            notes.append(_ASSUMED_EBS_NOTE)
+
     if output == "json":
-        listed = [workloads_table.document(answer) for answer in found]
-        body: Json = {"apiVersion": API_VERSION, "kind": "Workloads", "workloads": listed, "notes": notes}
-        is_known = bool(low or snapshot.used_memory)
-        body["lowMemoryRequests"] = list(map(low_request_text.document, low)) if is_known else None
-        click.echo(pretty(body).decode())
+        _print_json(snapshot, forecasts, low_memory_requests, notes)
         return
-    width = min(terminal_width() or _USUAL_WIDTH, workloads_table.WIDTH)
-    memory = [low_request_text.section(low, width)] if low else []
-    if not found:
-        where = f" in namespace {namespace}" if namespace else ""
-        sections = [Section("", [f"No workload{where} has a pod that could move."]), *memory]
+
+    width = min(terminal_width() or _DEFAULT_WIDTH, workloads_table.WIDTH)
+    memory_sections = [low_request_text.section(low_memory_requests, width)] if low_memory_requests else []
+    if not forecasts:
+        scope = f" in namespace {namespace}" if namespace else ""
+        sections = [Section("", [f"No workload{scope} has a pod that could move."]), *memory_sections]
     elif output == "wide":
-        sections = [Section("", workloads_table.table(found, terminal_width())), *memory]
+        sections = [Section("", workloads_table.table(forecasts, terminal_width())), *memory_sections]
+    elif is_verbose:
+        sections = screen(forecasts, width, memory_sections)
     else:
-        sections = (screen if is_verbose else short_screen)(found, width, memory)
-    echo("\n\n".join(_text(section, width) for section in sections) + "\n" * bool(notes))
+        sections = short_screen(forecasts, width, memory_sections)
+
+    text = "\n\n".join(_section_text(section, width) for section in sections)
+    echo(text + "\n" if notes else text)
     say(notes, width)
 
 
-def _text(section: Section, width: int) -> str:
-    heading = (click.style(line, bold=True) for line in wrapped(section.heading, width))
-    return "\n".join((*heading, *section.lines))
+def _analyze_running_pods(
+    snapshot: Snapshot, idle_workloads: list[IdleWorkload] | None, namespace: str | None
+) -> tuple[list[LowRequest], list[str]]:
+    """Return the workloads that request too little memory, and notes on memory leaks, Jobs and co-located replicas."""
+    leaking = leaks(snapshot)
+    # A workload that leaks memory gets a note instead, because no request would be high enough.
+    too_low = [entry for entry in low_requests(snapshot, idle_workloads) if str(entry.workload) not in leaking]
+    leaking_with_pods = sorted(leaking.keys() & pods_by_workload(snapshot).keys())
+    notes = [f"{describe(key)}; {REMEDY}" for key in leaking_with_pods]
+
+    cluster = ClusterState.of(snapshot)
+    notes += job_cautions(cluster, idle_workloads or (), None)
+    notes += workload_notes(cluster, has_all_namespaces=not namespace)
+    return too_low, notes
+
+
+def _print_json(
+    snapshot: Snapshot, forecasts: Sequence[WorkloadAnswer], low_memory_requests: list[LowRequest], notes: list[str]
+) -> None:
+    workloads = [workloads_table.document(forecast) for forecast in forecasts]
+    body: Json = {"apiVersion": API_VERSION, "kind": "Workloads", "workloads": workloads, "notes": notes}
+    # null means that memory use is unknown, while [] means that no request is too low.
+    is_memory_use_known = bool(low_memory_requests or snapshot.used_memory)
+    low_request_entries = [low_request_text.document(entry) for entry in low_memory_requests]
+    body["lowMemoryRequests"] = low_request_entries if is_memory_use_known else None
+    click.echo(pretty(body).decode())
+
+
+def _section_text(section: Section, width: int) -> str:
+    heading_lines = [click.style(line, bold=True) for line in wrapped(section.heading, width)]
+    return "\n".join([*heading_lines, *section.lines])
 
 
 def _read_cluster(
-    namespace: str | None, settings: str, kubeconfig: str | None, *, is_brief: bool
+    namespace: str | None, settings_path: str, kubeconfig: str | None, *, is_brief: bool
 ) -> tuple[Snapshot, list[IdleWorkload] | None, list[str]]:
-    """Return the cluster's snapshot, its idle workloads if they can be read, and notes on what is assumed or unread."""
-    idle = None
+    """Return the cluster's snapshot, its workloads that are scaled to zero (None if unreadable), and notes."""
+    idle_workloads = None
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-            base, assumed = cluster_settings(api, settings)
-            snapshot, denied = workload_snapshot(api, base, namespace)
-            snapshot, measured = _with_use(api, snapshot, namespace, settings, is_brief=is_brief)
-            with suppress(KubeError):  # the last pod of a workload then tells its request
-                idle = list(read_idle_workloads(api, namespace))
+            empty_snapshot, assumed_settings_note = cluster_settings(api, settings_path)
+            snapshot, forbidden_kinds = workload_snapshot(api, empty_snapshot, namespace)
+            snapshot, memory_notes = _with_memory_use(api, snapshot, namespace, settings_path, is_brief=is_brief)
+            # Without these, a workload's request is taken from its last pod.
+            with suppress(KubeError):
+                idle_workloads = list(read_idle_workloads(api, namespace))
     except KubeError as error:
-        narrower = "to read only one namespace, use -n; " if isinstance(error, Denied) and not namespace else ""
-        raise click.ClickException(f"{error}; {narrower}to read manifests from files, use -f") from error
-    notes = [assumed] if assumed else []
-    if denied:
-        notes.append(f"you may not list {', '.join(denied)}, so local volumes and the pools' rules may be missing")
-    return snapshot, idle, [*notes, *measured]
+        hint = "to read only one namespace, use -n; " if isinstance(error, Denied) and not namespace else ""
+        raise click.ClickException(f"{error}; {hint}to read manifests from files, use -f") from error
+
+    notes = [assumed_settings_note] if assumed_settings_note else []
+    if forbidden_kinds:
+        kinds = ", ".join(forbidden_kinds)
+        notes.append(f"you may not list {kinds}, so local volumes and the pools' rules may be missing")
+    return snapshot, idle_workloads, [*notes, *memory_notes]
 
 
-def _with_use(
-    api: KubeApi, snapshot: Snapshot, namespace: str | None, settings: str, *, is_brief: bool
+def _with_memory_use(
+    api: KubeApi, snapshot: Snapshot, namespace: str | None, settings_path: str, *, is_brief: bool
 ) -> tuple[Snapshot, list[str]]:
-    """Return the snapshot with the memory that pods use and the daemon's peaks, and notes on what is not measured."""
-    used_nodes = {pod.node_name for pod in snapshot.pods}
-    use = measure(api, snapshot, [node for node in snapshot.nodes if node.name in used_nodes], namespace)
+    """Return the snapshot with the pods' current memory use and the peaks that the daemon has recorded, and notes."""
+    used_node_names = {pod.node_name for pod in snapshot.pods}
+    used_nodes = [node for node in snapshot.nodes if node.name in used_node_names]
+    usage = measure(api, snapshot, used_nodes, namespace)
+
     configmap = StateConfigMap()
-    with suppress(KubeError, click.ClickException):  # without the peaks, a note says what the figures cover
-        configmap = read_state_configmap(api, namespace_of(api, settings))
+    with suppress(KubeError, click.ClickException):  # a note below says that the peaks are missing
+        configmap = read_state_configmap(api, namespace_of(api, settings_path))
     if namespace:
-        peaks = {key: days for key, days in configmap.peak_memory.items() if f" {namespace}/" in key}
+        # A key has the form "<kind> <namespace>/<name>".
+        peaks = {key: daily_peaks for key, daily_peaks in configmap.peak_memory.items() if f" {namespace}/" in key}
         configmap = replace(configmap, peak_memory=peaks)
-    notes = [use.brief if is_brief and use.brief else use.note] if use.note and snapshot.pods else []
-    if use.pods and not configmap.peak_memory:
+
+    notes = []
+    if usage.note and snapshot.pods:
+        notes.append(usage.brief if is_brief and usage.brief else usage.note)
+    if usage.pods and not configmap.peak_memory:
         notes.append("the memory that pods use was read once, just now, so run this at a busy hour")
-    return replace(snapshot, used_memory=use.pods, configmap=configmap), notes
+    return replace(snapshot, used_memory=usage.pods, configmap=configmap), notes
 
 
-def _read_manifests(files: Sequence[str], namespace: str | None, settings: str) -> tuple[Snapshot, list[str]]:
-    """Return the files' snapshot, and notes on what they do not show. Exits with code 1 if they have faults."""
-    documents, faults = read_files(expand_folders(files))
+def _read_manifests(files: Sequence[str], namespace: str | None, settings_path: str) -> tuple[Snapshot, list[str]]:
+    """Return a snapshot in which the files' workloads are deployed, and notes. Exits with code 1 on invalid files."""
+    documents, parse_errors = read_files(expand_folders(files))
     if namespace:
         documents = list(in_namespace(documents, namespace))
-    distinct, repeated = without_repeats(list(with_generated_names(documents)))
-    documents, _ = autoscaled(list(distinct), peak=False)
-    read = objects(documents)
-    has_other_text = bool(faults and STDIN in files) or any(
-        fault.path == "apiVersion" and not fault.name for fault in read.faults
-    )
-    if faults := [*faults, *map(str, (*read.faults, *service_faults(documents)))]:
-        click.echo("\n".join(faults), err=True)
-        say([_ONLY_MANIFESTS] * has_other_text)
+    unique_documents, duplicate_notes = without_repeats(list(with_generated_names(documents)))
+    documents, _ = autoscaled(list(unique_documents), peak=False)
+    converted = objects(documents)
+
+    validation_errors = [*converted.faults, *service_faults(documents)]
+    if parse_errors or validation_errors:
+        click.echo("\n".join([*parse_errors, *map(str, validation_errors)]), err=True)
+        # Helm's warnings, mixed into its output, either break the YAML or parse as a document that is no object.
+        has_broken_stdin = bool(parse_errors) and STDIN in files
+        has_non_object = any(error.path == "apiVersion" and not error.name for error in converted.faults)
+        say([_HELM_OUTPUT_HINT] if has_broken_stdin or has_non_object else [])
         raise click.exceptions.Exit(1)
-    loaded = settings_in(settings)
-    base = Snapshot(read.newest or utc_now(), Cluster("", ""), loaded or DecisionSettings(hand_over=True))
+
+    settings = settings_in(settings_path)
+    now = converted.newest or utc_now()
+    empty_snapshot = Snapshot(now, Cluster("", ""), settings or DecisionSettings(hand_over=True))
     try:
-        snapshot = deployed_snapshot(base, documents, read)
+        snapshot = deployed_snapshot(empty_snapshot, documents, converted)
     except (WireFault, TextError) as error:
         raise click.ClickException(f"a workload cannot be read: {error}") from error
-    notes = [] if loaded else ["this assumes a new installation's settings, with hand-overs"]
-    notes += map(str, (*repeated, *(note for note in read.notes if note.path)))
-    return snapshot, [*notes, *ignored_hints(read.ignored), *_unknown_in_files(documents, snapshot)]
+
+    notes = [] if settings else ["this assumes a new installation's settings, with hand-overs"]
+    notes += [str(note) for note in duplicate_notes]
+    notes += [str(note) for note in converted.notes if note.path]
+    notes += ignored_hints(converted.ignored)
+    notes += _notes_on_file_limits(documents, snapshot)
+    return snapshot, notes
 
 
-def _unknown_in_files(documents: Sequence[Document], snapshot: Snapshot) -> Iterator[str]:
-    volumes = {volume.meta.name for volume in snapshot.volumes}
-    claims = {(claim.meta.namespace, claim.meta.name) for claim in snapshot.volume_claims if claim.volume in volumes}
-    running = (pod for pod in snapshot.pods if pod.node_name)
-    if unseen := [pod.key for pod in running if any((pod.meta.namespace, one) not in claims for one in pod.claims)]:
+def _notes_on_file_limits(documents: Sequence[Document], snapshot: Snapshot) -> Iterator[str]:
+    """Yield notes on what the forecast cannot know, because it was made from files."""
+    pod_keys = _pods_with_unknown_volumes(snapshot)
+    if pod_keys:
         yield (
-            f"the files lack the volumes of {listing(unseen)}, so data on a node's disk is not seen; "
+            f"the files lack the volumes of {listing(pod_keys)}, so data on a node's disk is not seen; "
             "use this command without -f"
         )
-    installed = (one for one in documents if named_namespace(one) is not None and not is_unusual_hook(one.obj))
-    namespaces = set(map(named_namespace, installed)) - {"default"}
+
+    namespaces = set()
+    for document in documents:
+        # None if the namespace does not matter for this kind, and "" if the object names none.
+        namespace = named_namespace(document)
+        if namespace is not None and not is_unusual_hook(document.obj):
+            namespaces.add(namespace)
+    # An object without a namespace is put into "default", so that combination is harmless.
+    namespaces.discard("default")
     if "" in namespaces and len(namespaces) > 1:
         yield "some objects name no namespace, so a Service may seem to lack its pods; name theirs with -n"
+
     yield "files do not show the memory that pods use, operators' pods, injected sidecars, or other files' objects"
 
 
-def _notes(snapshot: Snapshot, found: Sequence[WorkloadAnswer], *, is_brief: bool) -> Iterator[str]:
-    """Yield notes on the workloads whose answer does not hold yet."""
-    fixed = {node.name for node in snapshot.nodes if node.is_fixed}
-    if not is_brief and (on_fixed := sum(all(pod.node_name in fixed for pod in one.pods) for one in found)):
-        yield (
-            f"Joinery never drains a fixed node by itself, so the answer for {count(on_fixed, 'workload')} holds only "
-            "after a move to its own nodes"
-        )
-    servers = (one for one in found if one.pods[0].restart_policy == "Always")
-    if unready := [one.workload.key for one in servers if any(pod.meta.uid and not pod.ready for pod in one.pods)]:
-        yield f"pods of {listing(unready)} are not ready; this assumes they will be"
+def _pods_with_unknown_volumes(snapshot: Snapshot) -> list[PodKey]:
+    """Return the scheduled pods that use a PersistentVolumeClaim whose PersistentVolume is not in the snapshot."""
+    volume_names = {volume.meta.name for volume in snapshot.volumes}
+    known_pvcs = {(pvc.meta.namespace, pvc.meta.name) for pvc in snapshot.volume_claims if pvc.volume in volume_names}
+    pod_keys = []
+    for pod in snapshot.pods:
+        if pod.node_name and any((pod.meta.namespace, pvc_name) not in known_pvcs for pvc_name in pod.claims):
+            pod_keys.append(pod.key)
+    return pod_keys
+
+
+def _forecast_caveats(snapshot: Snapshot, forecasts: Sequence[WorkloadAnswer], *, is_brief: bool) -> Iterator[str]:
+    """Yield notes on the workloads whose forecast does not apply yet."""
+    if not is_brief:
+        # A fixed worker is a node that Joinery did not launch.
+        fixed_workers = {node.name for node in snapshot.nodes if node.is_fixed}
+        workload_count = 0
+        for forecast in forecasts:
+            if all(pod.node_name in fixed_workers for pod in forecast.pods):
+                workload_count += 1
+        if workload_count:
+            yield (
+                f"Joinery never drains a fixed node by itself, so the answer for {count(workload_count, 'workload')} "
+                "holds only after a move to its own nodes"
+            )
+
+    unready_workloads = []
+    for forecast in forecasts:
+        is_long_running = forecast.pods[0].restart_policy == "Always"
+        # A pod without a UID was generated from a template, and has no real readiness.
+        if is_long_running and any(pod.meta.uid and not pod.ready for pod in forecast.pods):
+            unready_workloads.append(forecast.workload.key)
+    if unready_workloads:
+        yield f"pods of {listing(unready_workloads)} are not ready; this assumes they will be"
