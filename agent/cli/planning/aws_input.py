@@ -1,4 +1,8 @@
-"""Reads from AWS, with the user's own credentials, what a daemon's snapshot has beside the cluster's objects."""
+"""Reads the AWS part of a snapshot, with the user's own credentials.
+
+A snapshot is the input of a plan. Besides Kubernetes objects, it has EC2 instances, prices, and the subnets and AMIs of
+each EC2NodeClass. The daemon polls AWS for those. A command that cannot reach the daemon reads them once, here.
+"""
 
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -27,17 +31,22 @@ from agent.settings import Settings
 
 
 class AwsInput(msgspec.Struct, frozen=True):
-    """The region's instance types and prices, the cluster's instances, and its classes with their AWS resources."""
+    """What AWS adds to the cluster's objects to make a snapshot."""
 
     cluster: Cluster
     types: LiveTypes
+    """The region's instance types and prices."""
     classes: tuple[NodeClass, ...]
+    """The EC2NodeClasses, with their selectors resolved to AWS resources."""
     machines: tuple[Machine, ...]
+    """The cluster's EC2 instances."""
     fixed_instances: dict[str, FixedInstance]
+    """The instances of fixed workers (nodes that Joinery did not launch), by node name."""
     join_version: str
+    """The Kubernetes version that new nodes would install, or "" if it is not known."""
 
     def added_to(self, base: Snapshot) -> Snapshot:
-        """Return ``base`` with all but the classes and their types, which ``build_snapshot`` adds."""
+        """Return ``base`` with this input, except ``classes`` and ``types``, which ``build_snapshot`` adds."""
         return msgspec.structs.replace(
             base,
             cluster=self.cluster,
@@ -48,36 +57,52 @@ class AwsInput(msgspec.Struct, frozen=True):
         )
 
 
-def read_aws(api: KubeApi, settings: Settings, stored: Sequence[NodeClass]) -> AwsInput:
-    """Ask AWS about the cluster, whose classes are ``stored``. Raises ``AwsError`` or ``KubeError``."""
-    cluster = Cluster(settings.cluster_name, uid_of_cluster(api), settings.region)
-    kubelet, version, minor = KubeletSettings(), "", ""
-    with suppress(Denied, JoinError):  # a user who may only view gets the classes without these
-        kubelet, facts = read_kubelet_settings(api), facts_for(api, settings)
-        version, minor = facts.kubernetes_version, facts.minor
-    with closing(aws_session(settings)) as session, progress() as show:
-        show(f"reading the instances and prices of {settings.region}")
-        machines = Ec2(session, cluster.name, cluster.uid).machines()
-        types = once_per_command(f"types of {settings.region}", lambda: live_types(session))
-        classes = _resolved(api, session, stored, kubelet, minor)
-        return AwsInput(cluster, types, classes, machines, fixed_instances(read_workers(api, session), types), version)
+def read_aws(api: KubeApi, settings: Settings, stored_classes: Sequence[NodeClass]) -> AwsInput:
+    """Read the cluster's instances and prices, and resolve its EC2NodeClasses.
 
-
-def _resolved(
-    api: KubeApi, session: AwsSession, stored: Sequence[NodeClass], kubelet: KubeletSettings, minor: str
-) -> tuple[NodeClass, ...]:
-    """Return the classes with their AWS resources, or with those of their status if not all of them are found.
-
-    Their conditions stay the daemon's, because its rights decide whether a class is ready.
+    ``stored_classes`` are the classes as the API server has them. Raises ``AwsError`` or ``KubeError``.
     """
-    resolver, by_name = Resolver(session, minor), {one.name: one for one in stored}
+    cluster = Cluster(settings.cluster_name, uid_of_cluster(api), settings.region)
+    kubelet, join_version, minor_version = _read_kubelet_and_versions(api, settings)
+
+    with closing(aws_session(settings)) as session, progress() as show_progress:
+        show_progress(f"reading the instances and prices of {settings.region}")
+        instances = Ec2(session, cluster.name, cluster.uid).machines()
+        types = once_per_command(f"types of {settings.region}", lambda: live_types(session))
+        classes = _resolve_classes(api, session, stored_classes, kubelet, minor_version)
+        worker_instances = fixed_instances(read_workers(api, session), types)
+        return AwsInput(cluster, types, classes, instances, worker_instances, join_version)
+
+
+def _read_kubelet_and_versions(api: KubeApi, settings: Settings) -> tuple[KubeletSettings, str, str]:
+    """Return the cluster's kubelet settings, and the full and the minor Kubernetes version of new nodes."""
+    with suppress(Denied, JoinError):
+        kubelet = read_kubelet_settings(api)
+        facts = facts_for(api, settings)
+        return kubelet, facts.kubernetes_version, facts.minor
+    # A user with view-only permissions still gets a plan, with the kubelet's defaults and unknown versions.
+    return KubeletSettings(), "", ""
+
+
+def _resolve_classes(
+    api: KubeApi, session: AwsSession, stored_classes: Sequence[NodeClass], kubelet: KubeletSettings, minor_version: str
+) -> tuple[NodeClass, ...]:
+    """Return the EC2NodeClasses with the AWS resources that their selectors match now.
+
+    If some of a class's resources are not found, it keeps those that the daemon has written into its status.
+    """
+    resolver = Resolver(session, minor_version)
+    classes_by_name = {stored.name: stored for stored in stored_classes}
     for manifest in map(parse_node_class, items(api, api_paths.node_classes())):
-        model = node_class(manifest, kubelet)
-        if model.name in by_name:
-            found = resolver.resolve(manifest.spec, manifest.pinned, manifest.faults)
-            by_name[model.name] = (
-                msgspec.structs.replace(found.of(model), conditions=by_name[model.name].conditions)
-                if found.ready
-                else msgspec.structs.replace(by_name[model.name], kubelet=model.kubelet)
-            )
-    return tuple(by_name.values())
+        unresolved = node_class(manifest, kubelet)
+        if unresolved.name not in classes_by_name:
+            continue
+        stored = classes_by_name[unresolved.name]
+        resolution = resolver.resolve(manifest.spec, manifest.pinned, manifest.faults)
+        if resolution.ready:
+            # Keep the daemon's conditions: its permissions, not the user's, decide whether a class is ready.
+            updated = msgspec.structs.replace(resolution.of(unresolved), conditions=stored.conditions)
+        else:
+            updated = msgspec.structs.replace(stored, kubelet=unresolved.kubelet)
+        classes_by_name[unresolved.name] = updated
+    return tuple(classes_by_name.values())

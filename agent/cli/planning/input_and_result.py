@@ -1,7 +1,9 @@
 """Shared parts of planning on the command line: the input and the result, asking the daemon, and printing notes.
 
-``plan_options`` and ``snapshot_input`` both need these. Keep slow imports out: `joinery plan --snapshot` loads this
-module too.
+A snapshot is the complete input of one decision (Kubernetes objects, EC2 instances, prices and settings), and the plan
+is its result. ``plan_options`` and ``snapshot_input`` both produce them, and both need what is defined here.
+
+Keep slow imports out: even `joinery plan --snapshot`, which needs no client, loads this module.
 """
 
 import os
@@ -23,12 +25,17 @@ from agent.report.serving.status_client import Unanswered
 
 
 class Question(msgspec.Struct, frozen=True):
-    """The input to plan for, as given by the options that `joinery plan` and `joinery explain` share."""
+    """The input to plan for, as given by the options that `joinery plan` and `joinery explain` share.
+
+    Each field must be named like its click parameter in ``plan_options``.
+    """
 
     files: tuple[str, ...]
     """Manifest files; empty for the live cluster."""
     catalog: str | None
+    """The path of an InstanceTypeCatalog file, which replaces all other instance types and prices."""
     now: datetime | None
+    """The time to plan for. None means the latest time in the files, or else the current time."""
     settings: tuple[str, ...]
     """Overrides of settings, each as KEY=VALUE."""
     kubeconfig: str | None
@@ -37,68 +44,83 @@ class Question(msgspec.Struct, frozen=True):
     replicas: tuple[str, ...] = ()
     """Overrides of workloads' pod counts, each as NAME=N."""
     peak: bool = False
-    """Whether autoscaled workloads count with their maximum."""
+    """Whether to plan for the maximum replicas of each autoscaled workload."""
 
 
 class Edits(msgspec.Struct, frozen=True):
-    """Changes to try out: manifests to apply and objects to delete."""
+    """Changes to preview, as given by --with and --without."""
 
     files: tuple[str, ...] = ()
+    """Manifest files to apply."""
     removed: tuple[tuple[str, str], ...] = ()
-    """Kind and name of objects that are deleted."""
+    """The kind and name of each object to delete."""
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """A snapshot and the plan for it. ``provided`` holds the shipped instance types if they were used, else None."""
+    """A snapshot and the plan for it."""
 
     snapshot: Snapshot
     plan: Plan
     brakes: DecisionSettings
-    """The limits that the daemon would apply."""
+    """The limits that the daemon would apply. In a plan for files, the snapshot's own limits are lifted."""
     provided: ShippedTypes | None
+    """The instance types and prices that are bundled with Joinery, if the plan used them. Otherwise None."""
 
 
-def seen_by_daemon(question: Question) -> Snapshot | None:
-    """Fetch the local daemon's last snapshot, or return None if no daemon answers.
+def seen_by_daemon(plan_input: Question) -> Snapshot | None:
+    """Fetch the local daemon's last snapshot, changed so that Joinery is not paused and consolidation runs.
 
-    Planning from this snapshot gives the same prices and reasons that the daemon reports. The snapshot is changed so
-    that Joinery is not paused and consolidation runs.
-
-    Also returns None if an option such as -f or --kubeconfig asks for other input.
+    Planning from this snapshot gives the same prices and reasons that the daemon reports. Returns None if
+    ``ask_daemon`` does, or if the response cannot be decoded.
     """
-    if (body := ask_daemon(question, "/api/v1/snapshot")) is None:
+    response = ask_daemon(plan_input, "/api/v1/snapshot")
+    if response is None:
         return None
     try:
-        seen = snapshot_file.decode(body)
+        snapshot = snapshot_file.decode(response)
     except snapshot_file.Unreadable:
         return None
-    # During a pause, show what would happen after it. The pools' conditions still show the pause.
-    configmap = msgspec.structs.replace(seen.configmap, paused=False)
-    return msgspec.structs.replace(seen, configmap=configmap, consolidate=True)
+    # During a pause, show what would happen after it. The NodePools' conditions still show the pause.
+    configmap = msgspec.structs.replace(snapshot.configmap, paused=False)
+    return msgspec.structs.replace(snapshot, configmap=configmap, consolidate=True)
 
 
-def ask_daemon(question: Question, path: str) -> bytes | None:
+def ask_daemon(plan_input: Question, path: str) -> bytes | None:
     """Request a URL path from the local daemon and return the response body.
 
-    Returns None if no daemon answers or there is no settings file. Also returns None if an option such as -f or
-    --kubeconfig asks for other input.
+    Returns None if no daemon responds or there is no settings file. Also returns None if an option such as -f or
+    --kubeconfig asks for other input than the daemon has.
     """
-    settings = os.environ.get(SETTINGS_VARIABLE) or SETTINGS
-    other = (question.files, question.catalog, question.now, question.settings, question.kubeconfig, question.replicas)
-    if any(other) or question.peak or not Path(settings).is_file():
+    settings_file = os.environ.get(SETTINGS_VARIABLE) or SETTINGS
+    other_input = (
+        plan_input.files,
+        plan_input.catalog,
+        plan_input.now,
+        plan_input.settings,
+        plan_input.kubeconfig,
+        plan_input.replicas,
+        plan_input.peak,
+    )
+    if any(other_input) or not Path(settings_file).is_file():
         return None
     try:
-        return ask_own_daemon(path, settings, None)
+        return ask_own_daemon(path, settings_file, None)
     except Unanswered:
         return None
 
 
 def say(notes: Iterable[str], width: int | None = None) -> None:
-    """Print the notes to standard error, each once in a command. A note without a command stays one paragraph.
+    """Print notes for the user to standard error, skipping any that an earlier call in this command has printed.
 
-    A command that wraps its own text even in a pipe gives that ``width``.
+    ``width`` is the line width. Only commands that wrap their output even in a pipe need to pass it.
     """
-    said = once_per_command("notes", set[str])
-    new = [note for note in notes if note not in said]
-    said.update(new)
-    show((shaped if (shaped := Message.of(note)).steps else Message(note) for note in new), err=True, width=width)
+    already_printed = once_per_command("notes", set[str])
+    new_notes = [note for note in notes if note not in already_printed]
+    already_printed.update(new_notes)
+    show((_format_note(note) for note in new_notes), err=True, width=width)
+
+
+def _format_note(note: str) -> Message:
+    """Return the note split into steps if it suggests a command to run, and otherwise as one paragraph."""
+    message = Message.of(note)
+    return message if message.steps else Message(note)

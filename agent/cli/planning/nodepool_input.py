@@ -1,4 +1,8 @@
-"""Reads the NodePool for `joinery types` and `joinery prices`, from files or from the cluster."""
+"""Reads one NodePool and its EC2NodeClass, from manifest files or from the cluster.
+
+`joinery types` and `joinery prices` list the instance types that a NodePool allows. They need only these two objects,
+so they do not build a whole snapshot of the cluster as `joinery plan` does.
+"""
 
 import click
 import msgspec
@@ -13,11 +17,13 @@ from agent.snapshot.from_files.conversion import objects
 
 
 class ChosenPool(msgspec.Struct, frozen=True):
-    """The NodePool that the user chose, with its manifest and its node class (None if not found)."""
+    """The NodePool that the user chose."""
 
     pool: NodePool
     node_class: NodeClass | None
+    """The EC2NodeClass that the pool refers to. None if the files or the cluster do not have it."""
     document: Document
+    """The pool's manifest."""
 
 
 def chosen_pool(name: str | None, files: tuple[str, ...], kubeconfig: str | None) -> ChosenPool:
@@ -26,32 +32,46 @@ def chosen_pool(name: str | None, files: tuple[str, ...], kubeconfig: str | None
     ``name`` may be None if there is exactly one pool. Raises ``ClickException`` if there is no such pool.
     """
     documents = _documents_from_files(files) if files else _documents_from_cluster(kubeconfig)
-    read = objects([d for d in documents if d.kind in {"NodePool", "EC2NodeClass"}])
-    pools = {pool.name: pool for pool in read.pools}
-    if name is None and len(pools) != 1:
-        raise click.UsageError(f"choose one of the pools with --pool: {', '.join(sorted(pools)) or 'there is none'}")
-    pool = pools.get(PoolName(name)) if name is not None else next(iter(pools.values()))
+    parsed = objects([document for document in documents if document.kind in {"NodePool", "EC2NodeClass"}])
+    pool = _select_pool({pool.name: pool for pool in parsed.pools}, name)
+    node_class = next((candidate for candidate in parsed.classes if candidate.name == pool.node_class), None)
+    manifest = next(document for document in documents if document.kind == "NodePool" and document.name == pool.name)
+    return ChosenPool(pool, node_class, manifest)
+
+
+def _select_pool(pools: dict[PoolName, NodePool], name: str | None) -> NodePool:
+    """Return the pool with this name, or the only pool if ``name`` is None. Raises ``ClickException`` otherwise."""
+    pool_names = ", ".join(sorted(pools))
+    if name is None:
+        if len(pools) != 1:
+            raise click.UsageError(f"choose one of the pools with --pool: {pool_names or 'there is none'}")
+        return next(iter(pools.values()))
+    pool = pools.get(PoolName(name))
     if pool is None:
-        raise click.ClickException(f"there is no NodePool {name}; there are {', '.join(sorted(pools)) or 'none'}")
-    node_class = next((c for c in read.classes if c.name == pool.node_class), None)
-    return ChosenPool(pool, node_class, next(d for d in documents if (d.kind, d.name) == ("NodePool", pool.name)))
+        raise click.ClickException(f"there is no NodePool {name}; there are {pool_names or 'none'}")
+    return pool
 
 
 def _documents_from_files(files: tuple[str, ...]) -> list[Document]:
-    """Return the documents in the files. If they have faults, print all of them and exit with code 1."""
-    loaded = [read_documents(file) for file in expand_folders(files)]
-    documents = [document for file in loaded for document in file.documents]
-    faults = [*(fault for file in loaded for fault in file.faults), *check_documents(tuple(documents)).faults]
-    for fault in faults:
-        click.echo(str(fault), err=True)
-    if faults:
+    """Return the YAML documents in the files. If any is invalid, print all errors and exit with code 1."""
+    parsed_files = [read_documents(file) for file in expand_folders(files)]
+    documents: list[Document] = []
+    errors = []
+    for parsed_file in parsed_files:
+        documents += parsed_file.documents
+        errors += list(parsed_file.faults)
+    errors += check_documents(tuple(documents)).faults
+
+    for error in errors:
+        click.echo(str(error), err=True)
+    if errors:
         raise click.exceptions.Exit(1)
     return documents
 
 
 def _documents_from_cluster(kubeconfig: str | None) -> list[Document]:
     """Read the live cluster's objects as documents. Raises ``ClickException`` if that fails."""
-    from agent.kube.api import KubeApi  # noqa: PLC0415 - files need not wait for a client's import
+    from agent.kube.api import KubeApi  # noqa: PLC0415 - slow imports, not needed for files
     from agent.kube.errors import KubeError  # noqa: PLC0415
     from agent.kube.list_objects import live_documents  # noqa: PLC0415
 

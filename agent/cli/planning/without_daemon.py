@@ -1,4 +1,12 @@
-"""Answers from the cluster's objects, AWS and the leader's published status, where no daemon can be asked directly."""
+"""The fallback for commands that normally ask the daemon, such as `joinery status` and `joinery cost`.
+
+The daemon may be down, or the command may run on another computer. This module then reads the cluster and AWS itself,
+builds a snapshot (the input of a plan), and runs the daemon's decision code in this process. What only the daemon
+knows, such as its current problems, comes from the status that the leading daemon publishes in a ConfigMap.
+
+Throughout, ``daemon_error`` says why the daemon could not be asked. It is shown to the user, unless it is
+``NO_DAEMON_HERE``, which is normal on any computer but the daemon's.
+"""
 
 import click
 from msgspec.structs import replace
@@ -15,62 +23,73 @@ from agent.report.status_document import Fleet
 
 
 def snapshot_and_plan(
-    why: str, settings: str, kubeconfig: str | None, *, heed_pause: bool = True
+    daemon_error: str, settings_file: str, kubeconfig: str | None, *, heed_pause: bool = True
 ) -> tuple[Snapshot, Plan]:
-    """Read the cluster and compute a snapshot and a plan in this process.
+    """Read the cluster, print notes on what may be inaccurate, and return the snapshot with its plan.
 
-    ``why`` is the reason that the daemon could not be asked; it is printed as a note. Without ``heed_pause``, a pause
-    counts as ended.
+    If ``heed_pause`` is False, the plan is made as if Joinery were not paused.
     """
-    reading = read_cluster(settings, kubeconfig, heed_pause=heed_pause, why=why)
-    say_without_daemon(why, reading)
-    return reading.snapshot, decide(reading.snapshot, tolerant=True)
+    loaded = read_cluster(settings_file, kubeconfig, heed_pause=heed_pause, daemon_error=daemon_error)
+    say_without_daemon(daemon_error, loaded)
+    return loaded.snapshot, decide(loaded.snapshot, tolerant=True)
 
 
 def read_cluster(
-    settings: str, kubeconfig: str | None, *, heed_pause: bool = True, why: str = "", at_daemons_prices: bool = False
+    settings_file: str,
+    kubeconfig: str | None,
+    *,
+    heed_pause: bool = True,
+    daemon_error: str = "",
+    at_daemons_prices: bool = False,
 ) -> Reading:
-    """Read the live cluster as ``read_snapshot`` does. If that fails, the error begins with ``why``."""
+    """Return a snapshot of the live cluster. Raises ``ClickException`` if the cluster cannot be read.
+
+    ``heed_pause`` and ``at_daemons_prices`` are passed on to ``read_snapshot``, which describes them.
+    """
+    live_cluster = Question(files=(), catalog=None, now=None, settings=(), kubeconfig=kubeconfig, snapshot=None)
     try:
-        question = Question((), None, None, (), kubeconfig, None)
-        return read_snapshot(question, settings, heed_pause=heed_pause, at_daemons_prices=at_daemons_prices)
+        return read_snapshot(live_cluster, settings_file, heed_pause=heed_pause, at_daemons_prices=at_daemons_prices)
     except ClusterUnreadable as error:
-        # Unlike `joinery plan`, these commands take no files.
-        is_news = why and why != NO_DAEMON_HERE
-        raise click.ClickException(
-            f"{why}, and the cluster cannot be read: {error.why}" if is_news else error.why
-        ) from error
+        # The error's full message suggests -f. Unlike `joinery plan`, these commands have no such option.
+        message = error.reason
+        if daemon_error and daemon_error != NO_DAEMON_HERE:
+            message = f"{daemon_error}, and the cluster cannot be read: {error.reason}"
+        raise click.ClickException(message) from error
 
 
-def say_without_daemon(why: str, reading: Reading) -> None:
-    """Print why the cluster was read instead of the daemon's snapshot, and what the answer may lack."""
-    say([*_source_notes(why, reading), *reading.published.notes()])
+def say_without_daemon(daemon_error: str, loaded: Reading) -> None:
+    """Print why the cluster was read instead of the daemon's snapshot, and what the result may lack."""
+    say([*_data_source_notes(daemon_error, loaded), *loaded.published.notes()])
 
 
-def _source_notes(why: str, reading: Reading) -> list[str]:
-    notes = [f"{why}; reading the cluster instead"] if why != NO_DAEMON_HERE else []
-    notes += reading.notes
-    if reading.provided is not None:
-        shipped = shipped_catalog()
+def _data_source_notes(daemon_error: str, loaded: Reading) -> list[str]:
+    """Return notes for the user on where the objects and the prices come from."""
+    notes = []
+    if daemon_error != NO_DAEMON_HERE:
+        notes.append(f"{daemon_error}; reading the cluster instead")
+    notes += loaded.notes
+    if loaded.provided is not None:
+        bundled = shipped_catalog()
         notes.append(
-            f"prices are list prices of {shipped.region} of {shipped.date}, and spot counts at the on-demand price"
+            f"prices are list prices of {bundled.region} of {bundled.date}, and spot counts at the on-demand price"
         )
     return notes
 
 
-def fleet_from_cluster(why: str, settings: str, kubeconfig: str | None) -> Fleet:
-    """Return the cluster's status: its objects with the leader's problems and prices, so that AWS need not be asked.
+def fleet_from_cluster(daemon_error: str, settings_file: str, kubeconfig: str | None) -> Fleet:
+    """Return the document that `joinery status` shows, built from the cluster's objects.
 
-    If the leader's status is missing or old, that is the first problem. ``why`` is the reason that the daemon could
-    not be asked directly; it is printed as a note.
+    Problems and prices come from the leader's published status, so AWS credentials are not needed. If that status is
+    missing or out of date, the document lists this as its first problem.
     """
-    reading = read_cluster(settings, kubeconfig, why=why, at_daemons_prices=True)
-    published = reading.published
-    say([*_source_notes(why, reading), *published.version_note()])
-    # The leader's status has its plan, so the slow search is not needed.
-    snapshot = replace(reading.with_refusals, consolidate=published.status is None)
-    listed = reading.prices or price_table(snapshot.cluster.region)
-    fleet = summary(snapshot, decide(snapshot, tolerant=True), listed, published.unled)
+    loaded = read_cluster(settings_file, kubeconfig, daemon_error=daemon_error, at_daemons_prices=True)
+    published = loaded.published
+    say([*_data_source_notes(daemon_error, loaded), *published.version_note()])
+
+    # A published status includes the leader's plan, which makes the slow consolidation search unnecessary.
+    snapshot = replace(loaded.with_refusals, consolidate=published.status is None)
+    prices = loaded.prices or price_table(snapshot.cluster.region)
+    document = summary(snapshot, decide(snapshot, tolerant=True), prices, published.unled)
     if published.status is None:
-        return replace(fleet, trouble=(published.trouble(), *fleet.trouble))
-    return completed(fleet, published.status)
+        return replace(document, trouble=(published.trouble(), *document.trouble))
+    return completed(document, published.status)
