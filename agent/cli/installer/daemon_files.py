@@ -1,4 +1,11 @@
-"""Reaches the daemon's files from another computer, over SSH to the hosts that the folder for Git names."""
+"""Gives commands on the user's computer access to the daemon's files, over SSH.
+
+The daemon keeps its records (the history of costs, pods and dry runs) in files on its control-plane node. A command
+such as `joinery history` cannot read them from another computer. So this module connects to one of the hosts that are
+listed in the Git directory (joinery/, which `joinery install` writes), and copies the files or runs the command there.
+
+The scripts run as root. Their `fact NAME COMMAND...` lines send a command's output back under that name; see ``ask``.
+"""
 
 import io
 import tarfile
@@ -25,16 +32,19 @@ from agent.report.records.jsonl_file import OLDER
 from agent.settings import DEFAULT_PATH, Settings, SettingsError, parse, read_document, written_in
 from agent.ssh.errors import SshError
 
-_IDENTIFY: Final = f"""
+_IDENTIFY_SCRIPT: Final = f"""
 fact hostname uname -n
 fact settings cat {DEFAULT_PATH}
 """
-_PACK: Final = """
+_PACK_SCRIPT: Final = """
 cd "$1" || exit; shift
 echo; echo "joinery-records=$(ls -d -- "$@" 2>/dev/null | tar -czf - -T - 2>/dev/null | base64 -w 0)"
 """
-"""tar follows no link that the daemon may have left in its folder."""
-_RUN: Final = """
+"""Takes a directory and file names, and sends the files that exist as a tar.gz, in the fact "records".
+
+tar does not follow symbolic links, so the daemon cannot make root read another file by leaving a link there.
+"""
+_RUN_SCRIPT: Final = """
 exec 3>&1
 errors=$(
   exec 2>&1
@@ -44,94 +54,127 @@ errors=$(
 )
 [ -z "$errors" ] || fact err printf %s "$errors"
 """
-"""Keeps the two outputs apart, also from a login shell's, since a program may read JSON or a token."""
-_PUT: Final = """
+"""Runs `joinery`, and sends its exit code, stdout and stderr as the facts "status", "out" and "err".
+
+A program may read JSON or a token from stdout, so that must not be mixed with stderr or with a login shell's output.
+"""
+_UPLOAD_SCRIPT: Final = """
 PATH=$PATH:/usr/sbin
 runuser -u joinery -- sh -c 'umask 077; cat >"$0.new" && mv "$0.new" "$0"' "$1"
 """
-"""Writes as the daemon's user, so that a link in its folder cannot lead to a file of root's."""
+"""Writes stdin to a file as the daemon's user, so that a symbolic link cannot redirect it to root's files."""
 
 
 class DaemonHost:
-    """The machine of the leading daemon, or else the first one that answers. Its methods raise ``ClickException``.
+    """The host of the leading daemon, or else the first host that responds. All methods raise ``ClickException``.
 
-    Every daemon keeps the records, but only the leader knows why a node was bought.
+    Every daemon keeps records, but only the leader's say why a node was launched.
     """
 
-    def __init__(self, folder: Path, kubeconfig: str | None) -> None:
-        path, leader, found = str(folder / SETTINGS), "", list[tuple[str, Settings]]()
-        with _reporting_failures():
-            in_git = read_document(path)
-            # The records are needed most when something is down, so the API server need not answer.
-            with suppress(KubeError), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig), patience_seconds=0) as api:
-                refuse_other_cluster(folder, uid_of_cluster(api))
-                leader = leading_hostname(api, parse(in_git, path).namespace)
-            for destination in hosts_in(folder):
-                try:
-                    hostname, settings = _identify(destination, in_git, path)
-                except SshError as error:
-                    tell(f"note: {error}")
-                    continue
-                found.insert(0 if hostname == leader else len(found), (destination, settings))
-                if leader in {"", hostname}:
-                    break
-        if not found:
-            raise click.ClickException(f"this needs the daemon's files, and no host of {folder}/ gives them")
-        self._destination, self._settings = found[0]
+    def __init__(self, git_directory: Path, kubeconfig: str | None) -> None:
+        with _as_click_exception():
+            host = _choose_host(git_directory, kubeconfig)
+        if host is None:
+            raise click.ClickException(f"this needs the daemon's files, and no host of {git_directory}/ gives them")
+        self._destination, self._settings = host
         tell(f"note: this comes from {self._destination}, of cluster {self._settings.cluster_name}")
 
     def with_fetched_records(self, *, only_history: bool = False) -> Settings:
-        """Return the daemon's settings, changed to name copies of its records. These go when the command ends."""
-        observed = Path(self._settings.observe_record)
-        records = (cost_history.NAME,) if only_history else (cost_history.NAME, pod_history.NAME, observed.name)
-        names = [name + end for name in records for end in ("", OLDER)]
-        with _reporting_failures():
-            facts, output = ask(self._destination, _PACK, str(observed.parent), *names)
-        copies = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="joinery-")))
+        """Download the daemon's records, and return its settings with the path changed to that of the copies.
+
+        The copies are deleted when the command ends. With ``only_history``, only the cost history is downloaded.
+        """
+        # All records are in the same directory as that of the dry run, so this one setting locates them all.
+        dry_run_record = Path(self._settings.observe_record)
+        records = [cost_history.NAME]
+        if not only_history:
+            records += [pod_history.NAME, dry_run_record.name]
+        file_names = []
+        for record in records:
+            file_names += [record, record + OLDER]
+
+        with _as_click_exception():
+            facts, output = ask(self._destination, _PACK_SCRIPT, str(dry_run_record.parent), *file_names)
+
+        local_directory = Path(click.get_current_context().with_resource(TemporaryDirectory(prefix="joinery-")))
         try:
-            with tarfile.open(fileobj=io.BytesIO(facts.get("records", b""))) as tar:
-                for member in tar:
-                    if member.name in names and member.isfile() and (content := tar.extractfile(member)):
-                        (copies / member.name).write_bytes(content.read())
+            _extract_files(facts.get("records", b""), file_names, local_directory)
         except (tarfile.TarError, EOFError) as error:
             raise click.ClickException(f"{self._destination} has not sent its records: {quoted(output)}") from error
-        return self._settings.model_copy(update={"observe_record": str(copies / observed.name)})
+        return self._settings.model_copy(update={"observe_record": str(local_directory / dry_run_record.name)})
 
     def put(self, file: Path) -> None:
-        """Copy a file to the folder of the daemon's records."""
+        """Upload a file to the directory of the daemon's records."""
         target = Path(self._settings.observe_record).with_name(file.name)
-        with _reporting_failures():
-            run_on(self._destination, f"writing {target}", _PUT, str(target), stdin=file.read_bytes())
+        with _as_click_exception():
+            run_on(self._destination, f"writing {target}", _UPLOAD_SCRIPT, str(target), stdin=file.read_bytes())
 
-    def run(self, *words: str) -> None:
-        """Run `joinery` there with these arguments, print its output, and exit with its code."""
-        with _reporting_failures():
-            facts, output = ask(self._destination, _RUN, *words)
+    def run(self, *arguments: str) -> None:
+        """Run `joinery` on the host with these arguments, print its output, and exit with its exit code."""
+        with _as_click_exception():
+            facts, output = ask(self._destination, _RUN_SCRIPT, *arguments)
         if "status" not in facts:
             raise click.ClickException(f"{self._destination} has not sent the command's result: {quoted(output)}")
-        for stream in filter(facts.get, ("out", "err")):
-            click.echo(facts[stream].decode(errors="replace"), err=stream == "err")
+        if stdout := facts.get("out"):
+            click.echo(stdout.decode(errors="replace"))
+        if stderr := facts.get("err"):
+            click.echo(stderr.decode(errors="replace"), err=True)
         raise click.exceptions.Exit(int(facts["status"]))
 
 
-def _identify(destination: str, in_git: dict[str, object], path: str) -> tuple[str, Settings]:
-    """Return a machine's host name and settings.
+def _choose_host(git_directory: Path, kubeconfig: str | None) -> tuple[str, Settings] | None:
+    """Return the SSH destination and settings of the leader's host, or else of the first that responds, or None."""
+    settings_path = str(git_directory / SETTINGS)
+    git_settings = read_document(settings_path)
 
-    Raises ``SshError`` if it gives none, and ``InstallError`` if the user's name for it leads to another cluster.
+    leader_hostname = ""
+    # The records are needed most during an outage, so carry on without the API server, and do not wait for it.
+    with suppress(KubeError), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig), patience_seconds=0) as api:
+        refuse_other_cluster(git_directory, uid_of_cluster(api))
+        leader_hostname = leading_hostname(api, parse(git_settings, settings_path).namespace)
+
+    first_reachable = None
+    for destination in hosts_in(git_directory):
+        try:
+            hostname, settings = _identify_host(destination, git_settings, settings_path)
+        except SshError as error:
+            tell(f"note: {error}")
+            continue
+        if hostname == leader_hostname or not leader_hostname:
+            return destination, settings
+        if first_reachable is None:
+            first_reachable = (destination, settings)
+    return first_reachable
+
+
+def _identify_host(destination: str, git_settings: dict[str, object], git_settings_path: str) -> tuple[str, Settings]:
+    """Return a host's hostname, and those of its settings that locate the records.
+
+    Raises ``SshError`` if it is unreachable or has no settings, and ``InstallError`` if it belongs to another cluster.
     """
-    facts, _ = ask(destination, _IDENTIFY)
+    facts, _ = ask(destination, _IDENTIFY_SCRIPT)
     if "settings" not in facts:
         raise SshError(f"{destination} has no {DEFAULT_PATH}")
     source = f"{destination}:{DEFAULT_PATH}"
-    written = written_in(facts["settings"], source)
-    refuse_other_identity(in_git, path, written, source)
-    # A daemon of a later release may have settings that this one does not know.
-    needed = {name: written.get(name) for name in ("clusterName", "region", "observeRecord")}
+    host_settings = written_in(facts["settings"], source)
+    refuse_other_identity(git_settings, git_settings_path, host_settings, source)
+    # Parse only what is needed, because a daemon of a later release may have settings that this release does not know.
+    needed = {name: host_settings.get(name) for name in ("clusterName", "region", "observeRecord")}
     return facts["hostname"].decode(), parse(needed, source)
 
 
+def _extract_files(tar_gz: bytes, file_names: list[str], directory: Path) -> None:
+    """Write the archive's regular files with these names into the directory. Links and other names are ignored."""
+    with tarfile.open(fileobj=io.BytesIO(tar_gz)) as tar:
+        for member in tar:
+            is_expected = member.name in file_names and member.isfile()
+            if is_expected and (content := tar.extractfile(member)):
+                (directory / member.name).write_bytes(content.read())
+
+
 @contextmanager
-def _reporting_failures() -> Iterator[None]:
+def _as_click_exception() -> Iterator[None]:
+    """Turn the expected errors into a ``ClickException``, which is printed without a traceback."""
     try:
         yield
     except (InstallError, SshError, SettingsError) as error:

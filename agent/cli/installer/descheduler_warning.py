@@ -1,4 +1,8 @@
-"""Tells whoever installs or upgrades Joinery about a descheduler that needs an edit."""
+"""Warns, during an installation or upgrade, about a Kubernetes descheduler that would work against Joinery.
+
+Both programs evict pods, and some descheduler policies conflict with Joinery's decisions.
+``agent.migration.descheduler`` finds those policies, and the edit that fixes each.
+"""
 
 from agent.cli.printing import show
 from agent.kube.api import KubeApi
@@ -8,10 +12,14 @@ from agent.model.user_messages import Message
 
 
 def warn_about_deschedulers(api: KubeApi, daemon_namespace: str) -> None:
-    """Print each conflict with its edit. It never stops the installer, which users also run to lower the cap."""
+    """Print a warning for each conflict, with its fix, to standard error.
+
+    Neither a conflict nor an API error stops the installer, because users also run it to lower the spending cap.
+    """
     try:
         all_conflicts = [*conflicts(api, daemon_namespace), *packing_conflicts(api)]
     except KubeError as error:
         show([Message.of(f"it is not known whether a descheduler runs: {error}", level="unknown")], err=True)
         return
-    show((Message.of(conflict.message, advice=conflict.remedy, level="warn") for conflict in all_conflicts), err=True)
+    warnings = (Message.of(conflict.message, advice=conflict.remedy, level="warn") for conflict in all_conflicts)
+    show(warnings, err=True)

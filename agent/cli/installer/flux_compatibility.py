@@ -1,7 +1,8 @@
-"""Lets Flux apply the directory for Git, although its agent.yaml has settings instead of objects.
+"""Lets Flux apply the Git directory that `joinery install` writes, although its agent.yaml is not a manifest.
 
-Without a kustomization.yaml, Flux fails if any YAML file in its path is not a manifest. So agent.yaml also gets the
-fields of an empty List, in which Flux, Argo CD and kubectl find nothing to apply. Both alternatives do harm:
+The directory has NodePools, which Flux should apply, and Joinery's settings in agent.yaml. Without a
+kustomization.yaml, Flux fails if any YAML file in its path is not a manifest. So agent.yaml also gets the fields of an
+empty List, in which Flux, Argo CD and kubectl find nothing to apply. Both alternatives do harm:
 
 * A .sourceignore turns off Flux's default exclusions, such as .sops.yaml, in the whole repository.
 * A kustomization.yaml hides each manifest that it does not list, and Flux then deletes those objects.
@@ -20,28 +21,36 @@ from agent.manifests.yaml_writer import inline
 from agent.settings import SettingsError, written_in
 
 _FIELDS: Final = [f"{key}: {inline(value)}" for key, value in EMPTY_LIST.items()]
+"""The YAML lines of an empty List: apiVersion, kind and items."""
 _COMMENT: Final = "# These three lines make Flux skip this file. Delete them before you use Joinery 0.13.0 or older."
 _SOURCEIGNORE: Final = ".sourceignore"
 _OUR_SOURCEIGNORE: Final = "# Flux applies the other YAML files. This one is for `joinery install`.\n/agent.yaml\n"
-"""What releases 0.12.0 and 0.13.0 wrote."""
+"""The content of the .sourceignore that releases 0.12.0 and 0.13.0 wrote."""
 
 
-def prepare_for_flux(folder: GitFolder, notes: list[str]) -> None:
+def prepare_for_flux(directory: GitFolder, notes: list[str]) -> None:
     """Add the empty List to agent.yaml, and delete the unedited .sourceignore of an earlier release.
 
-    Raises ``OSError``.
+    Appends to ``notes`` what the user has to do. Raises ``OSError``.
     """
-    settings_path = folder.path / SETTINGS
+    settings_path = directory.path / SETTINGS
     old_text = decode_text(settings_path.read_bytes())
     new_text = with_empty_list(old_text)
     if new_text is None:
-        notes.append(f"if Flux applies {folder.path}/, add these fields to {settings_path}: {', '.join(_FIELDS)}")
+        notes.append(f"if Flux applies {directory.path}/, add these fields to {settings_path}: {', '.join(_FIELDS)}")
         return
     if new_text != old_text:
-        folder.write(SETTINGS, new_text, folder.written.get(SETTINGS, "the same settings, in a form that Flux accepts"))
+        # If this run has just created the file, keep the description that it was given then.
+        description = directory.written.get(SETTINGS, "the same settings, in a form that Flux accepts")
+        directory.write(SETTINGS, new_text, description)
 
     # This comes last, so that Flux can apply the directory even if the command is interrupted.
-    ignore_path = folder.path / _SOURCEIGNORE
+    _delete_old_sourceignore(directory, notes)
+
+
+def _delete_old_sourceignore(directory: GitFolder, notes: list[str]) -> None:
+    """Delete the .sourceignore if it is exactly what an earlier release wrote. An edited one only gets a note."""
+    ignore_path = directory.path / _SOURCEIGNORE
     if not ignore_path.is_file():
         return
     ignore_text = ignore_path.read_text(encoding="utf-8", errors="replace")
@@ -58,11 +67,12 @@ def prepare_for_flux(folder: GitFolder, notes: list[str]) -> None:
 def with_empty_list(text: str) -> str | None:
     """Return the text of a valid settings file with the fields of an empty List. Every other character is kept.
 
-    Returns None if the result would not have the same settings.
+    Returns None if the result would not parse to the same settings.
     """
     with suppress(yaml.YAMLError, SettingsError):
         root = next(node for node in yaml.compose_all(text, yaml.SafeLoader) if isinstance(node, yaml.MappingNode))
-        if any(key.value == "kind" for key, _ in root.value):
+        has_fields_already = any(key.value == "kind" for key, _ in root.value)
+        if has_fields_already:
             return text
         new_text = _insert_fields(text, root)
         if written_in(new_text.encode(), SETTINGS) == written_in(text.encode(), SETTINGS):

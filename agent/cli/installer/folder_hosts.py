@@ -1,4 +1,11 @@
-"""Finds the folder for Git, and reads which cluster and which hosts it is for. Its imports are light."""
+"""Finds the Git directory, and reads which cluster and which SSH hosts it is for.
+
+`joinery install` writes an installation's files into a directory, by default joinery/, which the user commits to Git.
+Later commands find the hosts and the NodePools there. The user may have switched to another kubeconfig context since,
+so a comment in the settings file records the cluster's UID.
+
+Keep slow imports out of this module: it is loaded at each start of the service.
+"""
 
 import re
 from pathlib import Path
@@ -6,49 +13,70 @@ from typing import Final
 
 import click
 
-SETTINGS, HOSTS, POOLS, SCRIPT, TERRAFORM = "agent.yaml", "hosts", "pools.yaml", "iam.sh", "iam.tf"
-_DEFAULT: Final = Path("joinery")
+# The files in the Git directory.
+SETTINGS: Final = "agent.yaml"
+"""Joinery's settings, without secrets."""
+HOSTS: Final = "hosts"
+"""The SSH destinations of the control-plane nodes, separated by whitespace. # starts a comment."""
+POOLS: Final = "pools.yaml"
+"""The NodePools and EC2NodeClasses."""
+SCRIPT: Final = "iam.sh"
+"""A script that creates the IAM policies."""
+TERRAFORM: Final = "iam.tf"
+"""The same policies, for Terraform."""
+
+_DEFAULT_DIRECTORY: Final = Path("joinery")
 
 
 def default_folder() -> Path:
-    """Return joinery/, or the current folder for somebody who has changed into it."""
+    """Return joinery/, or the current directory if that looks like a Git directory and has no joinery/ in it."""
     is_inside = Path(SETTINGS).is_file() and (Path(HOSTS).is_file() or Path(SCRIPT).is_file())
-    return Path() if is_inside and not _DEFAULT.is_dir() else _DEFAULT
+    if is_inside and not _DEFAULT_DIRECTORY.is_dir():
+        return Path()
+    return _DEFAULT_DIRECTORY
 
 
 folder_option = click.option(
     "--folder",
     default=default_folder,
     type=click.Path(file_okay=False, path_type=Path),
-    help=f"The folder for Git, which names the hosts.  [default: {_DEFAULT}]",
+    help=f"The folder for Git, which names the hosts.  [default: {_DEFAULT_DIRECTORY}]",
 )
 
 
-def hosts_in(folder: Path) -> list[str]:
-    """Return the folder's destinations for ssh; none if it has no such file. Raises ``ClickException``."""
-    return re.sub(r"#.*", "", _text(folder / HOSTS)).split()
+def hosts_in(directory: Path) -> list[str]:
+    """Return the SSH destinations in the hosts file, or [] if there is no such file. Raises ``ClickException``."""
+    without_comments = re.sub(r"#.*", "", _read_if_exists(directory / HOSTS))
+    return without_comments.split()
 
 
-def refuse_other_cluster(folder: Path, cluster_uid: str) -> None:
-    """Raise ``ClickException`` if the folder's settings were written for another cluster."""
-    if _is_of_other_cluster(folder, cluster_uid):
+def refuse_other_cluster(directory: Path, cluster_uid: str) -> None:
+    """Raise ``ClickException`` if the directory's settings were written for another cluster."""
+    if _is_for_other_cluster(directory, cluster_uid):
         raise click.ClickException(
-            f"{folder / SETTINGS} is of another cluster than your kubeconfig. Choose another context, or use --folder; "
-            "or, if you have rebuilt that cluster, delete the file's line with cluster-uid"
+            f"{directory / SETTINGS} is of another cluster than your kubeconfig. Choose another context, or use "
+            "--folder; or, if you have rebuilt that cluster, delete the file's line with cluster-uid"
         )
 
 
-def pools_file(folder: Path, cluster_uid: str) -> Path | None:
-    """Return the folder's file of pools, or None if it has none for this cluster. An empty UID fits any."""
-    return folder / POOLS if (folder / POOLS).is_file() and not _is_of_other_cluster(folder, cluster_uid) else None
+def pools_file(directory: Path, cluster_uid: str) -> Path | None:
+    """Return the path of pools.yaml, or None if it does not exist or the directory is for another cluster."""
+    path = directory / POOLS
+    if path.is_file() and not _is_for_other_cluster(directory, cluster_uid):
+        return path
+    return None
 
 
-def _is_of_other_cluster(folder: Path, cluster_uid: str) -> bool:
-    found = re.search(r"^# cluster-uid: (\S+)", _text(folder / SETTINGS), re.MULTILINE)
-    return found is not None and cluster_uid not in {"", found[1]}
+def _is_for_other_cluster(directory: Path, cluster_uid: str) -> bool:
+    """Return whether the settings file records a different UID. False if it records none, or ``cluster_uid`` is ""."""
+    match = re.search(r"^# cluster-uid: (\S+)", _read_if_exists(directory / SETTINGS), re.MULTILINE)
+    if match is None or cluster_uid == "":
+        return False
+    return match[1] != cluster_uid
 
 
-def _text(path: Path) -> str:
+def _read_if_exists(path: Path) -> str:
+    """Return the file's text, or "" if there is no such file."""
     from agent.cli.file_arguments import read_text  # noqa: PLC0415 - its imports would slow down each start of the service
 
     return read_text(str(path)) if path.is_file() else ""

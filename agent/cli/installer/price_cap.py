@@ -1,6 +1,12 @@
-"""Works out the spending cap of a new installation."""
+"""Proposes the spending cap, maxPricePerHour, for a new installation.
+
+Without a cap, a mistake in a workload could make Joinery launch instances without end. A cap that is too low would
+leave pods Pending. So the first cap is a multiple of what the cluster's nodes cost today. For example, ten nodes at
+$0.20 an hour give a cap of $6 an hour.
+"""
 
 import math
+from collections.abc import Mapping
 from typing import Final
 
 from agent import wire
@@ -15,11 +21,13 @@ from agent.model.reasons import count
 from agent.report.formatting.money_and_units import usd
 
 FACTOR: Final = 3
-"""Joinery may take over all nodes of today, and the cluster may then triple."""
+"""The cap as a multiple of today's cost. It lets Joinery replace all existing nodes, and the cluster then triple."""
 LEAST_USD: Final = 5
-"""For a cluster that is still small. install.sh and Terraform's module manifests use it where they see no cluster."""
-_CORE_USD, _GIB_USD = 0.035, 0.004
-"""By the hour, for nodes of unknown type; at these an m5 instance costs about its list price."""
+"""The lowest cap, for a small cluster. install.sh and the Terraform module use this value if they see no cluster."""
+
+# Hourly rates for a node of unknown instance type. At these rates, an m5 instance costs about its list price.
+_USD_PER_CORE: Final = 0.035
+_USD_PER_GIB: Final = 0.004
 
 
 def proposed_price_cap(api: KubeApi, region: str) -> tuple[int, str]:
@@ -28,15 +36,20 @@ def proposed_price_cap(api: KubeApi, region: str) -> tuple[int, str]:
     The cap is ``FACTOR`` times the estimated on-demand cost of the nodes, but at least ``LEAST_USD``.
     """
     nodes = [wire.node(raw) for raw in raw_items(api, api_paths.nodes())]
-    listed = price_table(region).on_demand
-    prices = (listed.get(InstanceTypeName(node.meta.labels.get(names.INSTANCE_TYPE, ""))) for node in nodes)
-    cost = sum(price / 1e9 if price else _price_by_size(node) for node, price in zip(nodes, prices, strict=True))
-    why = (
-        f"{FACTOR} times what the cluster costs today (about {usd(cost)}/h for {count(len(nodes), 'node')}), "
+    on_demand_prices = price_table(region).on_demand
+    usd_per_hour = sum(_estimate_usd_per_hour(node, on_demand_prices) for node in nodes)
+    explanation = (
+        f"{FACTOR} times what the cluster costs today (about {usd(usd_per_hour)}/h for {count(len(nodes), 'node')}), "
         f"and at least ${LEAST_USD}"
     )
-    return max(LEAST_USD, math.ceil(FACTOR * cost)), why
+    return max(LEAST_USD, math.ceil(FACTOR * usd_per_hour)), explanation
 
 
-def _price_by_size(node: Node) -> float:
-    return node.capacity.cpu_milli / 1000 * _CORE_USD + node.capacity.memory_bytes / 2**30 * _GIB_USD
+def _estimate_usd_per_hour(node: Node, on_demand_prices: Mapping[InstanceTypeName, int]) -> float:
+    """Return the list price of the node's instance type, or an estimate from its size if that is not known."""
+    instance_type = InstanceTypeName(node.meta.labels.get(names.INSTANCE_TYPE, ""))
+    if price_nano_usd := on_demand_prices.get(instance_type):
+        return price_nano_usd / 1e9
+    cores = node.capacity.cpu_milli / 1000
+    memory_gib = node.capacity.memory_bytes / 2**30
+    return cores * _USD_PER_CORE + memory_gib * _USD_PER_GIB

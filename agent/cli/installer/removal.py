@@ -1,4 +1,14 @@
-"""Checks the hosts, says what will be removed and asks, and removes Joinery from the hosts and from the cluster."""
+"""Implements `joinery uninstall` over SSH: removes Joinery from the control-plane hosts and from the cluster.
+
+The order matters, because a running daemon could launch a node that nothing would ever terminate:
+
+1. Check that the removal is safe, show what will be removed, and ask for confirmation.
+2. Stop the daemons.
+3. Delete Joinery's Kubernetes objects. If that turns out to be unsafe after all, start the daemons again.
+4. Delete Joinery's files on the hosts.
+
+If a run fails halfway, running the same command again finishes the removal.
+"""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -20,61 +30,83 @@ from agent.settings import Settings, defaults, read_document
 
 
 def uninstall_over_ssh(
-    api: KubeApi, destinations: Sequence[str], folder: Path, *, delete_crds: Sequence[str], force: bool, yes: bool
+    api: KubeApi,
+    destinations: Sequence[str],
+    git_directory: Path,
+    *,
+    delete_crds: Sequence[str],
+    force: bool,
+    yes: bool,
 ) -> Settings | None:
-    """Remove Joinery from these hosts, or else from the folder's, and from the cluster.
+    """Remove Joinery from these SSH destinations and from the cluster. Raises ``ClickException``.
 
-    Returns the settings that it had, if they are known. Raises ``ClickException``.
+    If ``destinations`` is empty, the hosts come from ``git_directory``, which `joinery install` has written. Returns
+    the settings that Joinery had, or None if they cannot be found.
     """
     try:
-        control_plane = named_control_plane(api, destinations, folder)
+        control_plane = named_control_plane(api, destinations, git_directory)
         refuse_harm(api, delete_crds=delete_crds, force=force)
-        known = copied_settings(api) or _written_settings(control_plane, folder)
-        settings = known or defaults()
-        hosts = leader_last(api, control_plane, settings.namespace)  # so that no other one takes over
-        for line in _screen(control_plane, known, delete_crds):
+        # An earlier, incomplete run may have deleted the cluster's copy of the settings.
+        installed_settings = copied_settings(api) or _read_settings_from_files(control_plane, git_directory)
+        settings = installed_settings or defaults()
+        # Stop the leader last, so that no standby daemon takes over.
+        hosts = leader_last(api, control_plane, settings.namespace)
+
+        for line in _describe_removal(control_plane, installed_settings, delete_crds):
             echo(line)
         if not (yes or confirm("Remove?")):
             echo("Nothing was changed.")
             raise click.exceptions.Exit(1)
     except (*FAILURES, click.ClickException) as error:
         raise failure(error, "Nothing was changed.") from error
+
     try:
         for host in hosts:
             run_on(host.destination, "stopping the daemon", STOP)
         if control_plane.left_out or running_holders(api, utc_now(), namespace=settings.namespace):
-            # A daemon on standby shows only by taking over, and one that was killed leaves its Lease behind.
+            # Let the Lease expire, so that the next step can tell whether a daemon still runs. A standby daemon on
+            # another host shows only by taking the Lease over, and a daemon that was killed has not released it.
             time.sleep(settings.lease_duration_seconds)
+
         try:
-            lines = uninstall(api, delete_crds=delete_crds, force=force)
-        except InstallError as error:  # a node was launched meanwhile, or another daemon runs
+            result_lines = uninstall(api, delete_crds=delete_crds, force=force)
+        except InstallError as error:  # a node was launched in the meantime, or another daemon is running
             for host in hosts:
                 run_on(host.destination, "starting the daemon", START)
             raise failure(error, "Nothing was removed, and the daemons run again.") from error
-        echo("\n".join(lines))
+        echo("\n".join(result_lines))
+
         for host in hosts:
             run_on(host.destination, "removing the files", REMOVE)
             echo(f"ok  {host.destination} no longer has Joinery")
     except FAILURES as error:
         raise failure(error, "The removal is not complete. To finish it, run the same command again.") from error
-    return known
+    return installed_settings
 
 
-def _written_settings(control_plane: ControlPlane, folder: Path) -> Settings | None:
-    """Return the settings of a host or else of the folder, for a run after one that has removed the cluster's copy."""
+def _read_settings_from_files(control_plane: ControlPlane, git_directory: Path) -> Settings | None:
+    """Return the settings of the first host that has any, or else those in the Git directory, or else None."""
     for host in control_plane.hosts:
         if host.settings:
             return for_this_computer(host.settings, host.settings_file)
-    path = folder / SETTINGS
-    return for_this_computer(read_document(str(path)), str(path)) if path.exists() else None
+    path = git_directory / SETTINGS
+    if not path.exists():
+        return None
+    return for_this_computer(read_document(str(path)), str(path))
 
 
-def _screen(control_plane: ControlPlane, settings: Settings | None, delete_crds: Sequence[str]) -> Iterator[str]:
-    """Yield the lines that say what will happen."""
-    yield f"Cluster {settings.cluster_name} in {settings.region} loses Joinery:" if settings else "Joinery is removed:"
+def _describe_removal(
+    control_plane: ControlPlane, settings: Settings | None, delete_crds: Sequence[str]
+) -> Iterator[str]:
+    """Yield the lines that the user sees before confirming."""
+    if settings:
+        yield f"Cluster {settings.cluster_name} in {settings.region} loses Joinery:"
+    else:
+        yield "Joinery is removed:"
     for host in control_plane.hosts:
         yield f"  {host.destination} (node {host.node}): the service, its settings and secrets, and its history"
     yield "  the cluster: Joinery's namespace and roles"
-    yield from (f"  the cluster: {name}, with all of its objects" for name in delete_crds)
+    for crd in delete_crds:
+        yield f"  the cluster: {crd}, with all of its objects"
     for node in control_plane.left_out:
         yield f"Control-plane node {node} is left out. If it has Joinery, name it too."
