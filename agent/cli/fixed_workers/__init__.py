@@ -1,1 +1,14 @@
-"""Reads what `joinery cost`, `import node` and `replace` need to know of the fixed workers."""
+"""The I/O of the commands that migrate from fixed workers: `joinery cost`, `import node` and `replace`.
+
+A fixed worker is a node that Joinery did not launch, such as one that was joined by hand. These commands read the
+workers from Kubernetes and AWS with the user's own credentials, so they also work before Joinery is installed. The
+calculations are in ``agent.core.forecast`` and ``agent.migration``.
+
+Start with ``cost_advice`` (`joinery cost`) or ``import_manifests`` (`joinery import node`). The rest reads their input:
+
+* ``cluster_and_aws_clients`` opens the Kubernetes and AWS clients.
+* ``cost_inputs`` collects what `joinery cost` needs, partly from ``instances_and_usage`` and
+  ``full_node_taint_status``.
+* ``imported_pools_preview`` supplies NodePools for a cluster that has none yet.
+* ``read_commitments`` reads Reserved Instances and Savings Plans.
+"""

@@ -1,4 +1,11 @@
-"""Reads what `joinery cost` needs to know beyond the snapshot: data, disks, addresses and use. It only reads."""
+"""Reads what `joinery cost` needs to know about the nodes, beyond the snapshot that plans are made from.
+
+The command advises which fixed workers (nodes that Joinery did not launch) can be replaced, and what that saves. The
+snapshot has the nodes, pods and prices, but does not tell whether a worker stores data or receives traffic at its own
+address, or what its disks and public IPv4 addresses cost. The cost of those two is called a node's "extras".
+
+This module only reads. The user may lack permissions in AWS or in the cluster, so most lookups have a fallback.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -41,142 +48,159 @@ from agent.model.plan import Snapshot
 from agent.report.costs.deploying_tools import deployed_by
 from agent.settings import SettingsError
 
-_USUAL_SNAPSHOT_GIB: Final = 8
-"""The size that is assumed for a disk which takes its size from a snapshot that Joinery has not looked up."""
+_ASSUMED_SNAPSHOT_GIB: Final = 8
+"""The assumed size of a disk that takes its size from an EBS snapshot, which Joinery has not looked up."""
 
 
 class Known(msgspec.Struct, frozen=True):
-    """What `joinery cost` knows of the workers beyond the snapshot."""
+    """What `joinery cost` knows about the nodes and workloads beyond the snapshot."""
 
     facts: Facts
+    """The input for deciding which workers can be removed."""
     extras: Mapping[str, Extras] | None = None
-    """By node. None if the disks and addresses of some are not known."""
+    """The cost of each node's disks and public addresses, by node name. None unless it is known for all nodes."""
     containers: Mapping[str, FirstContainer] = {}
-    """By the UID of their workload."""
+    """The first container of each workload that has pods, by the workload's UID."""
     tools: Mapping[str, str] = {}
-    """By the UID of a workload, the tool that deploys it, such as Helm; "" if none shows."""
+    """The tool that deploys each workload, such as Helm, by the workload's UID; "" if none is recognized."""
 
 
 def read_known(
-    snapshot: Snapshot, prices: Mapping[str, int], preview: Preview | None, settings: str, kubeconfig: str | None
+    snapshot: Snapshot, prices: Mapping[str, int], preview: Preview | None, settings_file: str, kubeconfig: str | None
 ) -> Known:
-    """Return what is known of the workers. ``prices`` has those of the fixed nodes.
+    """Read the inputs from the cluster and AWS. If the cluster cannot be read, print a note and use the snapshot alone.
 
-    A ``preview`` has the machines and classes already. If the cluster cannot be read, a note says what is lacking.
+    ``prices`` has each fixed worker's price in nano-dollars per hour, by node name. ``preview`` is given for a cluster
+    without NodePools; it already has the workers, and the EC2NodeClasses that `joinery import node` would write.
     """
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api, ExitStack() as stack:
-            session = _aws_session(stack, snapshot, settings, kubeconfig)
-            machines = preview.machines if preview is not None else _machines(snapshot, api, session)
-            classes = preview.classes if preview is not None else items(api, api_paths.node_classes())
-            data = _data_by_node(machines)
+            session = _try_open_aws(stack, snapshot, settings_file, kubeconfig)
+            if preview is not None:
+                workers = preview.machines
+                class_manifests = preview.classes
+            else:
+                workers = _read_fixed_workers(snapshot, api, session)
+                class_manifests = items(api, api_paths.node_classes())
+            data_by_node = _data_by_node(workers)
+
             measured, has_metrics_api = measured_use(api, snapshot)
-            measured = with_taint_facts(api, snapshot, measured, settings, is_preview=preview is not None)
-            floors = preview.floors if preview is not None else {}
-            uses, workloads = _address_uses(api, snapshot, prices), read_workloads(api)
+            measured = with_taint_facts(api, snapshot, measured, settings_file, is_preview=preview is not None)
+            has_usage_data = has_metrics_api or bool(snapshot.used_memory)
+            address_uses = _try_read_address_uses(api, snapshot, prices)
+            workloads = read_workloads(api)
+
             facts = Facts(
                 prices,
-                data,
+                data_by_node,
                 measured,
-                traffic=own_traffic(snapshot, prices, uses.traffic, (api, session) if session else None),
-                servers=uses.servers,
-                tolerations={uid: pod_spec_of(one).get("tolerations") or () for uid, one in workloads.items()},
-                autoscaled=_autoscaled(api),
+                traffic=own_traffic(snapshot, prices, address_uses.traffic, (api, session) if session else None),
+                servers=address_uses.servers,
+                tolerations={
+                    uid: pod_spec_of(manifest).get("tolerations") or () for uid, manifest in workloads.items()
+                },
+                autoscaled=_try_read_autoscaled(api),
                 idle=idle_workloads(api),
-                lacks_metrics_api=snapshot.settings.count_used_memory and not (has_metrics_api or snapshot.used_memory),
-                measured_floors={name: one.measured_mib for name, one in floors.items() if one.mib > one.measured_mib},
+                lacks_metrics_api=snapshot.settings.count_used_memory and not has_usage_data,
+                measured_floors=_min_memory_with_metrics(preview),
             )
             containers = read_first_containers(api, snapshot, workloads)
     except KubeError as error:
         say([f"what the workers hold and use is not known: {error}"])
         return known_from(snapshot, prices)
 
-    known = Known(facts, None, containers, {uid: deployed_by(one["metadata"]) for uid, one in workloads.items()})
-    # Disks and addresses count for all nodes or for none, or else old and new nodes could not be compared.
-    are_described_by_ec2 = all("ImageId" in machine.instance for machine in machines)
-    if not are_described_by_ec2 or (preview is not None and not machines):
-        return known
-    region = snapshot.cluster.region
-    by_node = dict[str, Extras]()
-    for machine in machines:
-        by_node[machine.worker.node] = extras(region, own_disks(machine).values(), _count_addresses(machine))
-    is_public = any(map(_count_addresses, machines))
-    specs = {manifest["metadata"]["name"]: parse_node_class(manifest).spec for manifest in classes}
-    images_by_class = {node_class.name: node_class.images for node_class in snapshot.classes}
-    by_class: dict[str, Extras] = {}
-    for name, spec in specs.items():
-        if spec is not None:
-            by_class[name] = _class_extras(region, spec, images_by_class.get(name, ()), is_public)
-    for claim in snapshot.claims:
-        if claim.node_class not in by_class:
-            return known
-        by_node[claim.node_name or claim.name] = by_class[claim.node_class]
-    facts = msgspec.structs.replace(
-        facts,
-        node_extras={name: price.total for name, price in by_node.items()},
-        class_extras={name: price.total for name, price in by_class.items()},
-    )
-    return msgspec.structs.replace(known, facts=facts, extras=by_node)
+    tools = {uid: deployed_by(manifest["metadata"]) for uid, manifest in workloads.items()}
+    inputs = Known(facts, extras=None, containers=containers, tools=tools)
+    # Without access to EC2, a worker is described from its Node object, which says nothing about its disks.
+    all_described_by_ec2 = all("ImageId" in worker.instance for worker in workers)
+    if not all_described_by_ec2 or (preview is not None and not workers):
+        return inputs
+    return _with_extras(inputs, snapshot, workers, class_manifests)
 
 
 def known_from(snapshot: Snapshot, prices: Mapping[str, int]) -> Known:
-    """Return what the snapshot alone tells. On a tainted node, any PersistentVolumeClaim then counts as data."""
-    tainted = {node.name for node in snapshot.nodes if node.taints}
-    data = dict[str, str]()
+    """Return the inputs as far as the snapshot alone tells them. ``prices`` is as for ``read_known``."""
+    # Without a description of the volumes, assume that a tainted node with any PersistentVolumeClaim stores data.
+    tainted_nodes = {node.name for node in snapshot.nodes if node.taints}
+    data_by_node: dict[str, str] = {}
     for pod in snapshot.pods:
-        if pod.claims and pod.node_name in tainted and is_reschedulable(pod):
-            data[str(pod.node_name)] = f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}"
+        if pod.claims and pod.node_name in tainted_nodes and is_reschedulable(pod):
+            data_by_node[str(pod.node_name)] = f"pod {pod.key} keeps data in PersistentVolumeClaim {pod.claims[0]}"
+
     measured = Measured.of(snapshot.used_memory, {})
     measured = msgspec.structs.replace(measured, why_untainted=why_untainted(snapshot, measured))
-    return Known(Facts(prices, data, measured, traffic=own_traffic(snapshot, prices, {}, None), autoscaled=None))
+    traffic = own_traffic(snapshot, prices, {}, None)
+    return Known(Facts(prices, data_by_node, measured, traffic=traffic, autoscaled=None))
 
 
 def read_deployments_and_services(kubeconfig: str | None) -> tuple[list[Manifest], list[Manifest]]:
-    """Return their manifests, since a snapshot has neither containers nor target ports. Raises ``KubeError``."""
+    """Return all Deployments and all Services. Raises ``KubeError``.
+
+    Editing workloads needs their manifests, because a snapshot has neither containers nor target ports.
+    """
     with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
-        return items(api, api_paths.path_of("apps/v1", "deployments")), items(api, api_paths.path_of("v1", "services"))
+        deployments = items(api, api_paths.path_of("apps/v1", "deployments"))
+        services = items(api, api_paths.path_of("v1", "services"))
+        return deployments, services
 
 
 def is_installed(kubeconfig: str | None) -> bool:
-    """Return whether the cluster knows NodePools. If that cannot be told, it counts as one that does not."""
+    """Return whether the API server serves the NodePool resource. False if the request fails."""
     with suppress(KubeError), KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
         return bool(api.get(api_paths.node_pools()))
     return False
 
 
-def _data_by_node(machines: Sequence[FixedMachine]) -> dict[str, str]:
-    """Return a clause that names the data of each machine that has more than the snapshot shows on its disks."""
-    clauses = dict[str, str]()
-    for machine in machines:
-        if clause := data_of(msgspec.structs.replace(machine, data_on_disk="")):
-            clauses[machine.worker.node] = clause
-    return clauses
-
-
-def _aws_session(stack: ExitStack, snapshot: Snapshot, settings: str, kubeconfig: str | None) -> AwsSession | None:
-    """Return a session that ends with the stack, or None if AWS cannot be asked."""
-    if not (snapshot.cluster.region or Path(settings).is_file()):
+def _try_open_aws(
+    stack: ExitStack, snapshot: Snapshot, settings_file: str, kubeconfig: str | None
+) -> AwsSession | None:
+    """Return an AWS session that ``stack`` will close, or None if the region is unknown or AWS cannot be asked."""
+    has_settings_file = Path(settings_file).is_file()
+    if not has_settings_file and not snapshot.cluster.region:
         return None
-    region = "" if Path(settings).is_file() else snapshot.cluster.region
+    region = "" if has_settings_file else snapshot.cluster.region  # with "", the settings decide
     with suppress(AwsError, SettingsError, NoRegion):
-        return stack.enter_context(opened(settings, kubeconfig, region))[1]
+        _api, session = stack.enter_context(opened(settings_file, kubeconfig, region))
+        return session
     return None
 
 
-def _machines(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> Sequence[FixedMachine]:
-    """Return the fixed workers as AWS describes them, or else as their Nodes do. Raises ``KubeError``."""
-    fixed = {one.name for one in snapshot.nodes if not {names.NODEPOOL, names.CONTROL_PLANE} & one.meta.labels.keys()}
-    described = dict[str, FixedMachine]()
-    if fixed and session is not None:
+def _read_fixed_workers(snapshot: Snapshot, api: KubeApi, session: AwsSession | None) -> Sequence[FixedMachine]:
+    """Return the fixed workers, each as EC2 describes it or else as its Node does. Raises ``KubeError``."""
+    worker_names = {
+        node.name
+        for node in snapshot.nodes
+        if names.NODEPOOL not in node.meta.labels and names.CONTROL_PLANE not in node.meta.labels
+    }
+    from_ec2: dict[str, FixedMachine] = {}
+    if worker_names and session is not None:
         with suppress(AwsError):
-            described = {machine.worker.node: machine for machine in read_machines(api, session, ()).workers}
-    if fixed <= described.keys():
-        return list(described.values())
-    return [described.get(one.worker.node, one) for one in described_by_nodes(api, snapshot.fixed_instances)]
+            from_ec2 = {fixed.worker.node: fixed for fixed in read_machines(api, session, ()).workers}
+    if worker_names <= from_ec2.keys():
+        return list(from_ec2.values())
+    from_nodes = described_by_nodes(api, snapshot.fixed_instances)
+    return [from_ec2.get(fixed.worker.node, fixed) for fixed in from_nodes]
 
 
-def _address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[str]) -> AddressUses:
-    """Return how the cluster uses these nodes' addresses, or nothing with a note if that cannot be read."""
+def _data_by_node(workers: Sequence[FixedMachine]) -> dict[str, str]:
+    """Return a description of the data on each worker that has any, by node name."""
+    descriptions: dict[str, str] = {}
+    for fixed in workers:
+        # Leave out the data on the worker's own disks, which the snapshot already shows.
+        if description := data_of(msgspec.structs.replace(fixed, data_on_disk="")):
+            descriptions[fixed.worker.node] = description
+    return descriptions
+
+
+def _min_memory_with_metrics(preview: Preview | None) -> dict[str, int]:
+    """Return the minimum node memory in MiB of each previewed NodePool for which metrics-server would lower it."""
+    if preview is None:
+        return {}
+    return {pool: floor.measured_mib for pool, floor in preview.floors.items() if floor.mib > floor.measured_mib}
+
+
+def _try_read_address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[str]) -> AddressUses:
+    """Return how the cluster uses these nodes' IP addresses. After an error, print a note and return no uses."""
     try:
         return read_address_uses(api, snapshot, nodes)
     except KubeError as error:
@@ -184,8 +208,8 @@ def _address_uses(api: KubeApi, snapshot: Snapshot, nodes: Collection[str]) -> A
         return AddressUses({}, {})
 
 
-def _autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None:
-    """Return the workloads that an autoscaler scales, or None with a note if they cannot be read."""
+def _try_read_autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None:
+    """Return (kind, namespace, name) of each workload that an HPA or KEDA scales, or None if they cannot be read."""
     try:
         return read_autoscaled(api)
     except KubeError as error:
@@ -193,11 +217,45 @@ def _autoscaled(api: KubeApi) -> frozenset[tuple[str, str, str]] | None:
         return None
 
 
-def _count_addresses(machine: FixedMachine) -> int:
-    """Return how many public IPv4 addresses an instance has."""
-    # EC2 may list the same address for the instance, for an interface, and for a private address of that.
-    addresses = {machine.instance.get("PublicIpAddress")}
-    for interface in machine.instance.get("NetworkInterfaces", ()):
+def _with_extras(
+    inputs: Known, snapshot: Snapshot, workers: Sequence[FixedMachine], class_manifests: Sequence[Manifest]
+) -> Known:
+    """Return the inputs with the cost of disks and public addresses, for each node and each EC2NodeClass.
+
+    If that is unknown for even one node, the inputs are returned unchanged. Counting it for only some nodes would
+    distort the comparison of old and new ones.
+    """
+    region = snapshot.cluster.region
+    extras_by_node: dict[str, Extras] = {}
+    for fixed in workers:
+        extras_by_node[fixed.worker.node] = extras(region, own_disks(fixed).values(), _count_public_addresses(fixed))
+    any_worker_is_public = any(_count_public_addresses(fixed) > 0 for fixed in workers)
+
+    specs = {manifest["metadata"]["name"]: parse_node_class(manifest).spec for manifest in class_manifests}
+    images_by_class = {node_class.name: node_class.images for node_class in snapshot.classes}
+    extras_by_class: dict[str, Extras] = {}
+    for name, spec in specs.items():
+        if spec is not None:
+            extras_by_class[name] = _class_extras(region, spec, images_by_class.get(name, ()), any_worker_is_public)
+
+    for claim in snapshot.claims:
+        if claim.node_class not in extras_by_class:
+            return inputs
+        extras_by_node[claim.node_name or claim.name] = extras_by_class[claim.node_class]
+
+    facts = msgspec.structs.replace(
+        inputs.facts,
+        node_extras={name: price.total for name, price in extras_by_node.items()},
+        class_extras={name: price.total for name, price in extras_by_class.items()},
+    )
+    return msgspec.structs.replace(inputs, facts=facts, extras=extras_by_node)
+
+
+def _count_public_addresses(worker: FixedMachine) -> int:
+    """Return how many public IPv4 addresses a worker's instance has."""
+    # EC2 may list the same address for the instance, for an interface, and for a private address of that interface.
+    addresses = {worker.instance.get("PublicIpAddress")}
+    for interface in worker.instance.get("NetworkInterfaces", ()):
         for holder in (interface, *interface.get("PrivateIpAddresses", ())):
             association = holder.get("Association") or {}
             addresses.add(association.get("PublicIp"))
@@ -205,10 +263,13 @@ def _count_addresses(machine: FixedMachine) -> int:
 
 
 def _class_extras(region: str, spec: EC2NodeClassSpec, images: Sequence[Image], is_public: bool) -> Extras:
-    """Return the extras of a class's nodes. If it leaves their address to the subnet, ``is_public`` decides."""
+    """Return the cost of the disks and the public address of one node of an EC2NodeClass.
+
+    If the class does not set associatePublicIPAddress, the subnet decides, and ``is_public`` is the guess for that.
+    """
     volumes: list[dict[str, Any]] = []
     for disk in instance_disks(spec, images):
-        gib = disk.size_gib or _USUAL_SNAPSHOT_GIB
+        gib = disk.size_gib or _ASSUMED_SNAPSHOT_GIB
         volumes.append({"Size": gib, "VolumeType": disk.volume_type, "Iops": disk.iops, "Throughput": disk.throughput})
     if not volumes:
         # The class maps no disk, and the sizes of its images are unknown.

@@ -1,4 +1,9 @@
-"""Finds out for `joinery cost` and `joinery replace` whether the daemon taints the full workers."""
+"""Checks whether the daemon has tainted the fixed workers whose memory is full.
+
+`joinery replace` drains fixed workers, the nodes that Joinery did not launch, and `joinery cost` predicts the result.
+kube-scheduler looks only at requests, so it could send the evicted pods to another worker whose memory is in fact used
+up. The daemon prevents that with a taint. But it may be down, too old, or lack a permission, so both commands check.
+"""
 
 import time
 from collections.abc import Collection
@@ -23,7 +28,7 @@ from agent.model import names
 from agent.model.plan import Snapshot
 from agent.report.problems import missing_leader
 
-_TAINTED_WITHIN_SECONDS: Final = 30
+_TAINT_TIMEOUT_SECONDS: Final = 30
 _POLL_SECONDS: Final = 0.5
 
 
@@ -31,39 +36,61 @@ def with_taint_facts(
     api: KubeApi,
     snapshot: Snapshot,
     measured: Measured,
-    settings: str,
-    going: Collection[str] = (),
+    settings_file: str,
+    nodes_to_remove: Collection[str] = (),
     *,
     is_preview: bool = False,
 ) -> Measured:
-    """Return the measurement with its ``why_untainted``. Raises ``KubeError``."""
-    no_leader = "" if is_preview else _no_leader(api, settings)
-    return replace(measured, why_untainted=why_untainted(snapshot, measured, no_leader, going, is_preview=is_preview))
+    """Return ``measured`` with ``why_untainted`` set: why the remaining full workers are not tainted, or "".
 
-
-def with_awaited_taints(api: KubeApi, snapshot: Snapshot, settings: str, going: Collection[str]) -> Snapshot:
-    """Wait a moment for the daemon to taint the full workers that stay, and return the snapshot with those taints.
-
-    The daemon sets none before the first NodePool, which a script creates just before `joinery replace`.
+    ``is_preview`` means that the cluster has no NodePools yet, so a daemon is not expected. Raises ``KubeError``.
     """
-    due = {node.name for node in awaiting_taint(with_used_memory(snapshot), going)}
-    has_begun = any(names.REPLACE in node.meta.labels for node in snapshot.nodes if node.name in going)
-    if has_begun or not due or not snapshot.pools or _no_leader(api, settings):
+    no_leader = "" if is_preview else _no_leader_message(api, settings_file)
+    reason = why_untainted(snapshot, measured, no_leader, nodes_to_remove, is_preview=is_preview)
+    return replace(measured, why_untainted=reason)
+
+
+def with_awaited_taints(
+    api: KubeApi, snapshot: Snapshot, settings_file: str, nodes_to_remove: Collection[str]
+) -> Snapshot:
+    """Wait briefly for the daemon to taint the remaining full workers, and return the snapshot with the current taints.
+
+    The daemon sets no taints before the first NodePool exists, and a script may create that just before it runs
+    `joinery replace`. A timeout is not an error: ``with_taint_facts`` reports the taints that are still missing.
+    """
+    expected = {node.name for node in awaiting_taint(with_used_memory(snapshot), nodes_to_remove)}
+    replacement_has_begun = any(
+        names.REPLACE in node.meta.labels for node in snapshot.nodes if node.name in nodes_to_remove
+    )
+    if replacement_has_begun or not expected:
         return snapshot
-    say([f"waiting for the daemon to taint the full workers: {', '.join(sorted(due))}"])
-    deadline = time.monotonic() + _TAINTED_WITHIN_SECONDS
-    while True:
-        tainted = {node.name for node in map(wire.node, raw_items(api, api_paths.nodes())) if node.is_full}
-        if due <= tainted or time.monotonic() >= deadline:
-            return replace(snapshot, nodes=tuple(replace(one, is_full=one.name in tainted) for one in snapshot.nodes))
+    if not snapshot.pools or _no_leader_message(api, settings_file):
+        return snapshot  # no taint would ever come
+
+    say([f"waiting for the daemon to taint the full workers: {', '.join(sorted(expected))}"])
+    deadline = time.monotonic() + _TAINT_TIMEOUT_SECONDS
+    tainted = _read_tainted_nodes(api)
+    while not expected.issubset(tainted) and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
+        tainted = _read_tainted_nodes(api)
+    nodes = tuple(replace(node, is_full=node.name in tainted) for node in snapshot.nodes)
+    return replace(snapshot, nodes=nodes)
 
 
-def _no_leader(api: KubeApi, settings: str) -> str:
-    """Return a clause if no daemon leads. One in a dry run never does. If that cannot be read, the taints decide."""
+def _read_tainted_nodes(api: KubeApi) -> set[str]:
+    """Return the names of the nodes that have the taint for full memory."""
+    nodes = map(wire.node, raw_items(api, api_paths.nodes()))
+    return {node.name for node in nodes if node.is_full}
+
+
+def _no_leader_message(api: KubeApi, settings_file: str) -> str:
+    """Return a message such as "no daemon has led since 12:00 UTC", or "" if one leads. A dry run does not lead.
+
+    Also returns "" if the user may not read the Lease. The callers then judge by the nodes' taints alone.
+    """
     namespace = names.NAMESPACE
     with suppress(click.ClickException):
-        namespace = namespace_of(api, settings)
+        namespace = namespace_of(api, settings_file)
     with suppress(Denied):
         return missing_leader.no_leader_since(api, namespace, utc_now())
     return ""

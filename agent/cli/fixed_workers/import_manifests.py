@@ -1,4 +1,13 @@
-"""The work of `joinery import node`: connects to the cluster and to AWS, and prints the result with its notes."""
+"""Implements `joinery import node`: writes NodePools that launch more nodes like the cluster's existing workers.
+
+A new user has workers that were set up by hand, and would otherwise have to copy their image, subnets and disks into
+manifests. This module reads the workers from the cluster and AWS, and prints NodePools and EC2NodeClasses, or the IAM
+policies that those need. It changes nothing. `joinery install` uses it too, and the conversion itself is in
+``agent.migration.worker_import``.
+
+Manifests go to standard output, so that they can be piped into kubectl. Notes and warnings are collected along the way,
+and go to standard error at the end.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -35,147 +44,191 @@ from agent.preflight.new_nodes.changed_workers import changes
 from agent.preflight.unapplied_manifests import Proposal, stored_manifests
 from agent.settings import Settings, SettingsError, parse
 
-_CREDENTIALS: Final = (
+_CREDENTIALS_ADVICE: Final = (
     "This command needs your own AWS credentials, with the rights to read EC2 and instance profiles; the daemon's role "
     "is not enough. Set AWS_PROFILE, or run it on your own computer"
 )
-_WIDTH: Final = 100
+_COMMENT_WIDTH: Final = 100
 _NO_WORKER: Final = "there is no worker from which to make a NodePool that the cluster lacks"
 
 
-def settings_of(path: str, cluster: str | None, region: str | None, kubeconfig: str | None) -> Settings:
-    """Return the daemon's settings with the options in place. Before an installation, the options alone do."""
-    given = {name: value for name, value in (("clusterName", cluster), ("region", region)) if value}
+def settings_of(settings_file: str, cluster: str | None, region: str | None, kubeconfig: str | None) -> Settings:
+    """Return the daemon's settings, overridden by --cluster and --region. Raises ``ClickException``.
+
+    Before Joinery is installed there are no settings, and both options are required.
+    """
+    overrides = {}
+    if cluster:
+        overrides["clusterName"] = cluster
+    if region:
+        overrides["region"] = region
     try:
-        found = known_settings(path, kubeconfig)
-        if found is None and not (cluster and region):
-            raise click.UsageError(f"there is no {path} here, and no copy in the cluster; add --cluster and --region")
-        written = found.model_dump(mode="json", by_alias=True, exclude_unset=True) if found else {}
-        return parse(written | given, "the options")
+        installed = known_settings(settings_file, kubeconfig)
+        if installed is None and not (cluster and region):
+            raise click.UsageError(
+                f"there is no {settings_file} here, and no copy in the cluster; add --cluster and --region"
+            )
+        values = installed.model_dump(mode="json", by_alias=True, exclude_unset=True) if installed else {}
+        return parse(values | overrides, "the options")
     except (KubeError, SettingsError) as error:
         raise click.ClickException(str(error)) from error
 
 
 class WorkerImport:
-    """The pools, classes and policies for more nodes like the chosen workers, or like all if none is named."""
+    """The NodePools, EC2NodeClasses and IAM policies for more nodes like the existing workers.
 
-    def __init__(self, cluster: Proposal, chosen: Sequence[str]) -> None:
-        self.settings = cluster.settings
-        self.stored = stored_manifests(cluster.api, "NodePool", "EC2NodeClass")
-        self.notes = list[str]()
-        self.messages = list[Message]()
-        self._cluster = cluster
-        self._machines = read_machines(cluster.api, cluster.session, chosen)
-        self._unmeasured = why_no_metrics(cluster.api) if self.settings.count_used_memory else NO_METRICS
-        """A clause on why the use of pods is not known."""
-        changed = changes(replace(cluster, manifests=tuple(self.stored)), chosen)
+    Get one from ``worker_import``, which prints ``messages`` and ``notes`` at the end.
+    """
+
+    def __init__(self, context: Proposal, node_names: Sequence[str]) -> None:
+        """Read and convert the named workers, or all of them if ``node_names`` is empty."""
+        self.settings = context.settings
+        self.stored = stored_manifests(context.api, "NodePool", "EC2NodeClass")
+        """The NodePools and EC2NodeClasses that the cluster already has."""
+        self.notes: list[str] = []
+        """Plain notes for the user."""
+        self.messages: list[Message] = []
+        """Warnings and other messages that have a level or advice."""
+        self._context = context
+        self._inventory = read_machines(context.api, context.session, node_names)
+        self._no_metrics_reason = why_no_metrics(context.api) if self.settings.count_used_memory else NO_METRICS
+        """Why the daemon will not know how much memory pods use, or "" if it will."""
+
+        # For each existing NodePool, a warning if its workers have changed since it was imported.
+        outdated_pools = changes(replace(context, manifests=tuple(self.stored)), node_names)
         self.imported = import_workers(
-            self._machines.workers,
+            self._inventory.workers,
             new_profile(self.settings),
-            are_chosen=bool(chosen),
+            are_chosen=bool(node_names),
             stored=self.stored,
-            cluster_reserves=read_kubelet_settings(cluster.api).reserves_memory,
-            has_metrics=not self._unmeasured,
-            changed_pools=changed,
+            cluster_reserves=read_kubelet_settings(context.api).reserves_memory,
+            has_metrics=not self._no_metrics_reason,
+            changed_pools=outdated_pools,
         )
-        record_traits(self.imported.manifests, self._machines.workers)
-        self.messages += (
-            Message.of(f"NodePool {one.message}", advice=one.fix, level="warn") for one in changed.values()
-        )
-        self.notes += self._machines.notes
+        """The new manifests, and what the conversion has found out."""
+        record_traits(self.imported.manifests, self._inventory.workers)
+
+        for finding in outdated_pools.values():
+            self.messages.append(Message.of(f"NodePool {finding.message}", advice=finding.fix, level="warn"))
+        self.notes += self._inventory.notes
 
     @property
     def has_stored_pools(self) -> bool:
         """Whether the cluster has a NodePool already."""
-        return any(one["kind"] == "NodePool" for one in self.stored)
+        return any(manifest["kind"] == "NodePool" for manifest in self.stored)
 
     @property
     def pools(self) -> list[str]:
         """The names of the new NodePools."""
-        return [one["metadata"]["name"] for one in self.imported.manifests if one["kind"] == "NodePool"]
+        return [manifest["metadata"]["name"] for manifest in self.imported.manifests if manifest["kind"] == "NodePool"]
 
     def note_workers(self) -> None:
-        """Add the notes on how new nodes differ from the workers, and on the workers that get no pool."""
+        """Add notes on how new nodes will differ from the workers, and on the workers that get no NodePool."""
         self.notes += self.imported.notes
-        self.messages += [_left_out(self.imported.with_data)] if self.imported.with_data else []
+        if self.imported.with_data:
+            self.messages.append(_skipped_workers_message(self.imported.with_data))
 
     def manifests(self) -> str:
-        """Return the new pools and classes as YAML, and add their notes. Raises ``Missing`` if there are none."""
+        """Return the new manifests as YAML, and add notes on them. Raises ``Missing`` if there are none."""
         self.note_workers()
-        manifests, floors = self.imported.manifests, self.imported.floors
+        manifests = self.imported.manifests
         if not manifests:
             raise Missing(_NO_WORKER)
-        self.messages += replace(self._cluster, manifests=manifests).left_to_do()
-        if raised := [name for name, floor in floors.items() if floor.mib > floor.measured_mib]:
-            self.notes.append(  # whoever pipes the manifests into kubectl does not see their comments
-                f"NodePool {', '.join(raised)} buys no smaller nodes than the workers, because pods request no memory "
-                f"and {self._unmeasured}; see docs/workloads/memory.md"
+        self.messages += replace(self._context, manifests=manifests).left_to_do()
+
+        # A pool's floor is the least memory that its instance types may have. It is higher without metrics.
+        floors = self.imported.floors
+        if pools_with_high_floor := [name for name, floor in floors.items() if floor.mib > floor.measured_mib]:
+            # A comment in the YAML says this too, but a user who pipes the manifests into kubectl never sees it.
+            self.notes.append(
+                f"NodePool {', '.join(pools_with_high_floor)} buys no smaller nodes than the workers, because pods "
+                f"request no memory and {self._no_metrics_reason}; see docs/workloads/memory.md"
             )
-        return "---\n".join(
-            _with_comment(dumped(one), floors[one["metadata"]["name"]]) if one["kind"] == "NodePool" else dumped(one)
-            for one in manifests
-        )
+
+        documents = []
+        for manifest in manifests:
+            text = dumped(manifest)
+            if manifest["kind"] == "NodePool":
+                text = _with_floor_comment(text, floors[manifest["metadata"]["name"]])
+            documents.append(text)
+        return "---\n".join(documents)
 
     def roles(self, manifests: Sequence[Manifest]) -> list[Role]:
-        """Return the roles with their policies, for these classes and the cluster's own, and add their notes."""
-        proposal = replace(self._cluster, manifests=tuple(manifests)).with_stored_classes()
-        if not (needs := list(proposal.needs(self.notes))):
+        """Return the IAM roles and policies that these EC2NodeClasses and the cluster's own need, and add notes.
+
+        Raises ``Missing`` if no class could launch a node.
+        """
+        context = replace(self._context, manifests=tuple(manifests)).with_stored_classes()
+        class_needs = list(context.needs(self.notes))
+        if not class_needs:
             raise Missing("there is no worker from which to make a NodePool, and no EC2NodeClass that could launch")
-        roles = roles_with_policies(proposal.session, self.settings, needs, self._machines)
+        roles = roles_with_policies(context.session, self.settings, class_needs, self._inventory)
         self.notes += warnings(roles)
         return roles
 
 
 @contextmanager
-def worker_import(settings: Settings, kubeconfig: str | None, chosen: Sequence[str] = ()) -> Iterator[WorkerImport]:
-    """Yield the import, and print its notes at the end. Errors of AWS and the cluster become a ``ClickException``."""
+def worker_import(settings: Settings, kubeconfig: str | None, node_names: Sequence[str] = ()) -> Iterator[WorkerImport]:
+    """Yield the import of the named workers, or of all. Prints its messages and notes at the end, even after an error.
+
+    Errors from AWS and from the cluster become a ``ClickException``.
+    """
     try:
-        path = admin_kubeconfig(kubeconfig)
-        with KubeApi.from_kubeconfig(path) as api, closing(aws_session(settings)) as session:
-            found = WorkerImport(Proposal(settings, api, path, session, utc_now), chosen)
+        kubeconfig_path = admin_kubeconfig(kubeconfig)
+        with KubeApi.from_kubeconfig(kubeconfig_path) as api, closing(aws_session(settings)) as session:
+            importer = WorkerImport(Proposal(settings, api, kubeconfig_path, session, utc_now), node_names)
             try:
-                yield found
+                yield importer
             finally:
-                show(found.messages, err=True)
-                say(found.notes)
+                show(importer.messages, err=True)
+                say(importer.notes)
     except Denied as error:
-        what = f"{error.denial.action} is not allowed" if error.denial is not None else error
-        raise click.ClickException(f"{what}. {_CREDENTIALS}") from error
+        cause = f"{error.denial.action} is not allowed" if error.denial is not None else error
+        raise click.ClickException(f"{cause}. {_CREDENTIALS_ADVICE}") from error
     except (AwsError, KubeError, Missing) as error:
         raise click.ClickException(str(error)) from error
 
 
-def print_import(chosen: Sequence[str], iam: str | None, settings: Settings, kubeconfig: str | None) -> None:
-    """Print the manifests for the chosen workers, or with ``iam`` their policies in that form, and then the notes."""
-    with worker_import(settings, kubeconfig, chosen) as found:
-        if not iam:
-            click.echo(found.manifests(), nl=False)
-            found.notes.append(f"once it is applied, try a pool: `joinery try {shell(found.pools[0])}`")
+def print_import(node_names: Sequence[str], iam_format: str | None, settings: Settings, kubeconfig: str | None) -> None:
+    """Print the manifests for the named workers, or for all, followed by the notes.
+
+    With ``iam_format``, print the IAM policies instead: as a script if it is "shell", and otherwise for Terraform.
+    """
+    with worker_import(settings, kubeconfig, node_names) as importer:
+        if not iam_format:
+            click.echo(importer.manifests(), nl=False)
+            importer.notes.append(f"once it is applied, try a pool: `joinery try {shell(importer.pools[0])}`")
             return
-        if not found.pools:
-            found.note_workers()
-        roles = found.roles(found.imported.manifests)
-        apply = f"{shell('joinery', 'import', 'node', *chosen)} | kubectl apply -f -"
-        script = as_shell(roles, settings.region) + ending_with(apply if found.pools else "joinery check")
-        click.echo(script if iam == "shell" else as_terraform(roles), nl=False)
+
+        if importer.pools:
+            next_command = f"{shell('joinery', 'import', 'node', *node_names)} | kubectl apply -f -"
+        else:
+            importer.note_workers()
+            next_command = "joinery check"
+        roles = importer.roles(importer.imported.manifests)
+        script = as_shell(roles, settings.region) + ending_with(next_command)
+        click.echo(script if iam_format == "shell" else as_terraform(roles), nl=False)
 
 
 def ending_with(command: str) -> str:
-    """Return the last line of iam.sh, which names the next command if all has gone well."""
-    return f"[ $? = 0 ] && {printing(f'Next: `{command}`')}\n"
+    """Return the last line of the IAM script, which suggests ``command`` if the script has succeeded."""
+    print_hint = printing(f"Next: `{command}`")
+    return f"[ $? = 0 ] && {print_hint}\n"
 
 
-def _left_out(with_data: Mapping[str, str]) -> Message:
-    """Return one message for all workers that get no NodePool because they hold data."""
-    steps = [Step(f"{node}: {data}") for node, data in with_data.items()]
-    steps.append(Step("To get one anyway, name the node:", f"joinery import node {shell(next(iter(with_data)))}"))
-    return Message(f"no NodePool for {count(len(with_data), 'worker')} with data", steps=tuple(steps))
+def _skipped_workers_message(data_by_node: Mapping[str, str]) -> Message:
+    """Return one message for all workers that get no NodePool because they store data."""
+    steps = [Step(f"{node}: {data}") for node, data in data_by_node.items()]
+    first_node = next(iter(data_by_node))
+    steps.append(Step("To get one anyway, name the node:", f"joinery import node {shell(first_node)}"))
+    return Message(f"no NodePool for {count(len(data_by_node), 'worker')} with data", steps=tuple(steps))
 
 
-def _with_comment(pool: str, floor: MemoryFloor) -> str:
-    """Return a pool's YAML with a comment above the requirement that is its floor of memory."""
-    lines = pool.splitlines()
-    at = next(number for number, line in enumerate(lines) if f"key: {names.INSTANCE_MEMORY}," in line)
-    sign = lines[at].partition("-")[0] + "# "
-    lines[at:at] = wrapped(floor.comment, _WIDTH, sign, sign)
-    return "\n".join(lines) + "\n"
+def _with_floor_comment(pool_yaml: str, floor: MemoryFloor) -> str:
+    """Return a NodePool's YAML with a comment above its requirement for minimum memory, which explains the value."""
+    lines = pool_yaml.splitlines()
+    index = next(index for index, line in enumerate(lines) if f"key: {names.INSTANCE_MEMORY}," in line)
+    indentation, _, _ = lines[index].partition("-")
+    prefix = f"{indentation}# "
+    comment_lines = wrapped(floor.comment, _COMMENT_WIDTH, prefix, prefix)
+    return "\n".join(lines[:index] + comment_lines + lines[index:]) + "\n"

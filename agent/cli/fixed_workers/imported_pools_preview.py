@@ -1,4 +1,12 @@
-"""Gives a cluster without NodePools those that `joinery import node` would write, for `joinery cost`. It only reads."""
+"""Lets `joinery cost` estimate savings for a cluster that has no NodePools, even before Joinery is installed.
+
+The estimate plans new nodes for the pods of the existing workers, and that needs NodePools. So this module generates
+the pools that `joinery import node` would write, and adds them to the snapshot (the input of a plan). Nothing is
+applied.
+
+The user may have few or no AWS permissions. Whatever cannot be read from AWS is taken from the nodes' labels and from
+the prices that are bundled with Joinery, and a note says so.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -37,23 +45,28 @@ from agent.model.plan import Cluster, Snapshot
 from agent.model.scheduling_constraints import Requirement
 from agent.settings import SettingsError
 
-_PROFILE = "any"
-"""Stands for the instance profile of workers that have none."""
+_PLACEHOLDER_INSTANCE_PROFILE = "any"
+"""Used for workers that have no instance profile. The name does not matter, since the manifests are never applied."""
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """A snapshot with the pools that an import would write, and what they were made from."""
+    """A snapshot with the NodePools that an import would write, and what they were made from."""
 
     snapshot: Snapshot
     machines: Sequence[FixedMachine]
+    """The existing workers."""
     classes: Sequence[dict[str, Any]]
-    """The manifests of its EC2NodeClasses."""
+    """The manifests of the generated EC2NodeClasses."""
     floors: Mapping[str, MemoryFloor]
-    """By NodePool."""
+    """The least memory that each NodePool's instance types may have, by pool name."""
 
 
 def with_new_settings(snapshot: Snapshot, kubeconfig: str | None) -> Snapshot:
-    """Return the snapshot with handOver as install.sh would set it for this cluster."""
+    """Return the snapshot with the setting handOver as a new installation would have it.
+
+    In a hand-over, a single replica's replacement starts before the old pod is evicted. install.sh turns that on if the
+    API server supports admission policies.
+    """
     try:
         with KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)) as api:
             settings = msgspec.structs.replace(snapshot.settings, hand_over=serves_admission_policies(api))
@@ -62,102 +75,116 @@ def with_new_settings(snapshot: Snapshot, kubeconfig: str | None) -> Snapshot:
     return msgspec.structs.replace(snapshot, settings=settings)
 
 
-def with_imported_pools(snapshot: Snapshot, settings: str, kubeconfig: str | None, region: str) -> Preview:
-    """Return the snapshot with the pools that its workers would get, and with their instances and prices.
-
-    What AWS does not tell is taken from the nodes' labels and the shipped prices, and a note says so.
-    """
+def with_imported_pools(snapshot: Snapshot, settings_file: str, kubeconfig: str | None, region: str) -> Preview:
+    """Return the preview for this snapshot. ``region`` is "" to detect it. Raises ``ClickException``."""
     try:
         with ExitStack() as stack:
             try:
-                api, session = stack.enter_context(opened(settings, kubeconfig, region))
-                region = session.region
-                return _by_aws(snapshot, api, session)
+                api, session = stack.enter_context(opened(settings_file, kubeconfig, region))
+                region = session.region  # the fallback below uses it too
+                return _preview_from_aws(snapshot, api, session)
             except (AwsError, NoRegion) as error:
-                why = short_reason(error)
-                say([f"this goes by the nodes' labels and the prices that come with Joinery, because {why}"])
+                cause = short_reason(error)
+                say([f"this goes by the nodes' labels and the prices that come with Joinery, because {cause}"])
             api = stack.enter_context(KubeApi.from_kubeconfig(admin_kubeconfig(kubeconfig)))
-            return _by_labels(snapshot, api, region)
+            return _preview_from_labels(snapshot, api, region)
     except (kube.KubeError, SettingsError) as error:
         raise click.ClickException(str(error)) from error
 
 
-def _by_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> Preview:
-    """Return the snapshot with what AWS tells. Raises ``AwsError`` if it does not even tell the instances."""
+def _preview_from_aws(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> Preview:
+    """Return a preview from what AWS allows to be read. Raises ``AwsError`` or ``NoRegion`` if it finds no instance."""
     workers = read_workers(api, session)
     if not workers:
         raise NoRegion(f"no instance in {session.region} is a node of the cluster; see to --region and AWS_PROFILE")
+
     live = None
     try:
         live = live_types(session)
-        say(f"prices that come with Joinery stand in for those that cannot be read: {fault}" for fault in live.faults)
+        say(f"prices that come with Joinery stand in for those that cannot be read: {cause}" for cause in live.faults)
     except AwsError as error:
         say([f"this goes by the instance types and prices that come with Joinery, because {short_reason(error)}"])
     instances = fixed_instances(workers, live)
+
     try:
-        machines = read_machines(api, session, ()).workers
+        detailed_workers = read_machines(api, session, ()).workers
     except (AwsError, kube.Denied) as error:
         say([f"the workers' disks and images are not known, because {short_reason(error)}"])
-        machines = described_by_nodes(api, instances)
+        detailed_workers = described_by_nodes(api, instances)
+
     types = live or shipped_types((Zone(worker.zone) for worker in workers), session.region)
-    return _with_pools(msgspec.structs.replace(snapshot, fixed_instances=instances), api, machines, types)
+    snapshot = msgspec.structs.replace(snapshot, fixed_instances=instances)
+    return _build_preview(snapshot, api, detailed_workers, types)
 
 
-def _by_labels(snapshot: Snapshot, api: KubeApi, region: str) -> Preview:
-    """Return the snapshot with what the nodes tell of themselves."""
+def _preview_from_labels(snapshot: Snapshot, api: KubeApi, region: str) -> Preview:
+    """Return a preview from the Node objects and the bundled prices alone."""
     region = region or named_region(items(api, api_paths.nodes()), api.server)
     if not region:
         say([f"the region is not known, so prices are those of {shipped_catalog().region}; name it with --region"])
-    zones = {Zone(zone) for node in snapshot.nodes if (zone := node.meta.labels.get(names.ZONE))}
+    zone_labels = (node.meta.labels.get(names.ZONE) for node in snapshot.nodes)
+    zones = {Zone(label) for label in zone_labels if label}
     types = shipped_types(zones, region or shipped_catalog().region)
-    found = _with_pools(snapshot, api, described_by_nodes(api, snapshot.fixed_instances), types)
+    preview = _build_preview(snapshot, api, described_by_nodes(api, snapshot.fixed_instances), types)
+
+    # The preview now has the region of its prices. Restore the cluster's own, so that an unknown one stays unknown.
     cluster = Cluster(snapshot.cluster.name, snapshot.cluster.uid, region)
-    return msgspec.structs.replace(found, snapshot=msgspec.structs.replace(found.snapshot, cluster=cluster))
+    return msgspec.structs.replace(preview, snapshot=msgspec.structs.replace(preview.snapshot, cluster=cluster))
 
 
-def _with_pools(
-    snapshot: Snapshot, api: KubeApi, machines: Sequence[FixedMachine], types: LiveTypes | ShippedTypes
+def _build_preview(
+    snapshot: Snapshot, api: KubeApi, workers: Sequence[FixedMachine], types: LiveTypes | ShippedTypes
 ) -> Preview:
-    """Return the snapshot with pools and classes for these workers, and with these instance types."""
+    """Generate NodePools and EC2NodeClasses for the workers, and add them and their instance types to the snapshot."""
     try:
         kubelet = read_kubelet_settings(api)
     except kube.Denied as error:
         kubelet = KubeletSettings()
         say([f"new nodes count without what their kubelets would reserve: {error}"])
-    is_measured = snapshot.settings.count_used_memory and has_metrics(api)
-    imported = import_workers(machines, _PROFILE, cluster_reserves=kubelet.reserves_memory, has_metrics=is_measured)
-    manifests = imported.manifests
-    zones = {machine.worker.subnet: machine.worker.zone for machine in machines if machine.worker.subnet}
-    written = [one for one in manifests if one["kind"] == "EC2NodeClass"]
-    classes = [_as_resolved(one, kubelet, zones, machines) for one in written]
-    proposed = msgspec.structs.replace(
+    uses_metrics = snapshot.settings.count_used_memory and has_metrics(api)
+    imported = import_workers(
+        workers, _PLACEHOLDER_INSTANCE_PROFILE, cluster_reserves=kubelet.reserves_memory, has_metrics=uses_metrics
+    )
+
+    zones_by_subnet = {fixed.worker.subnet: fixed.worker.zone for fixed in workers if fixed.worker.subnet}
+    class_manifests = [manifest for manifest in imported.manifests if manifest["kind"] == "EC2NodeClass"]
+    pool_manifests = [manifest for manifest in imported.manifests if manifest["kind"] == "NodePool"]
+    classes = [_resolve_class(manifest, kubelet, zones_by_subnet, workers) for manifest in class_manifests]
+    with_pools = msgspec.structs.replace(
         snapshot,
         cluster=msgspec.structs.replace(snapshot.cluster, region=types.table.region),
-        pools=tuple(parse_node_pool(one) for one in manifests if one["kind"] == "NodePool"),
+        pools=tuple(parse_node_pool(manifest) for manifest in pool_manifests),
         classes=tuple(classes),
-        instance_types={one.name: types.instance_types(one) for one in classes},
-        machines=snapshot.machines or (),
+        instance_types={resolved.name: types.instance_types(resolved) for resolved in classes},
+        machines=snapshot.machines or (),  # None would mean that EC2's instances could not be read
     )
-    return Preview(with_running_prices(proposed, types.table), machines, written, imported.floors)
+    return Preview(with_running_prices(with_pools, types.table), workers, class_manifests, imported.floors)
 
 
-def _as_resolved(
-    manifest: dict[str, Any], kubelet: KubeletSettings, zones: dict[str, str], machines: Sequence[FixedMachine]
+def _resolve_class(
+    manifest: dict[str, Any], kubelet: KubeletSettings, zones_by_subnet: dict[str, str], workers: Sequence[FixedMachine]
 ) -> NodeClass:
-    """Return an imported class as the daemon will have it. ``zones`` has the zone of each subnet that is known."""
-    ids = (term["id"] for term in manifest["spec"]["subnetSelectorTerms"])
-    images = {term.get("id") for term in manifest["spec"].get("amiSelectorTerms", ())}
-    # An image of the team's own exists only for the architecture of the workers that run it.
+    """Return a generated EC2NodeClass as the daemon would resolve it, using the workers' data instead of asking AWS."""
+    subnet_ids = (term["id"] for term in manifest["spec"]["subnetSelectorTerms"])
+    image_ids = {term.get("id") for term in manifest["spec"].get("amiSelectorTerms", ())}
+    # A custom AMI, which is selected by its ID, runs only on the architecture of the workers that use it.
     architectures = {
-        "arm64" if one.instance.get("Architecture") == "arm64" else "amd64"
-        for one in machines
-        if one.instance.get("ImageId", "") in images
+        "arm64" if worker.instance.get("Architecture") == "arm64" else "amd64"
+        for worker in workers
+        if worker.instance.get("ImageId", "") in image_ids
     }
-    known = node_class(parse_node_class(manifest), kubelet)
+
+    unresolved = node_class(parse_node_class(manifest), kubelet)
+    arch_requirements = [Requirement(names.ARCH, "In", (architecture,)) for architecture in architectures]
+    subnets = tuple(
+        Subnet(subnet_id, Zone(zones_by_subnet[subnet_id]), "")
+        for subnet_id in subnet_ids
+        if subnet_id in zones_by_subnet
+    )
     return msgspec.structs.replace(
-        known,
-        requirements=(*known.requirements, *(Requirement(names.ARCH, "In", (one,)) for one in architectures)),
-        subnets=tuple(Subnet(one, Zone(zones[one]), "") for one in ids if one in zones),
+        unresolved,
+        requirements=(*unresolved.requirements, *arch_requirements),
+        subnets=subnets,
         conditions=(Condition("Ready", "True", "Assumed"),),
         faults=(),
     )

@@ -1,4 +1,13 @@
-"""Reads what a snapshot lacks about fixed nodes: their instances, what pods use, and the workloads without pods."""
+"""Reads what is needed to judge whether fixed workers (nodes that Joinery did not launch) can be replaced.
+
+The snapshot that plans are made from has the cluster's nodes and pods, but may lack three things:
+
+* the EC2 instance of a worker, which tells its type and so its price;
+* the memory and CPU that pods actually use, which may be far more than they request;
+* workloads that have no pods right now, but will need a node later.
+
+A failed lookup does not end the command. The user gets a note on what is not known.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,84 +38,101 @@ from agent.report.records.dry_run_totals import fixed_nodes
 from agent.settings import SettingsError
 
 NO_METRICS: Final = "no metrics API tells what they use"
+"""The reason why pods' memory usage is unknown, worded to fit into a longer message."""
 
 
-def with_fixed_instances(snapshot: Snapshot, settings: str, kubeconfig: str | None, region: str = "") -> Snapshot:
-    """Return the snapshot with the instances of its fixed nodes, unless the nodes tell their type and ID themselves.
+def with_fixed_instances(snapshot: Snapshot, settings_file: str, kubeconfig: str | None, region: str = "") -> Snapshot:
+    """Return the snapshot with the missing EC2 instances of its fixed workers. If the lookup fails, print a note.
 
-    A daemon's snapshot lacks those of workers that have just joined, and all if the daemon cannot read EC2. The added
-    ones get no prices, so the same table prices them and new nodes. If they cannot be looked up, a note says why.
+    A daemon's snapshot lacks the instances of workers that have just joined, and all of them if it cannot read EC2.
     """
-    unknown = (node for node in fixed_nodes(snapshot) if node.name not in snapshot.fixed_instances)
-    if all(node.provider_id and names.INSTANCE_TYPE in node.meta.labels for node in unknown):
-        return snapshot
+    without_instance = (node for node in fixed_nodes(snapshot) if node.name not in snapshot.fixed_instances)
+    if all(node.provider_id and names.INSTANCE_TYPE in node.meta.labels for node in without_instance):
+        return snapshot  # these Node objects tell their instance's ID and type themselves
+
     try:
-        with opened(settings, kubeconfig, region) as (api, session):
-            found = fixed_instances(read_workers(api, session), None)
+        with opened(settings_file, kubeconfig, region) as (api, session):
+            # None adds no prices, so that the workers are priced from the same table as new nodes.
+            instances = fixed_instances(read_workers(api, session), None)
     except (AwsError, KubeError, SettingsError, NoRegion) as error:
         say([f"fixed nodes cannot be looked up in EC2: {error}"])
         return snapshot
     cluster = msgspec.structs.replace(snapshot.cluster, region=snapshot.cluster.region or session.region)
-    return msgspec.structs.replace(snapshot, fixed_instances=found | snapshot.fixed_instances, cluster=cluster)
+    return msgspec.structs.replace(snapshot, fixed_instances=instances | snapshot.fixed_instances, cluster=cluster)
 
 
 def idle_workloads(api: KubeApi) -> list[IdleWorkload]:
-    """Return the workloads that may have no pods for now. If not all can be read, a note says so."""
-    found = list[IdleWorkload]()
+    """Return the workloads that may have no pods at times. After an error, print a note and return those read."""
+    workloads: list[IdleWorkload] = []
     try:
-        found.extend(read_idle_workloads(api))
+        workloads.extend(read_idle_workloads(api))
     except KubeError as error:
         say([f"it is not known whether a workload without pods needs one of these nodes: {error}"])
-    return found
+    return workloads
 
 
 def has_metrics(api: KubeApi) -> bool:
-    """Return whether a metrics API tells what the pods of all workers use, so that the daemon can know it too."""
+    """Return whether the metrics API covers the pods of all workers, so that the daemon can know their usage too."""
     return why_no_metrics(api) == ""
 
 
 def why_no_metrics(api: KubeApi) -> str:
-    """Return a clause if the daemon cannot know what the pods of some workers use, or else ""."""
+    """Return why the daemon cannot know the memory usage of some workers' pods, or "" if it can for all of them."""
     with suppress(KubeError, wire.WireFault):
-        if used := read_used_memory(api):
+        if used_memory := read_used_memory(api):
             nodes = map(wire.node, raw_items(api, api_paths.nodes()))
-            left_out = unmeasured_nodes(nodes, map(wire.pod, raw_items(api, api_paths.pods())), used)
-            lasting = [node.name for node in left_out if _is_lacking(node, utc_now())]
-            return no_figures_for(lasting) if lasting else ""
+            pods = map(wire.pod, raw_items(api, api_paths.pods()))
+            unmeasured = unmeasured_nodes(nodes, pods, used_memory)
+            missing = [node.name for node in unmeasured if _should_have_metrics(node, utc_now())]
+            return no_figures_for(missing) if missing else ""
     return NO_METRICS
 
 
-def _is_lacking(node: Node, now: datetime) -> bool:
-    """Return whether an unmeasured node is a worker, and not one that Joinery has launched just now."""
+def _should_have_metrics(node: Node, now: datetime) -> bool:
+    """Return False for a control-plane node, and for a node that Joinery has only just launched."""
     is_new = not node.is_fixed and has_just_become_ready(node, now)
     return not is_new and names.CONTROL_PLANE not in node.meta.labels
 
 
 def measure(api: KubeApi, snapshot: Snapshot, nodes: Sequence[Node], namespace: str | None = None) -> Use:
-    """Return what the pods of these nodes use. Asks the kubelets of those that the metrics API leaves out."""
-    use = measure_pods(api, nodes, namespace)
-    left_out = unmeasured_nodes(nodes, snapshot.pods, use.pods) if use.has_metrics_api and not use.note else []
-    if not left_out:
-        return use
-    why = no_figures_for([node.name for node in left_out])
-    asked = ask_kubelets(api, left_out, why)
+    """Return the current memory and CPU usage of the pods on these nodes.
+
+    If the metrics API works but omits some nodes, their kubelets are asked directly.
+    """
+    usage = measure_pods(api, nodes, namespace)
+    if not usage.has_metrics_api or usage.note:
+        return usage
+    unmeasured = unmeasured_nodes(nodes, snapshot.pods, usage.pods)
+    if not unmeasured:
+        return usage
+
+    reason = no_figures_for([node.name for node in unmeasured])
+    from_kubelets = ask_kubelets(api, unmeasured, reason)
     note = ""
-    if not asked.pods or asked.note:
-        note = f"{why}, and a kubelet does not answer, so some use is not known; to see why: `joinery check`"
-    elif lasting := [node.name for node in left_out if _is_lacking(node, snapshot.now)]:
-        note = f"{no_figures_for(lasting)}, so the daemon does not know the use there; to see why: `joinery check`"
-    return Use(asked.pods | use.pods, has_metrics_api=True, note=note, cpu=asked.cpu | use.cpu)
+    if not from_kubelets.pods or from_kubelets.note:
+        note = f"{reason}, and a kubelet does not answer, so some use is not known; to see why: `joinery check`"
+    elif missing := [node.name for node in unmeasured if _should_have_metrics(node, snapshot.now)]:
+        # This command has the numbers now, but the daemon uses only the metrics API.
+        note = f"{no_figures_for(missing)}, so the daemon does not know the use there; to see why: `joinery check`"
+    return Use(from_kubelets.pods | usage.pods, has_metrics_api=True, note=note, cpu=from_kubelets.cpu | usage.cpu)
 
 
 def measured_use(api: KubeApi, snapshot: Snapshot) -> tuple[Measured, bool]:
-    """Return what is in use now, and whether a metrics API has told it. A note says what cannot be read."""
-    use = measure(api, snapshot, snapshot.nodes)
-    say([use.brief or use.note] if use.note else [])
-    nodes = dict[str, int]()
+    """Return the current usage of all pods and nodes, and whether the cluster has a metrics API.
+
+    Prints a note on whatever cannot be read.
+    """
+    usage = measure(api, snapshot, snapshot.nodes)
+    say([usage.brief or usage.note] if usage.note else [])
+
+    bytes_by_node: dict[str, int] = {}
     try:
-        nodes = read_node_memory(api) if use.has_metrics_api else {}
+        if usage.has_metrics_api:
+            bytes_by_node = read_node_memory(api)
     except NotFound:
-        pass
+        pass  # the metrics API serves pods, but not nodes
     except KubeError as error:
         say([f"what the nodes' own systems use is not known: {error}"])
-    return Measured.of(use.pods | snapshot.used_memory, nodes, use.cpu), use.has_metrics_api
+
+    bytes_by_pod = usage.pods | snapshot.used_memory
+    return Measured.of(bytes_by_pod, bytes_by_node, usage.cpu), usage.has_metrics_api

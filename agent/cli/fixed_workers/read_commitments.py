@@ -1,6 +1,14 @@
-"""Reads what the account has paid for already, for `joinery cost` and `joinery replace`. It only reads."""
+"""Reads the AWS account's commitments: its Reserved Instances and Savings Plans.
 
-from collections.abc import Callable, Collection, Mapping
+Terminating an instance saves nothing if a commitment pays for it and no other instance can use that commitment. So
+before `joinery cost` or `joinery replace` promises a saving, it reads the commitments and all running instances in the
+region, including those outside the cluster. ``agent.report.costs.effect_of_commitments`` does the calculation.
+
+This module only reads. If the user's credentials cannot read something, the result says so, and the command goes on.
+Integer prices are nano-dollars per hour.
+"""
+
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -31,108 +39,138 @@ from agent.report.status_document import Fleet
 from agent.settings import SettingsError
 
 
-def read_account(snapshot: Snapshot, fleet: Fleet, settings: str, kubeconfig: str | None, region: str = "") -> Account:
-    """Return the account's commitments and instances, as far as the user's credentials can read them."""
-    if not region and not Path(settings).is_file():
+def read_account(
+    snapshot: Snapshot, status: Fleet, settings_file: str, kubeconfig: str | None, region: str = ""
+) -> Account:
+    """Return the account's commitments, and the running on-demand instances that could use them.
+
+    ``status`` supplies the cluster's nodes and their prices. The result's ``unread`` says what could not be read.
+    """
+    if not region and not Path(settings_file).is_file():
         region = snapshot.cluster.region
     try:
-        with opened(settings, kubeconfig, region) as (api, session):
+        with opened(settings_file, kubeconfig, region) as (api, session):
             running = commitments.running_instances(session)
-            ids = _instance_ids(snapshot, api, session)
-            if running.keys().isdisjoint(ids.values()) and any(one.capacity_type == "on-demand" for one in fleet.nodes):
-                return _unread("these AWS credentials see none of the cluster's machines; see to AWS_PROFILE")
+            instance_ids = _instance_ids_by_node(snapshot, api, session)
+            # Only on-demand instances are listed, so finding none is suspicious only if the cluster has such a node.
+            finds_no_node = running.keys().isdisjoint(instance_ids.values())
+            if finds_no_node and any(node.capacity_type == "on-demand" for node in status.nodes):
+                return _unreadable_account(
+                    "these AWS credentials see none of the cluster's machines; see to AWS_PROFILE"
+                )
             account = _read_commitments(session)
     except (AwsError, KubeError, SettingsError, NoRegion) as error:
-        return _unread(short_reason(error))
+        return _unreadable_account(short_reason(error))
 
-    nodes, prices = dict[str, RunningInstance](), _list_prices(snapshot)
-    for node in fleet.nodes:
-        if (instance := running.pop(ids.get(node.name, ""), None)) is not None:
-            # The price that a saving counts, so that a NodeOverlay's discount is not taken off twice.
-            price = round((node.price_per_hour or 0) * 1e9) or prices.get(instance.instance_type, 0)
-            nodes[node.name] = replace(instance, price_nano_usd=price)
-    emptied = {str(one.name): nodes.pop(one.name) for one in filter(is_emptied, snapshot.nodes) if one.name in nodes}
-    others = [replace(one, price_nano_usd=prices.get(one.instance_type, 0)) for one in running.values()]
-    return replace(account, nodes=nodes, others=others, emptied=emptied)
+    # Sort the instances into three groups. Each is removed from `running` or `in_cluster` as it is assigned.
+    list_prices = _on_demand_prices(snapshot)
+    in_cluster: dict[str, RunningInstance] = {}
+    for row in status.nodes:
+        instance = running.pop(instance_ids.get(row.name, ""), None)
+        if instance is not None:
+            # Prefer the price that savings are computed with, so that a NodeOverlay's discount is not applied twice.
+            price = round((row.price_per_hour or 0) * 1e9) or list_prices.get(instance.instance_type, 0)
+            in_cluster[row.name] = replace(instance, price_nano_usd=price)
+
+    drained: dict[str, RunningInstance] = {}  # by `joinery replace`, and about to be terminated
+    for node in snapshot.nodes:
+        if is_emptied(node) and node.name in in_cluster:
+            drained[str(node.name)] = in_cluster.pop(node.name)
+
+    outside_cluster = [
+        replace(other, price_nano_usd=list_prices.get(other.instance_type, 0)) for other in running.values()
+    ]
+    return replace(account, nodes=in_cluster, others=outside_cluster, emptied=drained)
 
 
-def _unread(why: str) -> Account:
-    return Account(unread=f"Reserved Instances and Savings Plans cannot be read, because {why}")
+def _unreadable_account(cause: str) -> Account:
+    return Account(unread=f"Reserved Instances and Savings Plans cannot be read, because {cause}")
 
 
 def _read_commitments(session: AwsSession) -> Account:
     """Return the commitments that apply in the session's region. If one kind cannot be read, the other still counts."""
-    rates, queued = dict[str, Mapping[str, int]](), list[ReservedInstances]()
+    active: list[Commitment] = []
+    causes_by_kind: dict[str, str] = {}
 
-    def savings_plans() -> list[SavingsPlan]:
+    queued: list[ReservedInstances] = []  # purchases that are scheduled for a later day, such as renewals
+    try:
+        queued += commitments.reserved_instances(session, "queued")
+        active += commitments.reserved_instances(session)
+    except AwsError as error:
+        causes_by_kind["Reserved Instances"] = short_reason(error)
+
+    rates_by_plan: dict[str, Mapping[str, int]] = {}
+    try:
+        # A plan without a region applies in all regions.
         plans = [plan for plan in commitments.savings_plans(session) if plan.region in {"", session.region}]
-        for plan in plans:
-            rates[plan.id] = commitments.plan_rates(session, plan)
-            if not rates[plan.id]:
-                raise AwsError(f"{plan.id} lists no rates for {session.region}")
-        return plans
+        _read_rates(session, plans, rates_by_plan)
+        active += plans
+    except AwsError as error:
+        causes_by_kind["Savings Plans"] = short_reason(error)
 
-    def reserved_instances() -> list[ReservedInstances]:
-        queued.extend(commitments.reserved_instances(session, "queued"))
-        return commitments.reserved_instances(session)
-
-    readers: dict[str, Callable[[], Collection[Commitment]]] = {
-        "Reserved Instances": reserved_instances,
-        "Savings Plans": savings_plans,
-    }
-    found, failures = list[Commitment](), dict[str, str]()
-    for kind, read in readers.items():
-        try:
-            found += read()
-        except AwsError as error:
-            failures[kind] = short_reason(error)
-    why = " and ".join(dict.fromkeys(failures.values()))
-    unread = f"{' and '.join(failures)} cannot be read, because {why}" if failures else ""
-    return Account(found, rates, unread=unread, queued=queued)
+    unread = ""
+    if causes_by_kind:
+        distinct_causes = dict.fromkeys(causes_by_kind.values())
+        unread = f"{' and '.join(causes_by_kind)} cannot be read, because {' and '.join(distinct_causes)}"
+    return Account(active, rates_by_plan, unread=unread, queued=queued)
 
 
-def _instance_ids(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> dict[str, str]:
-    """Return the ID of each node's instance; "" if it has none. Raises ``AwsError`` or ``KubeError``."""
+def _read_rates(session: AwsSession, plans: list[SavingsPlan], rates_by_plan: dict[str, Mapping[str, int]]) -> None:
+    """Store each plan's rates by instance type in ``rates_by_plan``. Raises ``AwsError``, also if a plan has none."""
+    for plan in plans:
+        rates_by_plan[plan.id] = commitments.plan_rates(session, plan)
+        if not rates_by_plan[plan.id]:
+            raise AwsError(f"{plan.id} lists no rates for {session.region}")
+
+
+def _instance_ids_by_node(snapshot: Snapshot, api: KubeApi, session: AwsSession) -> dict[str, str]:
+    """Return the ID of each node's instance; "" if none is found. Raises ``AwsError`` or ``KubeError``."""
     ids = {str(node.name): instance_of(node, snapshot.fixed_instances.get(node.name)) for node in snapshot.nodes}
-    if not all(ids.values()):
-        found = {node["metadata"]["name"]: instance["InstanceId"] for node, instance in own_machines(api, session)}
-        ids = {name: known or found.get(name, "") for name, known in ids.items()}
-    return ids
+    if all(ids.values()):
+        return ids
+    from_ec2 = {node["metadata"]["name"]: instance["InstanceId"] for node, instance in own_machines(api, session)}
+    return {name: instance_id or from_ec2.get(name, "") for name, instance_id in ids.items()}
 
 
-def _list_prices(snapshot: Snapshot) -> dict[str, int]:
-    """Return the on-demand price of each instance type. The shipped prices stand in for those that no class has."""
+def _on_demand_prices(snapshot: Snapshot) -> dict[str, int]:
+    """Return the on-demand list price of each instance type: the snapshot's, or else the one bundled with Joinery."""
     prices = {str(name): price for name, price in price_table(snapshot.cluster.region).on_demand.items()}
-    for types in snapshot.instance_types.values():
-        for kind in types:
-            if offering := next((one for one in kind.offerings if one.capacity_type == "on-demand"), None):
-                prices[kind.name] = offering.list_price_nano_usd or offering.price_nano_usd
+    for types_of_class in snapshot.instance_types.values():
+        for instance_type in types_of_class:
+            on_demand = (offering for offering in instance_type.offerings if offering.capacity_type == "on-demand")
+            if first := next(on_demand, None):
+                prices[instance_type.name] = first.list_price_nano_usd or first.price_nano_usd
     return prices
 
 
 def invoice_warnings(
     snapshot: Snapshot,
-    going: Collection[Node],
-    ahead: Outlook,
-    cpu: Mapping[PodKey, int],
-    settings: str,
+    nodes_to_remove: Collection[Node],
+    forecast: Outlook,
+    millicores_by_pod: Mapping[PodKey, int],
+    settings_file: str,
     kubeconfig: str | None,
 ) -> list[str]:
-    """Return warnings on what commitments and CPU credits make of replacing these nodes.
+    """Return warnings if replacing these nodes leaves commitments unused, or adds charges for CPU credits.
 
-    ``cpu`` has the measured millicores of pods. If commitments cannot be read, a note says so.
+    ``forecast`` says which nodes would be launched, and where the pods would run. ``millicores_by_pod`` is their
+    measured CPU usage. Prints a note if the commitments cannot be read.
     """
-    nodes = {node.name for node in going}
-    fleet = summary(snapshot, Plan(snapshot.now), price_table(snapshot.cluster.region))
-    account = read_account(snapshot, fleet, settings, kubeconfig)
+    node_names = {node.name for node in nodes_to_remove}
+    status = summary(snapshot, Plan(snapshot.now), price_table(snapshot.cluster.region))
+    account = read_account(snapshot, status, settings_file, kubeconfig)
     say([f"these machines may be paid for already: {account.unread}"] if account.unread else [])
-    change = Change(nodes, ahead.launches, ahead.placements)
-    prices = [node.price_per_hour for node in fleet.nodes if node.name in nodes]
-    saving = round(sum(price or 0 for price in prices) * 1e9) - sum(one.price_nano_usd for one in ahead.launches)
-    effect = replace(effect_of(account, change, saving), credits=added_credits(snapshot, fleet, cpu, change))
+
+    change = Change(node_names, forecast.launches, forecast.placements)
+    old_prices_usd = [node.price_per_hour for node in status.nodes if node.name in node_names]
+    old_cost = round(sum(price or 0 for price in old_prices_usd) * 1e9)
+    new_cost = sum(launch.price_nano_usd for launch in forecast.launches)
+    effect = effect_of(account, change, old_cost - new_cost)
+    effect = replace(effect, credits=added_credits(snapshot, status, millicores_by_pod, change))
+
     warnings = list(effect_of_commitments_text.unused_commitments(effect))
-    if None in prices:
-        effect = replace(effect, saving=0)
+    if None in old_prices_usd:
+        effect = replace(effect, saving=0)  # with a price missing, the saving is not known, and is not mentioned
     elif warnings:
         warnings.append(
             f"giving the machines back {effect_of_commitments_text.course(effect)}; that leaves out their disks"
