@@ -1,4 +1,9 @@
-"""Chooses the instance for `joinery try`: the cheapest one that the pool's and the daemon's limits allow."""
+"""Chooses the instance for the test node of `joinery try`.
+
+The test should cost little, and must not exceed a limit that the daemon would respect. So this module uses the
+provisioner's own code to find the cheapest offering (instance type, zone and capacity type) that the NodePool may
+launch now. Sets of offerings are bit masks over an ``OfferingIndex``, whose lowest bit is the cheapest offering.
+"""
 
 from collections.abc import Sequence
 
@@ -21,14 +26,11 @@ from agent.model.plan import Snapshot
 
 
 class TrialError(Exception):
-    """A trial cannot begin; the text says why. Nothing was bought."""
+    """Raised if the test node cannot be launched. The message says why. Nothing has been created."""
 
 
 def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
-    """Return a launch of the pool's cheapest available offering.
-
-    The launch has no fallback types, so its price is known beforehand. It is allowed even if failed joins have put the
-    pool in protected mode, since that is when a test is needed most.
+    """Return a launch of the pool's cheapest available offering. It has no fallback types, so its price is known.
 
     Raises:
         TrialError: the pool cannot launch now, or a limit forbids one more node.
@@ -37,32 +39,41 @@ def cheapest_launch(snapshot: Snapshot, pool: NodePool) -> Launch:
         raise TrialError("Joinery is paused; to continue: `joinery resume`")
     if snapshot.machines is None:
         raise TrialError("the daemon cannot read the instances from EC2; to see why: `joinery check`")
-    inputs = msgspec.structs.replace(scheduling_input(ClusterState.of(snapshot), ()), protected={})
+
+    inputs = scheduling_input(ClusterState.of(snapshot), ())
+    # Ignore protected mode, which restricts a pool's launches after failed joins. That is when a test is needed most.
+    inputs = msgspec.structs.replace(inputs, protected={})
     if (reason := why_unready(pool, inputs)) is not None:
         raise TrialError(reason.message)
+
     template = node_template(pool, inputs.instance_types.get(pool.node_class, ()))
     offerings = OfferingIndex((template,), BASE_RESOURCES, daemon_pods(inputs.daemonsets, inputs.bound))
     usage = Usage.of(inputs)
     if not offerings.every:
         raise TrialError(f"NodePool {pool.name} can buy nothing: {explain_no_types(offerings, pool.name)}")
-    available = offerings.every & ~offerings.exhausted(inputs.refusals) & ~usage.reservations.closed(offerings)
+
+    rejected_by_ec2 = offerings.exhausted(inputs.refusals)
+    unusable_reservations = usage.reservations.closed(offerings)
+    available = offerings.every & ~rejected_by_ec2 & ~unusable_reservations
     if not available:
-        raise TrialError(_all_refused(pool, inputs.refusals))
-    allowed = available & usage.within(offerings)
-    if (reason := usage.why_forbidden(offerings, pool.name, allowed or available)) is not None:
+        raise TrialError(_explain_no_capacity(pool, inputs.refusals))
+
+    within_limits = available & usage.within(offerings)
+    # If nothing is within the limits, ask about the available offerings, to learn which limit rules them out.
+    if (reason := usage.why_forbidden(offerings, pool.name, within_limits or available)) is not None:
         raise TrialError(reason.message)
-    cheapest = lowest(allowed)
-    zone = Requirements.from_labels({names.ZONE: offerings.listed[cheapest].offering.zone})
-    return ClaimWriter(inputs).launch(offerings, 1 << cheapest, 0, required=zone)
+
+    cheapest_index = lowest(within_limits)
+    only_its_zone = Requirements.from_labels({names.ZONE: offerings.listed[cheapest_index].offering.zone})
+    return ClaimWriter(inputs).launch(offerings, 1 << cheapest_index, 0, required=only_its_zone)
 
 
-def _all_refused(pool: NodePool, refusals: Sequence[CapacityError]) -> str:
-    """Return a message on why the pool has no available offering.
-
-    It quotes EC2's latest refusal. If there is none, it says that the capacity reservations are full.
-    """
-    sentence = f"EC2 has lately refused everything that NodePool {pool.name} allows"
-    last = max((one for one in refusals if one.pool in {"", pool.name}), key=lambda one: one.until, default=None)
-    if last is None:
+def _explain_no_capacity(pool: NodePool, capacity_errors: Sequence[CapacityError]) -> str:
+    """Return why the pool has no available offering: EC2's latest error, or else that its reservations are full."""
+    pool_errors = (error for error in capacity_errors if error.pool in {"", pool.name})  # "" applies to all pools
+    latest = max(pool_errors, key=lambda error: error.until, default=None)
+    if latest is None:
         return f"the capacity reservations of NodePool {pool.name} are full"
-    return f"{sentence} ({last.message or last.code or 'no capacity'}); try again after {last.until:%H:%M:%S} UTC"
+    summary = f"EC2 has lately refused everything that NodePool {pool.name} allows"
+    detail = latest.message or latest.code or "no capacity"
+    return f"{summary} ({detail}); try again after {latest.until:%H:%M:%S} UTC"

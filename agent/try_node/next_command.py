@@ -1,4 +1,9 @@
-"""The last line of a trial that has worked: the one command that comes next."""
+"""Chooses the last line of a successful `joinery try`, which suggests the one command to run next.
+
+A new user's next goal is usually to replace the fixed workers, the nodes that Joinery did not launch. `joinery cost`
+advises on that, and its advice is safer once the daemon has measured the pods' memory for a whole day. So the
+suggestion depends on whether there are such workers, and on how long the daemon has been measuring.
+"""
 
 from datetime import timedelta
 from typing import Final
@@ -12,21 +17,27 @@ from agent.model.user_messages import shell
 from agent.report.records.dry_run_totals import fixed_nodes
 
 MEASURING: Final = timedelta(days=1)
-"""How long after a pool's creation the daemon knows the daily peaks of the pods on the fixed workers."""
+"""How long after the first NodePool's creation the daemon has seen the daily memory peaks of the existing pods."""
 _FIRST_STEP: Final = "`joinery cost --step first >first.sh`"
+"""The command that writes a script for the first step of replacing fixed workers."""
 
 
 def next_command(snapshot: Snapshot, pool: NodePool, *, is_sound: bool) -> str:
-    """Return the line. ``is_sound`` says that no check of the installation has failed."""
+    """Return the line to print after testing ``pool``. ``is_sound`` means that no check of the installation failed."""
+    # Protected mode restricts a pool's launches after its nodes have failed to join.
     if protection(ClusterState.of(snapshot), pool) is not None:
         return f"It is still in protected mode. Next, to end that: `joinery resume {shell(pool.name)}`"
     if not is_sound:
         return "Next, once you have mended what has failed above: `joinery check`"
-    if all(names.CONTROL_PLANE in node.meta.labels for node in fixed_nodes(snapshot)):
+
+    has_fixed_workers = any(names.CONTROL_PLANE not in node.meta.labels for node in fixed_nodes(snapshot))
+    if not has_fixed_workers:
         return "Next, to see its nodes come and go: `joinery status`"
-    measured_at = min(one.meta.created_at or snapshot.now for one in snapshot.pools) + MEASURING
-    if measured_at <= snapshot.now:
+
+    first_pool_created_at = min(any_pool.meta.created_at or snapshot.now for any_pool in snapshot.pools)
+    peaks_known_at = first_pool_created_at + MEASURING
+    if peaks_known_at <= snapshot.now:
         return "Next, to see what your fixed workers cost: `joinery cost`"
     if not snapshot.used_memory:
         return f"Joinery does not measure your pods' memory. Next, at a busy hour: {_FIRST_STEP}"
-    return f"Joinery now measures your pods' memory. Next, after {measured_at.astimezone():%A %H:%M}: {_FIRST_STEP}"
+    return f"Joinery now measures your pods' memory. Next, after {peaks_known_at.astimezone():%A %H:%M}: {_FIRST_STEP}"

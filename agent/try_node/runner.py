@@ -1,6 +1,12 @@
-"""Runs one test launch, from creating the NodeClaim to terminating the instance.
+"""Runs one test launch of `joinery try`, called a trial, from creating the NodeClaim to terminating the instance.
 
-The daemon launches and terminates the instance. This module requests both, and watches the progress.
+The trial should exercise the same path as a real launch. So this module only creates a NodeClaim, and leaves the launch
+to the daemon. It polls the cluster and EC2 into a ``Seen``, from which ``step_verdicts`` tells which of the ``STEPS``
+are done. Once the node is initialized, it creates the test pods.
+
+The instance costs money, so it must not be left running, whatever has failed. The cleanup deletes the NodeClaim and
+waits for the daemon to terminate the instance. If no daemon does, it terminates the instance itself, or tells the user
+how to.
 """
 
 import time
@@ -32,29 +38,36 @@ from agent.try_node.probe_pods import peer_manifest, pod_manifest, pull_manifest
 from agent.try_node.step_verdicts import STEPS, Failure, Seen
 
 LOOK_SECONDS: Final = 0.5
+"""The interval between polls of the cluster."""
 EC2_LOOK_SECONDS: Final = 2.0
+"""The shortest interval between polls of EC2 while the steps run."""
 RETRY_SECONDS: Final = 15.0
-"""How long a launch or a registration that was refused may still succeed: the daemon repeats one that was throttled."""
+"""How long an error in the launch or the registration is tolerated, because the daemon retries throttled requests."""
 TAKEOVER_SECONDS: Final = 10.0
-"""How long no daemon may lead before the trial ends: another one takes over sooner, and systemd restarts this one."""
+"""How long the trial goes on without a leading daemon. A failover or a restart by systemd takes less than this."""
 GIVE_BACK_SECONDS: Final = 60.0
-"""How long the daemon gets to terminate the instance."""
+"""How long the daemon gets to terminate the instance, before this command does so itself."""
+_MIN_BILLED_SECONDS: Final = 60
+"""EC2 bills each instance for at least a minute."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """The result of one step of a test launch."""
+    """The result of one step of a trial."""
 
     step: str
     seconds: float | None
     """How long the step took. None if it ended together with the previous step, whose time then covers both."""
     sentence: str
+    """The message for the user."""
     failure: Failure | None = None
+    """None if the step has succeeded."""
 
 
 class GivenBack(msgspec.Struct, frozen=True):
-    """The result of cleaning up after a test launch: whether the instance was terminated, and its billed time."""
+    """The result of cleaning up after a trial: whether the instance was terminated, and its billed time."""
 
     sentence: str
+    """The message for the user."""
     failure: Failure | None = None
     """Set if an instance may still be running."""
     billed_seconds: float = 0.0
@@ -70,56 +83,70 @@ class Trial:
         draft: ClaimDraft,
         namespace: str,
         image: str,
-        choose: Callable[[str], Targets] = lambda _node: Targets(),
+        choose_targets: Callable[[str], Targets] = lambda _node: Targets(),
     ) -> None:
         """Prepare a test launch of the NodeClaim ``draft``. Nothing is created yet.
 
         ``namespace`` is the daemon's namespace. The test pod runs there, with the container image ``image``.
-        ``choose`` returns what the node with a given name is tried against.
+        ``choose_targets`` takes the new node's name, and returns the DaemonSets, peer node and image to test it with.
         """
-        self._choose = choose
-        self._api, self._ec2, self._draft = api, ec2, draft
-        self._namespace, self._image = namespace, image
-        self._ec2_looked_at = 0.0
-        self._led_at = time.monotonic()
+        self._api = api
+        self._ec2 = ec2
+        self._draft = draft
+        self._namespace = namespace
+        self._image = image
+        self._choose_targets = choose_targets
+        self._ec2_polled_at = 0.0
+        self._leader_seen_at = time.monotonic()
         self._launched_at: datetime | None = None
-        self._tagged_instance = ""
-        """The instance that EC2 has shown with the claim's tag. The claim itself could name any other."""
-        self._may_exist = False
+        self._verified_instance_id = ""
+        """The instance that EC2 has shown with the NodeClaim's tag. Only this one is safe to advise terminating,
+        because the NodeClaim's providerID could name any instance."""
+        self._claim_may_exist = False
         """Whether the API server may have stored the NodeClaim."""
         self.seen = Seen()
+        """The last observed state."""
 
     def run(self, timeouts: Mapping[str, float], interrupted: Callable[[], bool]) -> Iterator[Outcome]:
         """Create the NodeClaim, and yield the outcome of each step as that step ends.
 
-        Also creates the test pod once the node is initialized. Stops after the last step, after a failed step, or when
-        interrupted.
+        Stops after the last step, after a failed step, or when interrupted.
 
         Args:
             timeouts: For each step, how many seconds it may take.
             interrupted: Called before each poll. If it returns True, the run stops.
         """
-        began, done = time.monotonic(), 0
+        step_started_at = time.monotonic()
         if (failure := self._create_claim()) is not None:
-            yield Outcome(STEPS[0], time.monotonic() - began, failure.cause, failure)
+            yield Outcome(STEPS[0], time.monotonic() - step_started_at, failure.cause, failure)
             return
-        refused_at = None
-        while done < len(STEPS) and not interrupted():
-            trouble, now = self._refresh(), time.monotonic()
-            for step in STEPS[done : step_verdicts.steps_done(self.seen)]:
-                yield Outcome(step, now - began if now > began else None, step_verdicts.success(step, self.seen))
-                began, done = now, done + 1
-            if done == len(STEPS):
+
+        done_count = 0
+        error_since = None
+        while done_count < len(STEPS) and not interrupted():
+            poll_failure = self._poll()
+            now = time.monotonic()
+            for step in STEPS[done_count : step_verdicts.steps_done(self.seen)]:
+                seconds = now - step_started_at if now > step_started_at else None
+                yield Outcome(step, seconds, step_verdicts.success(step, self.seen))
+                step_started_at = now
+                done_count += 1
+            if done_count == len(STEPS):
                 return
-            has_error = step_verdicts.registration_refusal(self.seen) if done else self.seen.warning("NodeClaim")
-            refused_at = (refused_at or now) if has_error else None
-            is_refused = refused_at is not None and now - refused_at > RETRY_SECONDS
-            is_alone = trouble is not None and now - self._led_at > TAKEOVER_SECONDS
-            if is_refused or is_alone or step_verdicts.is_hopeless(self.seen) or now - began > timeouts[STEPS[done]]:
-                if trouble is None and self._refresh_once_more() > done:
-                    continue
-                failure = trouble or step_verdicts.failure(STEPS[done], self.seen)
-                yield Outcome(STEPS[done], now - began, failure.cause, failure)
+
+            step = STEPS[done_count]
+            if not self._daemon_reports_error(is_launched=done_count > 0):
+                error_since = None
+            elif not error_since:
+                error_since = now
+            error_persists = error_since is not None and now - error_since > RETRY_SECONDS
+            lost_daemon = poll_failure is not None and now - self._leader_seen_at > TAKEOVER_SECONDS
+            elapsed = now - step_started_at
+            if error_persists or lost_daemon or step_verdicts.is_hopeless(self.seen) or elapsed > timeouts[step]:
+                if poll_failure is None and self._poll_one_last_time() > done_count:
+                    continue  # the step has succeeded after all
+                failure = poll_failure or step_verdicts.failure(step, self.seen)
+                yield Outcome(step, elapsed, failure.cause, failure)
                 return
             time.sleep(LOOK_SECONDS)
 
@@ -129,112 +156,72 @@ class Trial:
         Normally the daemon terminates the instance. This method does so itself if no daemon is leading, or after
         ``GIVE_BACK_SECONDS``. The result has a ``failure`` if the instance may still be running.
         """
-        if not self._may_exist:
+        if not self._claim_may_exist:
             return GivenBack("nothing was bought")
-        began = time.monotonic()
+        started_at = time.monotonic()
         while True:
-            is_led = self._delete_pod_and_claim()
-            if is_led and self.seen.claim is None:
-                return GivenBack("nothing was bought")
-            waited = time.monotonic() - began
+            has_leader = self._delete_pods_and_claim()
+            if has_leader and self.seen.claim is None:
+                return GivenBack("nothing was bought")  # the API server responds, and has never shown the NodeClaim
+
+            waited_seconds = time.monotonic() - started_at
             try:
-                if (ended := self._try_to_finish(waited, is_led=is_led)) is not None:
-                    return ended
+                if (result := self._try_to_finish(waited_seconds, has_leader=has_leader)) is not None:
+                    return result
             except AwsError as error:
-                if self._is_claim_forgotten():
-                    return self._terminated("") if self.seen.instance else GivenBack("nothing was bought")
-                if waited > GIVE_BACK_SECONDS:
+                # Without EC2, only the NodeClaim's disappearance shows that no instance is left.
+                if self._is_claim_finalized():
+                    return self._terminated() if self.seen.instance else GivenBack("nothing was bought")
+                if waited_seconds > GIVE_BACK_SECONDS:
                     return self._still_running(str(error))
             time.sleep(LOOK_SECONDS)
 
     def _create_claim(self) -> Failure | None:
         """Create the NodeClaim. Returns the failure, or None if it worked."""
-        self._may_exist = True
+        self._claim_may_exist = True
         try:
-            self.seen.claim = wire.node_claim(
-                self._api.create(api_paths.node_claims(), wire.claim_manifest(self._draft))
-            )
+            response = self._api.create(api_paths.node_claims(), wire.claim_manifest(self._draft))
+            self.seen.claim = wire.node_claim(response)
         except KubeError as error:
-            self._may_exist = isinstance(error, Retryable) and error.maybe_done
+            # If only the response was lost, the NodeClaim exists, and has to be cleaned up.
+            self._claim_may_exist = isinstance(error, Retryable) and error.maybe_done
             return Failure(f"the NodeClaim cannot be created: {error}", "use an administrator's kubeconfig")
         return None
 
-    def _refresh(self) -> Failure | None:
-        """Read the current state from the cluster and EC2 into ``seen``.
+    def _daemon_reports_error(self, *, is_launched: bool) -> bool:
+        """Return whether the NodeClaim has a Warning Event about the launch, or after that, about the registration."""
+        if is_launched:
+            return bool(step_verdicts.registration_refusal(self.seen))
+        return bool(self.seen.warning("NodeClaim"))
 
-        Also creates the test pod once the node is initialized. Normally returns None. Returns a failure if the cluster
-        cannot be read or no daemon is leading.
+    def _poll(self) -> Failure | None:
+        """Read the current state from the cluster and EC2 into ``seen``, and create the test pods that are due.
+
+        Normally returns None. Returns a failure if the cluster cannot be read or no daemon is leading.
         """
         try:
-            self._read_cluster()
-            unled = missing_leader.no_leader_since(self._api, self._namespace, utc_now())
+            self._read_claim()
+            self._read_events()
+            self._read_node_and_pods()
+            no_leader_message = missing_leader.no_leader_since(self._api, self._namespace, utc_now())
         except KubeError as error:
             return Failure(f"the cluster cannot be read: {error}", "check the API server, then try again")
-        if time.monotonic() - self._ec2_looked_at >= EC2_LOOK_SECONDS:
+        if time.monotonic() - self._ec2_polled_at >= EC2_LOOK_SECONDS:
             self._read_ec2()
-        if unled:
-            return Failure(unled, f"to see why: `journalctl -u joinery`; {missing_leader.START}")
-        self._led_at = time.monotonic()
+        if no_leader_message:
+            return Failure(no_leader_message, f"to see why: `journalctl -u joinery`; {missing_leader.START}")
+        self._leader_seen_at = time.monotonic()
         return None
 
-    def _refresh_once_more(self) -> int:
+    def _poll_one_last_time(self) -> int:
         """Wait a moment for late Events and console output, refresh ``seen``, and return the number of done steps."""
         time.sleep(LOOK_SECONDS * 2)
-        self._ec2_looked_at = 0.0
-        self._refresh()
+        self._ec2_polled_at = 0.0  # forces a poll of EC2
+        self._poll()
         return step_verdicts.steps_done(self.seen)
 
-    def _read_cluster(self) -> None:
-        """Read the NodeClaim, the Events, the node and its pods into ``seen``.
-
-        Also creates each of the trial's pods when its step begins. If the API server rejects one, the error is stored
-        in ``seen``.
-        """
-        seen, name = self.seen, self._draft.name
-        self._read_claim()
-        about = {("default", name), (self._namespace, name), *((self._namespace, pod) for pod in self._pod_names())}
-        events = [
-            event
-            for space, subject in about
-            for event in items(
-                self._api, api_paths.core_events(space), {"fieldSelector": f"involvedObject.name={subject}"}
-            )
-        ]
-        seen.events = sorted(events, key=lambda event: event.get("lastTimestamp") or "")
-        if seen.claim is None or not seen.claim.node_name:
-            return
-        seen.node = read(self._api, api_paths.nodes(seen.claim.node_name)) or seen.node
-        if not seen.claim.is_true("Initialized"):
-            return
-        seen.targets = targets = seen.targets or self._choose(seen.claim.node_name)
-        seen.pod = self._pod(seen.pod, pod_manifest(seen.claim, self._image))
-        there = items(self._api, api_paths.pods(), {"fieldSelector": f"spec.nodeName={seen.claim.node_name}"})
-        seen.daemons = {owner["uid"]: pod for pod in there for owner in pod["metadata"].get("ownerReferences") or ()}
-        if targets.peer and step_verdicts.steps_done(seen) >= STEPS.index("peer"):
-            address = seen.pod["status"].get("podIP", "")
-            seen.peer_pod = self._pod(seen.peer_pod, peer_manifest(seen.claim, self._image, targets.peer, address))
-        if targets.image and step_verdicts.steps_done(seen) >= STEPS.index("pull"):
-            seen.pull_pod = self._pod(seen.pull_pod, pull_manifest(seen.claim, targets.image))
-
-    def _pod(self, last: Manifest, manifest: Manifest) -> Manifest:
-        """Return the current state of one of the trial's pods, or ``last`` if it is gone. Creates it the first time."""
-        if not last and not self.seen.claim_gone:
-            try:
-                with suppress(AlreadyExists):  # an earlier answer was lost
-                    self._api.create(api_paths.pods(self._namespace), manifest)
-            except (Denied, Invalid) as error:
-                self.seen.pod_error = str(error)
-        found = read(self._api, api_paths.pods(self._namespace, manifest["metadata"]["name"]))
-        if last and (not found or "deletionTimestamp" in found["metadata"]):
-            self.seen.pod_gone = True
-        return found or last
-
-    def _pod_names(self) -> list[str]:
-        """Return the names of the pods that the trial has created."""
-        return [pod["metadata"]["name"] for pod in (self.seen.pod, self.seen.peer_pod, self.seen.pull_pod) if pod]
-
     def _read_claim(self) -> bool:
-        """Read the NodeClaim into ``seen``, and return whether the claim still exists."""
+        """Read the NodeClaim into ``seen``, and return whether it still exists."""
         try:
             self.seen.claim = wire.node_claim(self._api.get(api_paths.node_claims(self._draft.name)))
         except NotFound:
@@ -242,6 +229,68 @@ class Trial:
             return False
         self.seen.claim_gone = self.seen.claim.meta.deleted_at is not None
         return True
+
+    def _read_events(self) -> None:
+        """Read the Events of the NodeClaim and of the trial's pods into ``seen``."""
+        # A NodeClaim has no namespace, so its Events are in "default". The test pod has the NodeClaim's name.
+        subjects: set[tuple[str, str]] = {("default", self._draft.name), (self._namespace, self._draft.name)}
+        subjects.update((self._namespace, pod_name) for pod_name in self._pod_names())
+        events: list[Manifest] = []
+        for namespace, name in subjects:
+            query = {"fieldSelector": f"involvedObject.name={name}"}
+            events += items(self._api, api_paths.core_events(namespace), query)
+        self.seen.events = sorted(events, key=lambda event: event.get("lastTimestamp") or "")
+
+    def _read_node_and_pods(self) -> None:
+        """Read the node and its pods into ``seen``, and create each of the trial's pods when its step begins."""
+        seen = self.seen
+        claim = seen.claim
+        if claim is None or not claim.node_name:
+            return
+        seen.node = read(self._api, api_paths.nodes(claim.node_name)) or seen.node
+        if not claim.is_true("Initialized"):
+            return
+
+        if seen.targets is None:
+            seen.targets = self._choose_targets(claim.node_name)
+        targets = seen.targets
+        seen.pod = self._create_or_read_pod(seen.pod, pod_manifest(claim, self._image))
+        seen.daemons = self._read_pods_by_owner(claim.node_name)
+
+        if targets.peer and step_verdicts.steps_done(seen) >= STEPS.index("peer"):
+            test_pod_ip = seen.pod["status"].get("podIP", "")
+            manifest = peer_manifest(claim, self._image, targets.peer, test_pod_ip)
+            seen.peer_pod = self._create_or_read_pod(seen.peer_pod, manifest)
+        if targets.image and step_verdicts.steps_done(seen) >= STEPS.index("pull"):
+            seen.pull_pod = self._create_or_read_pod(seen.pull_pod, pull_manifest(claim, targets.image))
+
+    def _read_pods_by_owner(self, node_name: str) -> dict[str, Manifest]:
+        """Return the node's pods by the UID of their owner, such as a DaemonSet."""
+        pods_by_owner = {}
+        for pod in items(self._api, api_paths.pods(), {"fieldSelector": f"spec.nodeName={node_name}"}):
+            for owner in pod["metadata"].get("ownerReferences") or ():
+                pods_by_owner[owner["uid"]] = pod
+        return pods_by_owner
+
+    def _create_or_read_pod(self, last_state: Manifest, manifest: Manifest) -> Manifest:
+        """Return the current state of one of the trial's pods, or ``last_state`` if the pod does not exist.
+
+        If ``last_state`` is empty, the pod is created first. A rejection or a deletion is recorded in ``seen``.
+        """
+        if not last_state and not self.seen.claim_gone:
+            try:
+                with suppress(AlreadyExists):  # an earlier request succeeded, but its response was lost
+                    self._api.create(api_paths.pods(self._namespace), manifest)
+            except (Denied, Invalid) as error:
+                self.seen.pod_error = str(error)
+        current = read(self._api, api_paths.pods(self._namespace, manifest["metadata"]["name"]))
+        if last_state and (not current or "deletionTimestamp" in current["metadata"]):
+            self.seen.pod_gone = True
+        return current or last_state
+
+    def _pod_names(self) -> list[str]:
+        """Return the names of the pods that the trial has created."""
+        return [pod["metadata"]["name"] for pod in (self.seen.pod, self.seen.peer_pod, self.seen.pull_pod) if pod]
 
     def _read_ec2(self) -> None:
         """Read the instance's state and console output into ``seen``.
@@ -251,22 +300,32 @@ class Trial:
         seen = self.seen
         if not seen.instance:
             return
-        self._ec2_looked_at = time.monotonic()
+        self._ec2_polled_at = time.monotonic()
         try:
-            machine = self._ec2.machine(seen.instance)
-            if machine is not None and seen.claim is not None and machine.claim_uid == seen.claim.uid:
-                self._tagged_instance = machine.id
-            if machine is not None:
-                self._launched_at, seen.instance_pending = machine.launched_at, machine.state == "pending"
-            # The daemon terminates the instance of a claim that has failed for another reason.
-            is_off = machine is not None and machine.state not in {"pending", "running"}
-            if machine is not None and is_off and not (seen.claim_gone and _was_ended_by_user(machine)):
-                seen.instance_end = f"is {machine.state} ({machine.state_reason or 'EC2 gives no reason'})"
-            seen.console, seen.console_error = self._ec2.console_output(seen.instance) or seen.console, ""
+            instance = self._ec2.machine(seen.instance)
+            if instance is not None:
+                self._record_instance(instance)
+            seen.console = self._ec2.console_output(seen.instance) or seen.console
+            seen.console_error = ""
         except AwsError as error:
             seen.console_error = str(error)
 
-    def _delete_pod_and_claim(self) -> bool:
+    def _record_instance(self, instance: Machine) -> None:
+        """Store EC2's description of the instance that the NodeClaim names."""
+        seen = self.seen
+        if seen.claim is not None and instance.claim_uid == seen.claim.uid:
+            self._verified_instance_id = instance.id
+        self._launched_at = instance.launched_at
+        seen.instance_pending = instance.state == "pending"
+
+        if instance.state in {"pending", "running"}:
+            return
+        # The daemon terminates the instance of a deleted NodeClaim. That is the result of a failure, not its cause.
+        was_terminated_by_daemon = seen.claim_gone and "UserInitiated" in instance.state_reason
+        if not was_terminated_by_daemon:
+            seen.instance_end = f"is {instance.state} ({instance.state_reason or 'EC2 gives no reason'})"
+
+    def _delete_pods_and_claim(self) -> bool:
         """Delete the trial's pods and the NodeClaim if they still exist.
 
         Returns True if a daemon is leading, and so will terminate the instance. Returns False if none is, or if an API
@@ -279,89 +338,93 @@ class Trial:
             if self._read_claim() and not self.seen.claim_gone:
                 with suppress(NotFound):
                     self._api.delete(api_paths.node_claims(self._draft.name))
-                # No launch begins after the deletion, so this read shows whether one has begun.
+                # No launch begins after the deletion, so this read shows for certain whether one has begun.
                 self._read_claim()
             return not missing_leader.no_leader_since(self._api, self._namespace, utc_now())
         except KubeError:
             return False
 
-    def _is_claim_forgotten(self) -> bool:
+    def _is_claim_finalized(self) -> bool:
         """Return whether the NodeClaim no longer exists; False if it cannot be read.
 
-        The daemon removes the claim's finalizer only after the instance is gone.
+        The daemon removes the NodeClaim's finalizer only after the instance is gone.
         """
         try:
             return not self._read_claim()
         except KubeError:
             return False
 
-    def _try_to_finish(self, waited: float, *, is_led: bool) -> GivenBack | None:
+    def _try_to_finish(self, waited_seconds: float, *, has_leader: bool) -> GivenBack | None:
         """Check once whether the instance is gone. Return the result of the cleanup, or None to keep waiting.
 
-        ``waited`` is the number of seconds since the cleanup began. ``is_led`` says whether a daemon is the leader.
-
-        If there is no leader, or the wait has been too long, this terminates the instance itself. It never does so
+        If no daemon is leading, or the wait has been too long, this terminates the instance itself. It never does so
         while another workload's pod runs on the node. Raises ``AwsError`` if EC2 fails.
         """
-        claim, is_late = self.seen.claim, waited > GIVE_BACK_SECONDS
+        claim = self.seen.claim
+        is_overdue = waited_seconds > GIVE_BACK_SECONDS
         if claim is None:
-            return self._still_running("the API server does not answer") if is_late else None
-        machines = self._ec2.machines_of_claim(claim.uid)
-        self._launched_at = next((machine.launched_at for machine in machines), self._launched_at)
-        self._tagged_instance = next((machine.id for machine in machines if machine.alive), self._tagged_instance)
-        left = "" if is_led else "; the NodeClaim stays until a daemon removes it"
-        if alive := [machine for machine in machines if machine.alive]:
-            if is_led and not is_late:
+            return self._still_running("the API server does not answer") if is_overdue else None
+
+        instances = self._ec2.machines_of_claim(claim.uid)
+        if instances:
+            self._launched_at = instances[0].launched_at
+        claim_note = "" if has_leader else "; the NodeClaim stays until a daemon removes it"
+
+        if running := [instance for instance in instances if instance.alive]:
+            self._verified_instance_id = running[0].id
+            if has_leader and not is_overdue:
                 return None
-            if pod := self._foreign_pod():
+            if pod := self._find_other_workloads_pod():
                 return self._still_running(f"pod {pod} tolerates its taint and runs there; the daemon drains it first")
-            for machine in alive:
-                self._ec2.terminate(machine.id)
-            return self._terminated(f", by this command{left}", alive[0].id)
-        if machines:
-            return self._terminated(left, machines[0].id)
-        was_sent = names.LAUNCH_INTENT in claim.meta.annotations or not self.seen.claim_gone
-        if self._is_claim_forgotten() or not was_sent:
-            return self._terminated("") if self.seen.instance else GivenBack(f"nothing was bought{left}")
-        if waited <= VISIBLE_AFTER.total_seconds():
+            for instance in running:
+                self._ec2.terminate(instance.id)
+            return self._terminated(f", by this command{claim_note}", running[0].id)
+        if instances:
+            return self._terminated(claim_note, instances[0].id)
+
+        # EC2 shows no instance, but a new one may not be visible yet. The daemon annotates the NodeClaim before it
+        # calls EC2, so a deleted NodeClaim without that annotation will never have an instance.
+        may_have_launched = names.LAUNCH_INTENT in claim.meta.annotations or not self.seen.claim_gone
+        if self._is_claim_finalized() or not may_have_launched:
+            return self._terminated() if self.seen.instance else GivenBack(f"nothing was bought{claim_note}")
+        if waited_seconds <= VISIBLE_AFTER.total_seconds():
             return None
         if self.seen.instance:
             return self._still_running("EC2 does not show it to these credentials")
-        return GivenBack(f"EC2 shows no instance of NodeClaim {claim.name}{left}")
+        return GivenBack(f"EC2 shows no instance of NodeClaim {claim.name}{claim_note}")
 
-    def _foreign_pod(self) -> str:
-        """Return ``namespace/name`` of another workload's pod on the test node.
+    def _find_other_workloads_pod(self) -> str:
+        """Return ``namespace/name`` of a pod on the test node that would have to be rescheduled.
 
-        Only reschedulable pods count. Returns an empty string if there is none, or if the pods cannot be listed.
-        """
-        node = self.seen.claim.node_name if self.seen.claim is not None else None
-        with suppress(KubeError):
-            for page in self._api.pages(api_paths.pods(), {"fieldSelector": f"spec.nodeName={node}"}) if node else ():
-                for pod in filter(is_reschedulable, wire.pods(page)):
-                    return pod.key
-        return ""
-
-    def _terminated(self, more: str, instance: str = "") -> GivenBack:
-        """Return the cleanup result for a terminated instance.
-
-        ``more`` is appended to the result's sentence. The billed time is at least one minute.
+        Returns "" if there is none, or if the pods cannot be listed.
         """
         claim = self.seen.claim
-        since = self._launched_at or (claim.changed_at("Launched") if claim is not None else None)
-        seconds = (utc_now() - since).total_seconds() if since is not None else 0.0
-        return GivenBack(
-            f"instance {instance or self.seen.instance} is terminated{more}", billed_seconds=max(seconds, 60)
-        )
+        if claim is None or not claim.node_name:
+            return ""
+        with suppress(KubeError):
+            for page in self._api.pages(api_paths.pods(), {"fieldSelector": f"spec.nodeName={claim.node_name}"}):
+                for pod in wire.pods(page):
+                    if is_reschedulable(pod):
+                        return pod.key
+        return ""
 
-    def _still_running(self, why: str) -> GivenBack:
-        """Return the cleanup result for an instance that may still be running. It has advice on terminating it."""
-        instance = self._tagged_instance
-        what = f"instance {instance}" if instance else f"an instance named {self._draft.name}"
-        how = f"yourself: {terminate_instances(self._ec2.region, instance)}" if instance else "in EC2's console"
-        advice = f"see that it ends. A running daemon keeps trying, and lists it: `joinery nodes`; or end it {how}"
-        sentence = f"{what} may still be running: {why}"
-        return GivenBack(sentence, Failure(sentence, advice))
+    def _terminated(self, message_suffix: str = "", instance_id: str = "") -> GivenBack:
+        """Return the cleanup result for a terminated instance, by default the one that the NodeClaim names."""
+        launched_at = self._launched_at
+        if launched_at is None and self.seen.claim is not None:
+            launched_at = self.seen.claim.changed_at("Launched")
+        seconds = (utc_now() - launched_at).total_seconds() if launched_at is not None else 0.0
+        message = f"instance {instance_id or self.seen.instance} is terminated{message_suffix}"
+        return GivenBack(message, billed_seconds=max(seconds, _MIN_BILLED_SECONDS))
 
-
-def _was_ended_by_user(machine: Machine) -> bool:
-    return "UserInitiated" in machine.state_reason
+    def _still_running(self, cause: str) -> GivenBack:
+        """Return the cleanup result for an instance that may still be running, with advice on terminating it."""
+        if instance_id := self._verified_instance_id:
+            subject = f"instance {instance_id}"
+            method = f"yourself: {terminate_instances(self._ec2.region, instance_id)}"
+        else:
+            subject = f"an instance named {self._draft.name}"
+            method = "in EC2's console"
+        advice = f"see that it ends. A running daemon keeps trying, and lists it: `joinery nodes`; or end it {method}"
+        message = f"{subject} may still be running: {cause}"
+        return GivenBack(message, Failure(message, advice))

@@ -1,7 +1,15 @@
-"""Judges the steps of `joinery try`: which are done, and why one has failed."""
+"""Decides how far a test launch of `joinery try` has come, and explains why a step has failed.
+
+"The node did not join" would not help the user. So the launch is divided into ``STEPS``, and each failure gets a
+specific cause and advice. The evidence is in a ``Seen``, which the runner fills by polling; this module does no I/O.
+
+Until the node has registered, the main evidence is the instance's console output, where Joinery's boot script reports
+each phase that it enters. After that, it is the status of the node and of three pods: the test pod on the new node, a
+peer pod on another node that connects to it, and a pod that pulls one of the cluster's images.
+"""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -18,49 +26,67 @@ from agent.report import join_progress
 from agent.try_node.peer_and_image_choice import Targets
 from agent.wire.termination_message_filter import waiting_words
 
-STEPS: Final = ("request", "boot", "packages", "join", "ready", "pod", "daemonsets", "service", "dns", "peer", "pull")
-_AFTER_PACKAGES: Final = frozenset({"certificate", "token", "user-script", "join", "joined"})
-"""Phases of a machine's script."""
-_AFTER_THE_PULL: Final = frozenset({"CreateContainerConfigError", "CreateContainerError", "RunContainerError"})
-"""Reasons for which a container waits although its image is there."""
+STEPS: Final = (
+    "request",  # EC2 launches the instance
+    "boot",  # the boot script starts
+    "packages",  # it prepares the instance for the join
+    "join",  # the node joins, and the daemon registers it
+    "ready",  # the node is Ready and initialized
+    "pod",  # the test pod runs
+    "daemonsets",  # the cluster's DaemonSets are ready on the node
+    "service",  # the test pod reaches the API server at its Service's address
+    "dns",  # the test pod reaches the API server by name
+    "peer",  # a pod on another node reaches the test pod
+    "pull",  # the node pulls an image that the cluster uses
+)
+_JOIN_PHASES: Final = frozenset({"certificate", "token", "user-script", "join", "joined"})
+"""The phases of the boot script that belong to the step "join". All earlier ones belong to "packages"."""
+_WAITING_REASONS_AFTER_PULL: Final = frozenset(
+    {"CreateContainerConfigError", "CreateContainerError", "RunContainerError"}
+)
+"""Reasons of a waiting container that show that its image has been pulled."""
+_SIGNATURE_ERROR: Final = re.compile(r"(signing key|signature) of a package source")
+"""Matches the boot script's message when a package repository's signature is rejected."""
 
-_CHECK: Final = "look for missing rights and full quotas: `joinery check`"
-_JOURNAL: Final = "to see what the daemon did: `journalctl -u joinery`"
-_INTERNET: Final = (
+_CHECK_ADVICE: Final = "look for missing rights and full quotas: `joinery check`"
+_JOURNAL_ADVICE: Final = "to see what the daemon did: `journalctl -u joinery`"
+_INTERNET_ADVICE: Final = (
     "check that the subnet reaches the package sources, by a NAT gateway or a public address, or set packageMirror or "
     "httpsProxy in the settings"
 )
-_JOIN: Final = (
+_JOIN_ADVICE: Final = (
     "check that nodes resolve the API server's name and may reach its port, then run: `joinery check`, and: "
     "`joinery token verify`"
 )
-_IMAGE: Final = "check that amiFamily of the EC2NodeClass is that of its image"
-_SIGNATURE: Final = re.compile(r"(signing key|signature) of a package source")
-"""The end of the reason that a node's script gives on the console."""
+_AMI_ADVICE: Final = "check that amiFamily of the EC2NodeClass is that of its image"
 _SIGNATURE_ADVICE: Final = (
     "renew the key where your image or script names it, or set packageKey in the settings; Debian 13 refuses the "
     "signatures of old minors, which debian@12 takes"
 )
 _ADVICE_BY_PHASE: Final = {
     "identity": "check metadataOptions of the EC2NodeClass: the script needs the metadata service",
-    "source": _INTERNET,
-    "packages": _INTERNET,
-    "ecr": _INTERNET,
+    "source": _INTERNET_ADVICE,
+    "packages": _INTERNET_ADVICE,
+    "ecr": _INTERNET_ADVICE,
     "disks": "check instanceStorePolicy of the EC2NodeClass",
     "token": (
         "check that the nodes' role may read the token (docs/operate/security.md, The node) "
         "and the subnet reaches SSM; "
         "to see whether one is published: `joinery token verify`"
     ),
-    "certificate": f"{_JOIN}; nodes must also reach SSM",
+    "certificate": f"{_JOIN_ADVICE}; nodes must also reach SSM",
     "user-script": "fix spec.userData of the EC2NodeClass; the console above has the end of its output",
-    "join": _JOIN,
+    "join": _JOIN_ADVICE,
     "joined": "check that the node is named as nodeName in the settings says, and look at the Events of the nodes",
 }
+"""Advice for a boot script that has failed or hangs, by its last phase. Any other phase gets ``_AMI_ADVICE``."""
 
 
 class Seen(msgspec.Struct):
-    """The last observed state of a test launch. An object that has been deleted keeps its last state here."""
+    """The last observed state of a test launch.
+
+    A manifest is an empty dict until its object has been read. An object that has been deleted keeps its last state.
+    """
 
     claim: NodeClaim | None = None
     claim_gone: bool = False
@@ -70,27 +96,31 @@ class Seen(msgspec.Struct):
     instance_pending: bool = False
     """EC2 has not started the instance yet."""
     console: str = ""
+    """The instance's console output."""
     console_error: str = ""
     """Why the console cannot be read."""
     node: Manifest = {}
     pod: Manifest = {}
+    """The test pod."""
     pod_gone: bool = False
-    """One of the trial's pods is being deleted, or has been."""
+    """One of the three pods is being deleted, or has been."""
     pod_error: str = ""
-    """Why the API server has refused one of the trial's pods."""
+    """Why the API server has rejected one of the three pods."""
     events: list[Manifest] = []
-    """The Events of the NodeClaim and of the trial's pods, oldest first."""
+    """The Events of the NodeClaim and of the three pods, oldest first."""
     targets: Targets | None = None
-    """None until the node is initialized."""
+    """The DaemonSets, peer node and image to test with. None until the node is initialized."""
     daemons: dict[str, Manifest] = {}
-    """The pods of DaemonSets on the node, by the UID of their owner."""
+    """The pods on the node, by the UID of their owner, such as a DaemonSet."""
     peer_pod: Manifest = {}
     pull_pod: Manifest = {}
 
     @property
     def instance(self) -> str:
-        """The instance's id; empty before it is launched."""
-        return (self.claim.provider_id or "").rpartition("/")[2] if self.claim is not None else ""
+        """The instance's ID, which is the last part of the providerID; empty before the launch."""
+        if self.claim is None or self.claim.provider_id is None:
+            return ""
+        return self.claim.provider_id.rpartition("/")[2]
 
     def warning(self, kind: str, container: str = "") -> Manifest:
         """Return the latest Warning Event for ``kind``, which is "NodeClaim" or "Pod"; an empty dict if there is none.
@@ -98,9 +128,9 @@ class Seen(msgspec.Struct):
         If ``container`` is given, only Events about that container count.
         """
         for event in reversed(self.events):
-            about = event["involvedObject"]
-            is_meant = not container or about.get("fieldPath") == f"spec.containers{{{container}}}"
-            if event.get("type") == "Warning" and about.get("kind") == kind and is_meant:
+            subject = event["involvedObject"]
+            matches_container = not container or subject.get("fieldPath") == f"spec.containers{{{container}}}"
+            if event.get("type") == "Warning" and subject.get("kind") == kind and matches_container:
                 return event
         return {}
 
@@ -112,293 +142,358 @@ class Failure(msgspec.Struct, frozen=True):
     advice: str
 
 
-def steps_done(seen: Seen) -> int:
-    """Return how many of the ``STEPS`` are done.
+def steps_done(state: Seen) -> int:
+    """Return how many of the ``STEPS`` are done, which is also the index of the current step.
 
-    The early steps are judged from the console output. Once the node has registered, they all count as done.
+    The early steps are judged from the console output. That may lag, so they all count as done once the node registers.
     """
-    claim, phase = seen.claim, join_progress.read(seen.console).phase
+    claim = state.claim
+    phase = join_progress.read(state.console).phase
     if claim is None or claim.provider_id is None:
-        return 0
+        return STEPS.index("request")
     if not claim.is_true("Registered"):
-        return STEPS.index("join" if phase in _AFTER_PACKAGES else "packages" if phase else "boot")
-    if not claim.is_true("Initialized") or _lacks_address(seen):
+        if not phase:
+            return STEPS.index("boot")
+        return STEPS.index("join" if phase in _JOIN_PHASES else "packages")
+    if not claim.is_true("Initialized") or _lacks_internal_ip(state):
         return STEPS.index("ready")
-    containers = {status["name"]: status for status in _container_statuses(seen.pod)}
-    if not containers or not all("running" in status.get("state", {}) for status in containers.values()):
+
+    containers = {status["name"]: status for status in _container_statuses(state.pod)}
+    if not containers or not all(_is_running(status) for status in containers.values()):
         return STEPS.index("pod")
-    targets = seen.targets
-    is_done = {
-        # Once a later step has begun, a DaemonSet's restart does not take this one back.
-        "daemonsets": targets is not None and (bool(seen.peer_pod or seen.pull_pod) or not _unready_daemonsets(seen)),
-        "service": containers.get("service", {}).get("ready"),
-        "dns": containers.get("dns", {}).get("ready"),
-        "peer": targets is not None and (not targets.peer or _is_ready(seen.peer_pod)),
-        "pull": targets is not None and (not targets.image or _has_pulled(seen.pull_pod)),
-    }
-    return next((STEPS.index(step) for step, done in is_done.items() if not done), len(STEPS))
+
+    targets = state.targets
+    # Once a later step has created its pod, a restart of a DaemonSet's pod must not undo the progress.
+    later_step_has_begun = bool(state.peer_pod or state.pull_pod)
+    if targets is None or (not later_step_has_begun and _unready_daemonsets(state)):
+        return STEPS.index("daemonsets")
+    for step in ("service", "dns"):  # the test pod has a container of that name for each
+        if not containers.get(step, {}).get("ready"):
+            return STEPS.index(step)
+    if targets.peer and not _is_ready(state.peer_pod):
+        return STEPS.index("peer")
+    if targets.image and not _has_pulled(state.pull_pod):
+        return STEPS.index("pull")
+    return len(STEPS)
 
 
-def _lacks_address(seen: Seen) -> bool:
-    """Return whether the node is there and reports no address, as with a --node-ip that is not its machine's."""
-    addresses = seen.node.get("status", {}).get("addresses") or ()
-    return bool(seen.node) and not any(one["type"] == "InternalIP" for one in addresses)
+def is_hopeless(state: Seen) -> bool:
+    """Return whether the test launch has failed for good, so that waiting longer cannot help."""
+    # The pull pod is expected to fail, because its command does not exist.
+    pod_has_failed = any(pod.get("status", {}).get("phase") == "Failed" for pod in (state.pod, state.peer_pod))
+    if state.claim_gone or state.instance_end or state.pod_error or state.pod_gone or pod_has_failed:
+        return True
+    return join_progress.read(state.console).failed
 
 
-def _unready_daemonsets(seen: Seen) -> list[tuple[str, Manifest]]:
-    """Return the name and the pod of each DaemonSet that is not ready on the node. A missing pod is an empty dict."""
-    expected = (seen.targets or Targets()).daemonsets
-    pods = ((name, seen.daemons.get(uid, {})) for uid, name in expected.items())
-    return [(name, pod) for name, pod in pods if not _is_ready(pod)]
+def registration_refusal(state: Seen) -> str:
+    """Return the error that keeps the daemon from registering a node that has joined, or "" if there is none."""
+    claim = state.claim
+    if claim is None or claim.is_true("Registered") or join_progress.read(state.console).phase != "joined":
+        return ""
+    event = state.warning("NodeClaim")
+    warned_at = parse_time(event.get("lastTimestamp") or "")
+    launched_at = claim.changed_at("Launched")
+    # An older warning is about a launch attempt, not about the registration.
+    if warned_at is None or launched_at is None or warned_at <= launched_at:
+        return ""
+    return str(event["message"])
 
 
-def _is_ready(pod: Manifest) -> bool:
-    return any((c["type"], c["status"]) == ("Ready", "True") for c in pod.get("status", {}).get("conditions") or ())
+def success(step: str, state: Seen) -> str:
+    """Return the message for a step that has succeeded, or that was skipped for lack of a target."""
+    claim = state.claim
+    targets = state.targets or Targets()
+    kubelet_version = state.node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion")
+    version_note = f", with kubelet {kubelet_version}" if kubelet_version else ""
+    taint_note = f"; the trial's taint keeps {targets.kept_off} more off" if targets.kept_off else ""
+    subnet_note = "in its subnet" if targets.is_peer_in_subnet else "though none in its subnet was found to try"
 
-
-def _has_pulled(pod: Manifest) -> bool:
-    """Return whether the pod's image is on its node, whether or not a container could be made of it."""
-    return any(
-        status.get("imageID") or status.get("state", {}).get("waiting", {}).get("reason") in _AFTER_THE_PULL
-        for status in _container_statuses(pod)
-    )
-
-
-def is_hopeless(seen: Seen) -> bool:
-    """Return whether the test launch has failed for good, so that waiting longer cannot help.
-
-    That is so if the NodeClaim is deleted, the instance has ended, the boot script has failed, or the test pod was
-    rejected, has failed or was deleted.
-    """
-    pod_failed = seen.pod_gone or any(
-        pod.get("status", {}).get("phase") == "Failed" for pod in (seen.pod, seen.peer_pod)
-    )
-    return bool(
-        seen.claim_gone or seen.instance_end or seen.pod_error or pod_failed or join_progress.read(seen.console).failed
-    )
-
-
-def success(step: str, seen: Seen) -> str:
-    """Return the message for a step that has succeeded."""
-    version = seen.node.get("status", {}).get("nodeInfo", {}).get("kubeletVersion")
-    image = seen.claim.image_id if seen.claim is not None else ""
-    targets = seen.targets or Targets()
-    where = "in its subnet" if targets.is_peer_in_subnet else "though none in its subnet was found to try"
-    kept_off = f"; the trial's taint keeps {targets.kept_off} more off" * bool(targets.kept_off)
-    return {
-        "request": f"EC2 has launched {seen.instance} from {image}",
+    if step == "peer" and not targets.peer:
+        return "not tried: the cluster has no other node"
+    if step == "pull" and not targets.image:
+        return "not tried: no pod has an image for this node that needs no secret; name one with --pull"
+    messages = {
+        "request": f"EC2 has launched {state.instance} from {claim.image_id if claim is not None else ''}",
         "boot": "the machine has started",
         "packages": "the machine is prepared for the join",
-        "join": f"node {seen.claim.node_name if seen.claim is not None else ''} is registered",
-        "ready": "the node is Ready" + (f", with kubelet {version}" if version else ""),
+        "join": f"node {claim.node_name if claim is not None else ''} is registered",
+        "ready": f"the node is Ready{version_note}",
         "pod": "a pod runs on it",
-        "daemonsets": f"{count(len(targets.daemonsets), 'DaemonSet')} ready on it{kept_off}",
-        "peer": f"the pod talks with one on node {targets.peer}, {where}"
-        if targets.peer
-        else "not tried: the cluster has no other node",
-        "pull": f"the node pulls {targets.image}"
-        if targets.image
-        else "not tried: no pod has an image for this node that needs no secret; name one with --pull",
+        "daemonsets": f"{count(len(targets.daemonsets), 'DaemonSet')} ready on it{taint_note}",
         "service": "the pod reaches the API server at the address of its Service",
         "dns": "the pod finds the API server by name, and reaches it",
-    }[step]
+        "peer": f"the pod talks with one on node {targets.peer}, {subnet_note}",
+        "pull": f"the node pulls {targets.image}",
+    }
+    return messages[step]
 
 
-def failure(step: str, seen: Seen) -> Failure:
+def failure(step: str, state: Seen) -> Failure:
     """Return the cause and advice for a step that has become hopeless or has timed out."""
     if step == "request":
-        return _not_launched(seen)
-    if step in {"boot", "packages", "join"} and (seen.instance_end or not _was_interrupted(seen)):
-        return _not_joined(seen)
-    if seen.instance_end:
-        return Failure(f"instance {seen.instance} {seen.instance_end}", "try again")
-    if seen.claim_gone:
-        noticed = seen.claim is not None and seen.claim.interruption is not None
-        cause = "EC2 has given notice that it takes the instance back" if noticed else "the NodeClaim was deleted"
-        return Failure(cause, f"try again; {_JOURNAL}")
+        return _explain_not_launched(state)
+    # If EC2 has only announced an interruption, the boot script is not at fault, so its console explains nothing.
+    has_interruption_notice = state.claim is not None and state.claim.interruption is not None
+    if step in {"boot", "packages", "join"} and (state.instance_end or not has_interruption_notice):
+        return _explain_not_joined(state)
+
+    # Losing the instance or the NodeClaim explains a failure of any remaining step.
+    if state.instance_end:
+        return Failure(f"instance {state.instance} {state.instance_end}", "try again")
+    if state.claim_gone:
+        cause = "the NodeClaim was deleted"
+        if has_interruption_notice:
+            cause = "EC2 has given notice that it takes the instance back"
+        return Failure(cause, f"try again; {_JOURNAL_ADVICE}")
+
     if step == "ready":
-        return _not_ready(seen)
-    if seen.pod_gone:
+        return _explain_node_not_ready(state)
+    if state.pod_gone:
         advice = "try again; if you did not delete it, look for a controller that removes pods from Joinery's namespace"
         return Failure("the pod was deleted before the test had ended", advice)
-    if step == "pod" or seen.pod_error:
-        return _not_started(seen)
-    later = {"daemonsets": _daemonset_not_ready, "peer": _no_peer, "pull": _not_pulled}
-    return later[step](seen) if step in later else _not_reached(step, seen)
+    if step == "pod" or state.pod_error:
+        return _explain_pod_not_started(state)
+    if step == "daemonsets":
+        return _explain_daemonset_not_ready(state)
+    if step == "peer":
+        return _explain_peer_failure(state)
+    if step == "pull":
+        return _explain_image_not_pulled(state)
+    return _explain_api_server_not_reached(step, state)
 
 
-def _daemonset_not_ready(seen: Seen) -> Failure:
-    """Return the failure for the first DaemonSet that is not ready on the node, in the kubelet's words."""
-    (name, pod), *others = _unready_daemonsets(seen) or [("", {})]
-    why = _kubelets_words(pod) or ("its readiness probe does not succeed" if pod else "it has no pod there")
-    more = f", like {count(len(others), 'other')}" * bool(others)
-    namespace, _, own = name.partition("/")
-    advice = (
-        "compare the class with your workers: `joinery check`; look at the DaemonSet: "
-        f"`kubectl describe ds -n {shell(namespace)} {shell(own)}`"
-    )
-    return Failure(f"DaemonSet {name} is not ready on the node{more}: {why}", advice)
-
-
-def _no_peer(seen: Seen) -> Failure:
-    """Return the failure for a pod on another node that has not started, or does not reach the test pod."""
-    targets = seen.targets or Targets()
-    if not any("running" in status.get("state", {}) for status in _container_statuses(seen.peer_pod)):
-        why = _kubelets_words(seen.peer_pod) or "the kubelet has not said why"
-        advice = "this is no fault of the new node; see that the other one has room for a pod and can pull --image"
-        return Failure(f"the pod on node {targets.peer} has not started: {why}", advice)
-    said = seen.warning("Pod", "peer").get("message", "no answer").removeprefix("Startup probe failed: ").strip()
-    advice = "check that the security groups let the pod network's traffic pass between old and new nodes"
-    if targets.is_peer_in_subnet:
-        advice = f"if the pod network has no tunnel within a subnet, set spec.sourceDestCheck: false; else {advice}"
-    return Failure(f"a pod on node {targets.peer} does not reach the pod on the new node: {said}", advice)
-
-
-def _not_pulled(seen: Seen) -> Failure:
-    """Return the failure for an image that the node has not pulled."""
-    image = (seen.targets or Targets()).image
-    advice = "check that nodes reach its registry, or name another image with --pull"
-    if is_ecr_image(image):
-        advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; see: `joinery check`"
-    return Failure(f"the node has not pulled {image}: {_kubelets_words(seen.pull_pod) or 'it takes long'}", advice)
-
-
-def _kubelets_words(pod: Manifest) -> str:
-    """Return why a pod's containers wait or the pod was rejected, as its status says; "" if it does not."""
-    status = pod.get("status", {})
-    statuses = (*(status.get("initContainerStatuses") or ()), *_container_statuses(pod))
-    waiting = [w for one in statuses if (w := one.get("state", {}).get("waiting"))]
-    errors = (_waiting_error(w.get("reason", ""), w["message"]) for w in waiting if w.get("message"))
-    said = (*errors, status.get("message"), *(w.get("reason") for w in waiting))
-    return next(filter(None, said), "")
-
-
-def _waiting_error(reason: str, message: str) -> str:
-    """Return a waiting container's message. If some of it has to be left out, return its reason and the rest."""
-    words = waiting_words(reason, message)
-    return message if words == f"{reason}: {message}" else words
-
-
-def _was_interrupted(seen: Seen) -> bool:
-    return seen.claim is not None and seen.claim.interruption is not None
-
-
-def _not_launched(seen: Seen) -> Failure:
-    """Return the cause and advice for an instance that was not launched, based on the NodeClaim's last warning."""
-    event = seen.warning("NodeClaim")
+def _explain_not_launched(state: Seen) -> Failure:
+    """Return the failure for an instance that was not launched, based on the NodeClaim's last Warning Event."""
+    event = state.warning("NodeClaim")
     if not event:
-        what = "the NodeClaim was deleted before it had an instance" if seen.claim_gone else "nothing was launched"
-        return Failure(what, f"{_JOURNAL}; {_CHECK}")
+        cause = "the NodeClaim was deleted before it had an instance" if state.claim_gone else "nothing was launched"
+        return Failure(cause, f"{_JOURNAL_ADVICE}; {_CHECK_ADVICE}")
+
+    message = event["message"]
+    # For some errors, the daemon has appended advice to the message. Split that off, so that it is not shown twice.
     for advice in (*RESTRICTIONS.values(), POLICY_ADVICE):
-        if advice in event["message"]:
-            return Failure(f"EC2 has refused the launch: {event['message'].replace(f'; {advice}', '')}", advice)
-    if any(code in event["message"] for code in QUOTAS):
+        if advice in message:
+            without_advice = message.replace(f"; {advice}", "")
+            return Failure(f"EC2 has refused the launch: {without_advice}", advice)
+    if any(code in message for code in QUOTAS):
         advice = "request a higher quota in Service Quotas, or end other instances; to see the quotas: `joinery check`"
-        return Failure(f"the account's quota has no room for the machine: {event['message']}", advice)
+        return Failure(f"the account's quota has no room for the machine: {message}", advice)
     if event.get("reason") == "InsufficientCapacityError":
-        advice = f"try again, which takes the next cheapest machine; if that goes on, {_CHECK}"
-        return Failure(f"EC2 has no such machine for this account now: {event['message']}", advice)
-    return Failure(f"EC2 has refused the launch: {event['message']}", _CHECK)
+        advice = f"try again, which takes the next cheapest machine; if that goes on, {_CHECK_ADVICE}"
+        return Failure(f"EC2 has no such machine for this account now: {message}", advice)
+    return Failure(f"EC2 has refused the launch: {message}", _CHECK_ADVICE)
 
 
-def registration_refusal(seen: Seen) -> str:
-    """Return the error that keeps the daemon from registering a node that has joined, or "" if there is none."""
-    claim, event = seen.claim, seen.warning("NodeClaim")
-    if claim is None or claim.is_true("Registered") or join_progress.read(seen.console).phase != "joined":
-        return ""
-    at, launched = parse_time(event.get("lastTimestamp") or ""), claim.changed_at("Launched")
-    return str(event["message"]) if at is not None and launched is not None and at > launched else ""
+def _explain_not_joined(state: Seen) -> Failure:
+    """Return the failure for an instance that has not joined, based on its console output and its state in EC2."""
+    progress = join_progress.read(state.console)
+    subject = f"instance {state.instance}"
+    if state.instance_end and not progress.failed:
+        subject += f" {state.instance_end}, and"
 
+    if registration_error := registration_refusal(state):
+        return Failure(f"{subject} has joined, but is not registered: {registration_error}", _CHECK_ADVICE)
+    cause_from_console = f"{subject} has not joined: {progress.sentence}"
+    if _SIGNATURE_ERROR.search(progress.sentence):
+        return Failure(cause_from_console, _SIGNATURE_ADVICE)
 
-def _not_joined(seen: Seen) -> Failure:
-    """Return the cause and advice for an instance that has not joined.
+    # Instance types without a live console, such as t2, show no output or old output until minutes after they stop.
+    console_shows_end = progress.shut_down or progress.failed
+    console_may_lag = not console_shows_end and (bool(state.instance_end) or not progress.lines)
+    if progress.phase and not console_may_lag:
+        return Failure(cause_from_console, _ADVICE_BY_PHASE.get(progress.phase, _AMI_ADVICE))
 
-    They are based on the console output and, if the instance has ended, on EC2's reason for that.
-    """
-    progress, machine = join_progress.read(seen.console), f"instance {seen.instance}"
-    if seen.instance_end and not progress.failed:
-        machine += f" {seen.instance_end}, and"
-    if refusal := registration_refusal(seen):
-        return Failure(f"{machine} has joined, but is not registered: {refusal}", _CHECK)
-    if _SIGNATURE.search(progress.sentence):
-        return Failure(f"{machine} has not joined: {progress.sentence}", _SIGNATURE_ADVICE)
-    # Types without a live console, such as t2, show nothing or an old part until minutes after their end.
-    is_late = not progress.shut_down and not progress.failed and bool(seen.instance_end or not progress.lines)
-    if progress.phase and not is_late:
-        return Failure(f"{machine} has not joined: {progress.sentence}", _ADVICE_BY_PHASE.get(progress.phase, _IMAGE))
-    if failure := _not_booted(seen):
-        return failure
-    if seen.console_error:
-        return Failure(f"{machine} has not joined; its console cannot be read: {seen.console_error}", _CHECK)
-    if is_late:
-        shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
-        advice = f"wait a few minutes for EC2 to post the console, then read it: `joinery logs {shell(seen.instance)}`"
-        return Failure(f"{machine} has not joined; EC2 shows {shown}", advice)
-    return Failure(f"{machine} has not joined: {progress.sentence}", f"{_IMAGE}, and that the image runs userData")
-
-
-def _not_booted(seen: Seen) -> Failure | None:
-    """Return the failure for an instance that EC2 has not started, or None if it has."""
-    if is_refused_key(seen.instance_end):
-        return Failure(f"instance {seen.instance} {seen.instance_end}", REFUSED_KEY_ADVICE)
-    if seen.instance_pending:
+    if is_refused_key(state.instance_end):  # EC2 probably could not use a disk's KMS key, so nothing has booted
+        return Failure(f"instance {state.instance} {state.instance_end}", REFUSED_KEY_ADVICE)
+    if state.instance_pending:
         advice = "try again, or give it longer with --timeout boot=10m"
-        return Failure(f"EC2 has not started instance {seen.instance} yet; it is still pending", advice)
-    return None
+        return Failure(f"EC2 has not started instance {state.instance} yet; it is still pending", advice)
+    if state.console_error:
+        return Failure(f"{subject} has not joined; its console cannot be read: {state.console_error}", _CHECK_ADVICE)
+    if console_may_lag:
+        shown = f"its console only up to phase {progress.phase}" if progress.phase else "no output of its script yet"
+        advice = f"wait a few minutes for EC2 to post the console, then read it: `joinery logs {shell(state.instance)}`"
+        return Failure(f"{subject} has not joined; EC2 shows {shown}", advice)
+    # The console has output, but none from the boot script.
+    return Failure(cause_from_console, f"{_AMI_ADVICE}, and that the image runs userData")
 
 
-def _not_ready(seen: Seen) -> Failure:
-    """Return the failure for a node that is not initialized: not Ready, still tainted, or lacking resources."""
-    assert seen.claim is not None
-    conditions = seen.node.get("status", {}).get("conditions") or ()
-    ready: Manifest = next((c for c in conditions if c["type"] == "Ready"), {})
-    pods = f"it must tolerate the node's taints: {_taints(seen)}; to find it: `kubectl get daemonsets -A`"
+def _explain_node_not_ready(state: Seen) -> Failure:
+    """Return the failure for a node that is not Ready, is still tainted, or lacks an address or resources."""
+    claim = state.claim
+    assert claim is not None
+    taints = ", ".join(f"{taint.key}:{taint.effect}" for taint in (*claim.taints, *claim.startup_taints))
+    daemonset_hint = f"it must tolerate the node's taints: {taints}; to find it: `kubectl get daemonsets -A`"
+
+    conditions = state.node.get("status", {}).get("conditions") or ()
+    ready: Manifest = next((condition for condition in conditions if condition["type"] == "Ready"), {})
     if ready.get("status") != "True":
         cause = f"the node is not Ready: {ready.get('message') or 'its kubelet has not reported'}"
-        return Failure(cause, f"check the DaemonSet of the pod network; {pods}")
-    own = {taint.key for taint in seen.claim.taints}
-    if left := [taint["key"] for taint in seen.node["spec"].get("taints") or () if taint["key"] not in own]:
-        return Failure(f"the node still has the taint {left[0]}", f"check the DaemonSet that removes it; {pods}")
-    if _lacks_address(seen):
+        return Failure(cause, f"check the DaemonSet of the pod network; {daemonset_hint}")
+
+    permanent_taint_keys = {taint.key for taint in claim.taints}
+    for taint in state.node["spec"].get("taints") or ():
+        if taint["key"] not in permanent_taint_keys:
+            advice = f"check the DaemonSet that removes it; {daemonset_hint}"
+            return Failure(f"the node still has the taint {taint['key']}", advice)
+
+    if _lacks_internal_ip(state):
         cause = "the node has no address, so kubectl logs and exec cannot reach its pods"
         return Failure(cause, "see that --node-ip in the image and in spec.userData is the machine's own")
     return Failure("the node does not report all resources that its DaemonSets ask for", "check its device plugins")
 
 
-def _taints(seen: Seen) -> str:
-    assert seen.claim is not None
-    return ", ".join(f"{taint.key}:{taint.effect}" for taint in (*seen.claim.taints, *seen.claim.startup_taints))
-
-
-def _not_started(seen: Seen) -> Failure:
-    """Return the failure for a pod that was refused or has not started."""
-    if seen.pod_error:
+def _explain_pod_not_started(state: Seen) -> Failure:
+    """Return the failure for a pod that the API server has rejected, or for a test pod that has not started."""
+    if state.pod_error:
         advice = "let pods into Joinery's namespace, or name an image that your policies allow with --image"
-        return Failure(f"the API server has refused the pod: {seen.pod_error}", advice)
-    waiting = [w for status in _container_statuses(seen.pod) if (w := status.get("state", {}).get("waiting"))]
-    said = [w.get("message") for w in waiting] + [seen.pod.get("status", {}).get("message")]
-    why = next(filter(None, said), None) or seen.warning("Pod").get("message") or "the kubelet has not said why"
-    if any("Image" in w.get("reason", "") for w in waiting):
+        return Failure(f"the API server has refused the pod: {state.pod_error}", advice)
+
+    waiting_states = _waiting_states(_container_statuses(state.pod))
+    messages = [waiting.get("message") for waiting in waiting_states]
+    messages.append(state.pod.get("status", {}).get("message"))
+    messages.append(state.warning("Pod").get("message"))
+    cause = _first_nonempty(messages) or "the kubelet has not said why"
+
+    has_image_error = any("Image" in waiting.get("reason", "") for waiting in waiting_states)  # such as ErrImagePull
+    if has_image_error:
         advice = "check that nodes reach the registry, or name a busybox image that they can pull with --image"
     else:
         advice = "check the pod network, and that containerd and the kubelet of the image use the same cgroup driver"
-    return Failure(f"the pod has not started: {why}", advice)
+    return Failure(f"the pod has not started: {cause}", advice)
 
 
-def _not_reached(step: str, seen: Seen) -> Failure:
-    """Return the cause and advice for a test pod that cannot reach the API server.
+def _explain_daemonset_not_ready(state: Seen) -> Failure:
+    """Return the failure for the first DaemonSet that is not ready on the node, with a count of the others."""
+    unready = _unready_daemonsets(state)
+    qualified_name, pod = unready[0] if unready else ("", {})
+    cause = _kubelet_explanation(pod)
+    if not cause:
+        cause = "its readiness probe does not succeed" if pod else "it has no pod there"
+    others = f", like {count(len(unready) - 1, 'other')}" if len(unready) > 1 else ""
 
-    ``step`` is "service" or "dns". The cause quotes the last probe message of that step's container.
-    """
-    said = seen.warning("Pod", step).get("message", "no answer").removeprefix("Startup probe failed: ").strip()
+    namespace, _, name = qualified_name.partition("/")
+    advice = (
+        "compare the class with your workers: `joinery check`; look at the DaemonSet: "
+        f"`kubectl describe ds -n {shell(namespace)} {shell(name)}`"
+    )
+    return Failure(f"DaemonSet {qualified_name} is not ready on the node{others}: {cause}", advice)
+
+
+def _explain_api_server_not_reached(step: str, state: Seen) -> Failure:
+    """Return the failure for a test pod that cannot reach the API server. ``step`` is "service" or "dns"."""
+    probe_error = _last_probe_error(state, container=step)
     if step == "service":
         advice = "check that kube-proxy runs on new nodes, and that the security groups let them reach the API server"
-        return Failure(f"the pod does not reach the API server at the address of its Service: {said}", advice)
+        return Failure(f"the pod does not reach the API server at the address of its Service: {probe_error}", advice)
     advice = (
         "check that CoreDNS runs, and that pods reach it across nodes: the security groups must let the pod network's "
         "traffic pass between old and new nodes"
     )
-    return Failure(f"the pod reaches the API server by address, but not by name: {said}", advice)
+    return Failure(f"the pod reaches the API server by address, but not by name: {probe_error}", advice)
+
+
+def _explain_peer_failure(state: Seen) -> Failure:
+    """Return the failure for a peer pod that has not started, or does not reach the test pod."""
+    targets = state.targets or Targets()
+    if not any(_is_running(status) for status in _container_statuses(state.peer_pod)):
+        cause = _kubelet_explanation(state.peer_pod) or "the kubelet has not said why"
+        advice = "this is no fault of the new node; see that the other one has room for a pod and can pull --image"
+        return Failure(f"the pod on node {targets.peer} has not started: {cause}", advice)
+
+    probe_error = _last_probe_error(state, container="peer")
+    advice = "check that the security groups let the pod network's traffic pass between old and new nodes"
+    if targets.is_peer_in_subnet:
+        advice = f"if the pod network has no tunnel within a subnet, set spec.sourceDestCheck: false; else {advice}"
+    return Failure(f"a pod on node {targets.peer} does not reach the pod on the new node: {probe_error}", advice)
+
+
+def _explain_image_not_pulled(state: Seen) -> Failure:
+    image = (state.targets or Targets()).image
+    if is_ecr_image(image):
+        advice = "check spec.ecrCredentialProvider and the rights of the nodes' role; see: `joinery check`"
+    else:
+        advice = "check that nodes reach its registry, or name another image with --pull"
+    cause = _kubelet_explanation(state.pull_pod) or "it takes long"
+    return Failure(f"the node has not pulled {image}: {cause}", advice)
+
+
+def _lacks_internal_ip(state: Seen) -> bool:
+    """Return whether the Node exists but has no InternalIP, as happens if the kubelet's --node-ip is not its own."""
+    addresses = state.node.get("status", {}).get("addresses") or ()
+    return bool(state.node) and not any(address["type"] == "InternalIP" for address in addresses)
+
+
+def _unready_daemonsets(state: Seen) -> list[tuple[str, Manifest]]:
+    """Return ``namespace/name`` and the pod of each DaemonSet that is not ready on the node. A missing pod is {}."""
+    targets = state.targets or Targets()
+    unready = []
+    for uid, name in targets.daemonsets.items():
+        pod = state.daemons.get(uid, {})
+        if not _is_ready(pod):
+            unready.append((name, pod))
+    return unready
+
+
+def _is_ready(pod: Manifest) -> bool:
+    conditions = pod.get("status", {}).get("conditions") or ()
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
+
+
+def _is_running(container_status: Manifest) -> bool:
+    return "running" in container_status.get("state", {})
+
+
+def _has_pulled(pod: Manifest) -> bool:
+    """Return whether the pod's image is on its node, even if no container could be created from it."""
+    for status in _container_statuses(pod):
+        if status.get("imageID"):
+            return True
+        if status.get("state", {}).get("waiting", {}).get("reason") in _WAITING_REASONS_AFTER_PULL:
+            return True
+    return False
+
+
+def _last_probe_error(state: Seen, container: str) -> str:
+    """Return the output of the container's last failed startup probe, which the kubelet reports in an Event."""
+    message: str = state.warning("Pod", container).get("message", "no answer")
+    return message.removeprefix("Startup probe failed: ").strip()
+
+
+def _kubelet_explanation(pod: Manifest) -> str:
+    """Return why the pod is not running, or "" if its status does not say.
+
+    The most specific text wins: a waiting container's message, the pod's own message, a waiting container's reason.
+    """
+    pod_status = pod.get("status", {})
+    init_statuses = pod_status.get("initContainerStatuses") or ()
+    waiting_states = _waiting_states([*init_statuses, *_container_statuses(pod)])
+
+    texts: list[str | None] = []
+    for waiting in waiting_states:
+        if waiting.get("message"):
+            texts.append(_filtered_message(waiting.get("reason", ""), waiting["message"]))
+    texts.append(pod_status.get("message"))
+    texts += [waiting.get("reason") for waiting in waiting_states]
+    return _first_nonempty(texts)
+
+
+def _filtered_message(reason: str, message: str) -> str:
+    """Return a waiting container's message, or its reason with what remains if ``waiting_words`` removes part of it."""
+    filtered = waiting_words(reason, message)
+    is_unchanged = filtered == f"{reason}: {message}"
+    return message if is_unchanged else filtered
+
+
+def _waiting_states(container_statuses: Iterable[Manifest]) -> list[Manifest]:
+    """Return ``state.waiting`` of each container that is waiting."""
+    states = (status.get("state", {}).get("waiting") for status in container_statuses)
+    return [waiting for waiting in states if waiting]
+
+
+def _first_nonempty(texts: Iterable[str | None]) -> str:
+    return next((text for text in texts if text), "")
 
 
 def _container_statuses(pod: Manifest) -> Iterator[Manifest]:

@@ -9,7 +9,7 @@ from agent.model import names
 from agent.model.kubernetes import Node
 from agent.try_node import step_verdicts
 from agent.try_node.next_command import next_command
-from agent.try_node.peer_and_image_choice import _images
+from agent.try_node.peer_and_image_choice import _ranked_images
 from tests.build import NOW, claim, conditions, machine, meta, pool, snapshot
 
 FIRST = "joinery cost --step first >first.sh"
@@ -25,7 +25,7 @@ def test_the_teams_own_registry_is_tried_before_public_ones() -> None:
         }
         for image in ("docker.io/library/redis:7", "harbor.internal/shop/web:7", "alpine")
     ]
-    assert min(_images(pods, pool(), new, {"old": old}))[1] == "harbor.internal/shop/web:7"
+    assert min(_ranked_images(pods, pool(), new, {"old": old}))[1] == "harbor.internal/shop/web:7"
 
 
 def test_a_node_without_an_address_is_not_ready() -> None:
