@@ -1,25 +1,25 @@
-"""Errors of SSH connections. Each message is one sentence with what to do about it."""
+"""Errors of SSH connections. The type gives the cause, and the message tells the user what to do."""
 # ruff: noqa: N818 - the names are clearer without an Error suffix
 
 
 class SshError(Exception):
-    """A machine cannot be reached over SSH, or a command on it failed."""
+    """A host cannot be reached over SSH, or a command on it failed."""
 
 
 class Unreachable(SshError):
-    """No SSH server answers at the address."""
+    """No SSH server responds at the address."""
 
 
 class UnknownHost(SshError):
-    """The machine's host key is not in the known_hosts file, so its identity cannot be verified."""
+    """The host's key is not in the known_hosts file, so the host's identity cannot be verified."""
 
 
 class ChangedHost(SshError):
-    """The machine's host key differs from the one in the known_hosts file."""
+    """The host's key differs from the one in the known_hosts file."""
 
 
 class LoginRefused(SshError):
-    """The machine does not accept the user or the keys."""
+    """The host does not accept the user or the keys."""
 
 
 class NotRoot(SshError):
