@@ -1,6 +1,12 @@
-"""The table of instance types and prices that ships with the agent.
+"""The instance types and prices that are bundled with Joinery, and the ``PriceTable`` that holds a region's prices.
 
-This module does not import boto3, so that planning from files need not wait for that import.
+Joinery needs instance types and prices even when it cannot ask AWS: to plan from files, in the sandbox, and until the
+Pricing API has responded. So ``instance_types.json``, beside this file, describes every type, with the on-demand
+prices of one region. ``agent.aws.prices`` starts from those prices and replaces them with the ones that it reads.
+
+Prices are in nano-dollars (10^-9 USD) per hour. An *offering* is an instance type in one zone with one capacity type.
+
+Do not import boto3 here: the import is slow, and planning from files does not need it.
 """
 
 import functools
@@ -18,42 +24,53 @@ from agent.model.names import InstanceTypeName, Zone
 from agent.model.plan import Snapshot
 
 LABEL: Final = "karpenter.k8s.aws/instance-"
+"""The common prefix of Karpenter's labels for the properties of an instance type."""
+ENCLAVES: Final = "karpenter.k8s.aws/nitro-sandbox"
+"""The label that says whether a type supports Nitro Enclaves."""
 ARCHITECTURES: Final = {"x86_64": "amd64", "arm64": "arm64"}
 """Kubernetes' name for each EC2 architecture that can run Linux nodes."""
-UNSTATED_ATTACHMENTS: Final = 20
-"""The number of EBS volumes assumed when EC2 gives no figure. Nearly all types allow at least as many."""
-_NAME: Final = re.compile(r"^([a-z]+)(?:-[0-9]+tb)?([0-9]+).*\.")
-ENCLAVES: Final = "karpenter.k8s.aws/nitro-sandbox"
-"""Label that says whether a type supports Nitro Enclaves."""
-_NESTED: Final = re.compile(r"([cmr][78]i(-flex)?|[cmr]8id|r7iz|i7ie?|x8i)\.(?!metal)")
-"""Types that support nested virtualization, according to DescribeInstanceTypes."""
-_NO_ENCLAVES: Final = re.compile(
+DEFAULT_EBS_ATTACHMENTS: Final = 20
+"""The limit of EBS volumes that is assumed when EC2 states none. Nearly all types allow at least as many."""
+DEDICATED_SURCHARGE_PERCENT: Final = 10
+"""An estimate of how much more dedicated tenancy costs than shared tenancy."""
+
+_CATEGORY_AND_GENERATION: Final = re.compile(r"^([a-z]+)(?:-[0-9]+tb)?([0-9]+).*\.")
+"""Finds "m" and "7" in ``m7i.large``, and "u" and "1" in ``u-6tb1.metal``."""
+
+# The bundled table has no columns for the following features, so they are derived from the type's name.
+_TYPES_WITH_NESTED_VIRTUALIZATION: Final = re.compile(r"([cmr][78]i(-flex)?|[cmr]8id|r7iz|i7ie?|x8i)\.(?!metal)")
+"""According to DescribeInstanceTypes."""
+_TYPES_WITHOUT_ENCLAVES: Final = re.compile(
     r"(a1|g4ad|im4gn|is4gen|p6-b200|t[1-9][a-z]*|trn1n?|vt1|(hpc|u-|u7)[^.]*|[^.]*-flex)\."
 )
 """Nitro types that have enough cores for an enclave but support none, according to DescribeInstanceTypes."""
-_NO_THREADS: Final = re.compile(r"[cmrx]8a")
-"""Families with enclaves in which each vCPU is a core, as with arm64."""
-_NO_CLUSTER: Final = re.compile(r"(c1|m[1-3]|t[1-9][a-z]*|vt1|mac[^.]*|[^.]*-flex)\.")
-"""Types that cannot be in a placement group of the strategy cluster (docs.aws.amazon.com/AWSEC2/latest/UserGuide/
-placement-strategies.html)."""
-DEDICATED_PERCENT: Final = 10
-"""The estimated surcharge for dedicated tenancy, in percent."""
-_NO_DEDICATED: Final = re.compile(r"(t[12]|t3a|t4g|[^.]*-flex)\.")
-"""Types that are assumed to lack dedicated tenancy until dedicated prices have been read from AWS."""
-_ON_DEMAND, _SPOT = 1, 2
+_TYPES_WITHOUT_HYPERTHREADING: Final = re.compile(r"[cmrx]8a")
+"""x86 families in which each vCPU is a whole core, as with arm64. Only families with enclaves are listed."""
+_TYPES_WITHOUT_CLUSTER_PLACEMENT: Final = re.compile(r"(c1|m[1-3]|t[1-9][a-z]*|vt1|mac[^.]*|[^.]*-flex)\.")
+"""According to docs.aws.amazon.com/AWSEC2/latest/UserGuide/placement-strategies.html."""
+_TYPES_WITHOUT_DEDICATED_TENANCY: Final = re.compile(r"(t[12]|t3a|t4g|[^.]*-flex)\.")
+"""An assumption that applies only until the prices for dedicated tenancy have been read from AWS."""
+
+_USAGE_BITS: Final = {"on-demand": 1, "spot": 2}
+"""The bit in ``_Row.usage`` for each capacity type."""
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One instance type of the shipped table. 0 or "" means that EC2 gives no value."""
+    """One instance type in ``instance_types.json``. 0 or "" means that EC2 gives no value.
+
+    A row is stored as a JSON array, so the order of the fields is the file's format.
+    """
 
     arch: str
     vcpus: int
     memory_mib: int
     interfaces: int
+    """The maximum number of network interfaces."""
     ipv4: int
+    """The maximum number of IPv4 addresses per network interface."""
     price_nano_usd: int
     usage: int
-    """Bits: 1 on-demand, 2 spot."""
+    """The capacity types that the type can be launched as: a mask of ``_USAGE_BITS``."""
     cpu_manufacturer: str
     clock_mhz: int
     ebs_mbps: int
@@ -61,17 +78,21 @@ class _Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     encryption_in_transit: int
     hypervisor: str
     attachments: int
-    """EBS volumes, the root volume included; 0 where EC2 gives no figure."""
+    """The maximum number of EBS volumes, including the root volume."""
     labels: dict[str, str] = {}
     """Labels that follow from neither the name nor the other columns, without their common prefix."""
     devices: dict[str, int] = {}
+    """The number of GPUs and accelerators, by extended resource name."""
     store_gb: int = 0
+    """The total size of the instance store."""
     metal: bool = False
     cards: tuple[tuple[int, int], ...] = ()
     """For each network card, its number of interfaces and 1 if it supports EFA. Empty: one card, without EFA."""
 
 
 class _Table(msgspec.Struct, frozen=True):
+    """The content of ``instance_types.json``."""
+
     source: str
     date: str
     region: str
@@ -79,24 +100,25 @@ class _Table(msgspec.Struct, frozen=True):
 
 
 class ShippedCatalog(msgspec.Struct, frozen=True):
-    """The table that ships with the agent: for the sandbox, for plans without AWS, and as a fallback."""
+    """The bundled table, converted to the model's types."""
 
     source: str
+    """Where the data comes from, as text for users."""
     date: str
-    """Year and month of the prices."""
+    """The year and month of the prices."""
     region: str
-    """Region of the prices; the facts hold everywhere."""
+    """The region of the prices. The descriptions of the types are valid in every region."""
     types: tuple[InstanceTypeFacts, ...]
     prices_nano_usd: dict[InstanceTypeName, int]
     """On-demand, Linux, shared tenancy, per hour."""
 
 
 class PriceTable(msgspec.Struct, frozen=True):
-    """The prices of one region, and where they come from."""
+    """The hourly prices of one region in nano-dollars, and where they come from."""
 
     region: str
     date: str
-    """The date of the on-demand prices: a month for shipped ones, else the day they were read."""
+    """The date of the on-demand prices: a month for bundled ones, else the day they were read."""
     source: str
     exact: bool
     """False if these are prices of another region, which rank types well but are off by 10 to 50 %."""
@@ -105,6 +127,7 @@ class PriceTable(msgspec.Struct, frozen=True):
     on_demand_at: datetime | None = None
     """When the on-demand prices were last read from AWS, or None if never."""
     spot_at: datetime | None = None
+    """When the spot prices were last read from AWS, or None if never."""
     dedicated: dict[InstanceTypeName, int] = {}
     """On-demand prices with dedicated tenancy. Empty until read from AWS; ``market`` estimates them meanwhile."""
 
@@ -120,48 +143,71 @@ class PriceTable(msgspec.Struct, frozen=True):
         return self.spot.get((instance_type, zone))
 
     def market(self, zones: Mapping[InstanceTypeName, tuple[Zone, ...]]) -> Market:
-        """Return a ``Market`` with these prices, given the zones that offer each instance type.
+        """Return these prices in the form that provisioning uses, given the zones that offer each instance type.
 
         Prices for dedicated tenancy are estimated if they have not been read from AWS.
         """
-        spot = {
-            (name, zone): price
-            for name, offered in zones.items()
-            for zone in offered
-            if (price := self.price(name, zone, "spot")) is not None
-        }
-        dedicated = self.dedicated or {
-            name: price if ".metal" in name else price * (100 + DEDICATED_PERCENT) // 100
-            for name, price in self.on_demand.items()
-            if not _NO_DEDICATED.match(name)
-        }
-        return Market(zones=zones, on_demand=self.on_demand, spot=spot, region=self.region, dedicated=dedicated)
+        spot_prices = {}
+        for name, offering_zones in zones.items():
+            for zone in offering_zones:
+                price = self.price(name, zone, "spot")
+                if price is not None:
+                    spot_prices[name, zone] = price
+        return Market(
+            zones=zones,
+            on_demand=self.on_demand,
+            spot=spot_prices,
+            region=self.region,
+            dedicated=self.dedicated or _estimate_dedicated_prices(self.on_demand),
+        )
+
+
+def _estimate_dedicated_prices(shared_prices: Mapping[InstanceTypeName, int]) -> dict[InstanceTypeName, int]:
+    dedicated_prices = {}
+    for name, price in shared_prices.items():
+        if _TYPES_WITHOUT_DEDICATED_TENANCY.match(name):
+            continue
+        if ".metal" in name:  # bare metal is always dedicated, so there is no surcharge
+            dedicated_prices[name] = price
+        else:
+            dedicated_prices[name] = price * (100 + DEDICATED_SURCHARGE_PERCENT) // 100
+    return dedicated_prices
 
 
 def with_running_prices(snapshot: Snapshot, table: PriceTable) -> Snapshot:
-    """Return the snapshot with the table's prices of its claims and instances, and with the table's origin."""
-    running = {offering_key(claim.meta.labels) for claim in snapshot.claims}
-    running |= {f"{one.instance_type}/{one.zone}/{one.capacity_type}" for one in snapshot.machines or ()}
-    prices = dict[str, int]()
-    for key in sorted(running):
-        kind, zone, capacity_type = key.split("/", 2)
-        name = InstanceTypeName(kind)
-        if price := table.price(name, Zone(zone), capacity_type) or table.on_demand.get(name):
+    """Return a copy of the cluster's snapshot that has the prices of the offerings that are in use.
+
+    An offering is in use if a NodeClaim or an instance has it. Without a spot price, it gets the on-demand price.
+    If the table's prices are borrowed from another region, the snapshot's ``prices_of`` names that region.
+    """
+    offering_keys = {offering_key(claim.meta.labels) for claim in snapshot.claims}
+    for instance in snapshot.machines or ():
+        offering_keys.add(f"{instance.instance_type}/{instance.zone}/{instance.capacity_type}")
+
+    prices: dict[str, int] = {}
+    for key in sorted(offering_keys):
+        type_name, zone, capacity_type = key.split("/", 2)
+        instance_type = InstanceTypeName(type_name)
+        price = table.price(instance_type, Zone(zone), capacity_type) or table.on_demand.get(instance_type)
+        if price:
             prices[key] = price
-    prices_of = "" if table.exact else shipped_catalog().region
-    return msgspec.structs.replace(snapshot, running_prices=prices, prices_of=prices_of)
+
+    borrowed_from_region = "" if table.exact else shipped_catalog().region
+    return msgspec.structs.replace(snapshot, running_prices=prices, prices_of=borrowed_from_region)
 
 
 @functools.cache
 def shipped_catalog() -> ShippedCatalog:
-    """Read the shipped table, once."""
-    table = msgspec.json.decode(Path(__file__).with_name("instance_types.json").read_bytes(), type=_Table)
+    """Return the bundled instance types and prices. The file is read only once."""
+    path = Path(__file__).with_name("instance_types.json")
+    table = msgspec.json.decode(path.read_bytes(), type=_Table)
+    prices = {InstanceTypeName(name): row.price_nano_usd for name, row in table.types.items() if row.price_nano_usd > 0}
     return ShippedCatalog(
         source=table.source,
         date=table.date,
         region=table.region,
-        types=tuple(_facts_of_row(name, row) for name, row in table.types.items()),
-        prices_nano_usd={InstanceTypeName(n): r.price_nano_usd for n, r in table.types.items() if r.price_nano_usd > 0},
+        types=tuple(_parse_row(name, row) for name, row in table.types.items()),
+        prices_nano_usd=prices,
     )
 
 
@@ -171,15 +217,21 @@ def currency(region: str) -> str:
 
 
 def price_table(region: str) -> PriceTable:
-    """Return the prices that ship with Joinery, as a table for this region.
+    """Return the bundled prices as a table for this region.
 
-    The shipped prices come from a single region. For any other region, the table is marked as inexact.
+    The bundled prices come from a single region. For any other region, the table is marked as inexact.
     """
-    shipped = shipped_catalog()
-    exact = region == shipped.region
-    source = shipped.source if exact else f"{shipped.source}; prices of {shipped.region} stand in for {region}"
+    bundled = shipped_catalog()
+    is_exact = region == bundled.region
+    source = bundled.source
+    if not is_exact:
+        source = f"{bundled.source}; prices of {bundled.region} stand in for {region}"
     return PriceTable(
-        region=region, date=shipped.date, source=source, exact=exact, on_demand=dict(shipped.prices_nano_usd)
+        region=region,
+        date=bundled.date,
+        source=source,
+        exact=is_exact,
+        on_demand=dict(bundled.prices_nano_usd),
     )
 
 
@@ -194,14 +246,15 @@ def labels_from_type_name(name: str, vcpus: int, memory_mib: int) -> dict[str, s
         "capability-flex": "true" if "-flex" in family else "false",
         "tenancy": "default",
     }
-    if (parts := _NAME.match(name)) is not None:
-        labels |= {"category": parts.group(1), "generation": parts.group(2)}
-    return {LABEL + k: v for k, v in labels.items()}
+    if match := _CATEGORY_AND_GENERATION.match(name):
+        category, generation = match.groups()
+        labels |= {"category": category, "generation": generation}
+    return {LABEL + key: value for key, value in labels.items()}
 
 
-def _facts_of_row(name: str, row: _Row) -> InstanceTypeFacts:
-    """Convert a row of the shipped table. Features without a column, such as enclaves, are derived from the name."""
-    columns = {
+def _row_labels(name: str, row: _Row) -> dict[str, str]:
+    """Return all node labels of a type in the bundled table. A column without a value yields no label."""
+    column_labels = {
         "cpu-manufacturer": row.cpu_manufacturer,
         "cpu-sustained-clock-speed-mhz": str(row.clock_mhz or ""),
         "ebs-bandwidth": str(row.ebs_mbps or ""),
@@ -209,24 +262,37 @@ def _facts_of_row(name: str, row: _Row) -> InstanceTypeFacts:
         "encryption-in-transit-supported": "true" if row.encryption_in_transit else "false",
         "hypervisor": row.hypervisor,
     }
-    described = {LABEL + k: v for k, v in (columns | row.labels).items() if v}
-    labels = labels_from_type_name(name, row.vcpus, row.memory_mib) | described
-    cores = row.vcpus if row.arch == "arm64" or _NO_THREADS.match(name) else row.vcpus // 2
-    labels[ENCLAVES] = "true" if row.hypervisor == "nitro" and cores > 1 and not _NO_ENCLAVES.match(name) else "false"
+    labels = labels_from_type_name(name, row.vcpus, row.memory_mib)
+    for key, value in (column_labels | row.labels).items():
+        if value:
+            labels[LABEL + key] = value
+    labels[ENCLAVES] = "true" if _supports_enclaves(name, row) else "false"
+    return labels
+
+
+def _supports_enclaves(name: str, row: _Row) -> bool:
+    # An enclave takes whole cores, and the instance must keep one for itself.
+    is_one_vcpu_per_core = row.arch == "arm64" or _TYPES_WITHOUT_HYPERTHREADING.match(name)
+    cores = row.vcpus if is_one_vcpu_per_core else row.vcpus // 2
+    return row.hypervisor == "nitro" and cores > 1 and not _TYPES_WITHOUT_ENCLAVES.match(name)
+
+
+def _parse_row(name: str, row: _Row) -> InstanceTypeFacts:
+    """Convert a row of the bundled table. The result must equal what ``agent.aws.instance_types`` reads from EC2."""
     return InstanceTypeFacts(
         name=InstanceTypeName(name),
         architectures=(row.arch,),
         vcpus=row.vcpus,
         memory_mib=row.memory_mib,
-        usage_classes=tuple(u for u, bit in (("on-demand", _ON_DEMAND), ("spot", _SPOT)) if row.usage & bit),
-        labels=labels,
+        usage_classes=tuple(capacity_type for capacity_type, bit in _USAGE_BITS.items() if row.usage & bit),
+        labels=_row_labels(name, row),
         extended=tuple(sorted(row.devices.items())),
         instance_store_gb=row.store_gb,
         max_interfaces=row.interfaces,
         ipv4_per_interface=row.ipv4,
         bare_metal=row.metal,
-        ebs_attachments=row.attachments or UNSTATED_ATTACHMENTS,
-        nested_virtualization=_NESTED.match(name) is not None,
-        clusters=_NO_CLUSTER.match(name) is None,
+        ebs_attachments=row.attachments or DEFAULT_EBS_ATTACHMENTS,
+        nested_virtualization=_TYPES_WITH_NESTED_VIRTUALIZATION.match(name) is not None,
+        clusters=_TYPES_WITHOUT_CLUSTER_PLACEMENT.match(name) is None,
         cards=tuple(NetworkCard(interfaces, bool(efa)) for interfaces, efa in row.cards),
     )

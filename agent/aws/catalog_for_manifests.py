@@ -1,6 +1,8 @@
-"""Provides instance types without calling AWS: the shipped table, in the zones that the manifests name.
+"""Provides instance types and prices to commands that work without AWS, such as `joinery plan` on manifest files.
 
-Every zone is assumed to offer every type. The table's prices are those of a single region.
+The types and prices come from the table that is bundled with Joinery (``agent.aws.bundled_instance_types``). Its prices
+are those of a single region, and it knows no zones. So the zones are collected from the user's manifests, and every
+zone is assumed to offer every type.
 """
 
 import re
@@ -18,17 +20,20 @@ from agent.model.kubernetes import Node, NodeClaim, NodePool
 from agent.model.names import Zone
 from agent.model.volumes import Volume
 
-_REGION: Final = re.compile(r"([a-z]{2,}(?:-[a-z]+)+-[0-9]+)")
-_ZONE_ID: Final = re.compile(r"-az[0-9]+$")
-_SUFFIXES: Final = ("a", "b", "c")
-"""Zones that nearly every region has; used if the files name none."""
+_REGION_OF_ZONE: Final = re.compile(r"([a-z]{2,}(?:-[a-z]+)+-[0-9]+)")
+"""Finds ``us-east-1`` at the start of a zone name such as ``us-east-1a``."""
+_ZONE_ID_SUFFIX: Final = re.compile(r"-az[0-9]+$")
+"""Tells a zone ID, such as ``use1-az1``, from a zone name."""
+_DEFAULT_ZONE_SUFFIXES: Final = ("a", "b", "c")
+"""The zones that nearly every region has. They are used if the manifests name none."""
 
 
 class ShippedTypes(msgspec.Struct, frozen=True):
-    """The instance types and prices that ship with Joinery, applied to some zones of one region."""
+    """The bundled instance types and prices, for a given set of zones."""
 
     zones: tuple[Zone, ...]
     region: str
+    """The region of the zones, or "" if their names show no region or several."""
     table: PriceTable
     assumed: bool = False
     """Whether the zones are a guess: the region's first three, because the manifests name none."""
@@ -38,7 +43,8 @@ class ShippedTypes(msgspec.Struct, frozen=True):
 
         Every type is assumed to be offered in every zone.
         """
-        market = self.table.market(dict.fromkeys(self.table.on_demand, self.zones))
+        zones_by_type = dict.fromkeys(self.table.on_demand, self.zones)
+        market = self.table.market(zones_by_type)
         market = msgspec.structs.replace(market, region=self.region)
         return types_of_class(shipped_catalog().types, market, node_class)
 
@@ -48,34 +54,58 @@ def types_of_class(
 ) -> tuple[InstanceType, ...]:
     """Return the instance types that this node class can use, with their allocatable resources and offerings.
 
-    A class whose status lists no subnets may use every zone. A class whose status lists no images may use every
-    architecture.
+    A manifest from a file usually has no status. A class without subnets in its status may use every zone of
+    ``market``, and a class without images may use both architectures.
     """
-    subnets = node_class.subnets
-    if not subnets:
-        subnets = tuple(
-            Subnet(f"zone-{z}", z, z if _ZONE_ID.search(z) else "")
-            for z in sorted({z for offered in market.zones.values() for z in offered})
-        )
-    images = node_class.images or tuple(Image(f"any-{a}", architecture=a) for a in ("amd64", "arm64"))
-    anywhere = msgspec.structs.replace(node_class, subnets=subnets, images=images)
+    completed_class = msgspec.structs.replace(
+        node_class,
+        subnets=node_class.subnets or _placeholder_subnets(market),
+        images=node_class.images or _placeholder_images(),
+    )
     if not node_class.kubelet.expressions:
-        return instance_types(facts, market, anywhere)
-    from agent.manifests.kinds.ec2nodeclass_to_model import kubelet_of_type  # noqa: PLC0415 - loads pydantic, which snapshots do not need
+        return instance_types(facts, market, completed_class)
 
-    return instance_types(facts, market, anywhere, kubelet_of_type)
+    # This import loads pydantic, which a plan from a saved snapshot does not otherwise need.
+    from agent.manifests.kinds.ec2nodeclass_to_model import kubelet_of_type  # noqa: PLC0415
+
+    return instance_types(facts, market, completed_class, kubelet_of_type)
+
+
+def _placeholder_subnets(market: Market) -> tuple[Subnet, ...]:
+    """Return a made-up subnet for each zone that offers any instance type."""
+    all_zones: set[Zone] = set()
+    for offering_zones in market.zones.values():
+        all_zones.update(offering_zones)
+
+    subnets = []
+    for zone in sorted(all_zones):
+        zone_id = zone if _ZONE_ID_SUFFIX.search(zone) else ""  # ``zones`` can return an ID in place of a name
+        subnets.append(Subnet(f"zone-{zone}", zone, zone_id))
+    return tuple(subnets)
+
+
+def _placeholder_images() -> tuple[Image, ...]:
+    return tuple(Image(f"any-{architecture}", architecture=architecture) for architecture in ("amd64", "arm64"))
 
 
 def shipped_types(zones: Iterable[Zone], region: str) -> ShippedTypes:
-    """Return the instance types and prices that ship with Joinery, for these zones.
+    """Return the bundled instance types and prices for these zones.
 
-    If no zones are given, zones a, b and c of ``region`` are assumed.
+    If no zones are given, zones a, b and c of ``region`` are assumed. Otherwise the region is taken from the zones'
+    names, and ``region`` applies to the prices only if the names show none.
     """
-    named = tuple(sorted(set(zones)))
-    chosen = named or tuple(Zone(region + suffix) for suffix in _SUFFIXES)
-    regions = sorted({m[1] for z in chosen if (m := _REGION.match(z)) is not None})
-    only = regions[0] if len(regions) == 1 else ""
-    return ShippedTypes(chosen, only, price_table(only or ", ".join(regions) or region), assumed=not named)
+    given_zones = tuple(sorted(set(zones)))
+    default_zones = tuple(Zone(region + suffix) for suffix in _DEFAULT_ZONE_SUFFIXES)
+    chosen_zones = given_zones or default_zones
+
+    matches = (_REGION_OF_ZONE.match(zone) for zone in chosen_zones)
+    regions = sorted({match[1] for match in matches if match is not None})
+    return ShippedTypes(
+        zones=chosen_zones,
+        region=regions[0] if len(regions) == 1 else "",
+        table=price_table(", ".join(regions) or region),
+        assumed=not given_zones,
+    )
 
 
 def zones(
@@ -89,12 +119,20 @@ def zones(
     A zone ID is translated to a zone name through the classes' subnets. If no subnet has that ID, the ID itself is
     returned as a zone.
     """
-    requirements = [Requirements.of(pool.requirements) for pool in pools]
-    requirements += [Requirements.of(term) for volume in volumes for term in volume.terms]
-    found = {zone for entries in requirements for zone in entries.get(names.ZONE).distinct()}
-    subnets = [subnet for node_class in classes for subnet in node_class.subnets]
-    found |= {subnet.zone for subnet in subnets}
-    ids = {zone_id for entries in requirements for zone_id in entries.get(names.ZONE_ID).distinct()}
-    found |= ids - {subnet.zone_id for subnet in subnets}
-    found |= {normalized_labels(node.meta.labels).get(names.ZONE, "") for node in nodes}
-    return frozenset(Zone(zone) for zone in found if zone)
+    all_requirements = [Requirements.of(pool.requirements) for pool in pools]
+    for volume in volumes:
+        all_requirements += [Requirements.of(term) for term in volume.terms]
+    subnets: list[Subnet] = []
+    for node_class in classes:
+        subnets += node_class.subnets
+
+    zone_names: set[str] = set()
+    zone_ids: set[str] = set()
+    for requirements in all_requirements:
+        zone_names.update(requirements.get(names.ZONE).distinct())
+        zone_ids.update(requirements.get(names.ZONE_ID).distinct())
+
+    zone_names |= {subnet.zone for subnet in subnets}
+    zone_names |= zone_ids - {subnet.zone_id for subnet in subnets}
+    zone_names |= {normalized_labels(node.meta.labels).get(names.ZONE, "") for node in nodes}
+    return frozenset(Zone(zone) for zone in zone_names if zone)

@@ -1,17 +1,45 @@
-"""What an instance costs beside its machine: its EBS volumes and its public IPv4 addresses, at list prices."""
+"""Estimates what an instance's EBS volumes and public IPv4 addresses cost.
+
+AWS bills these in addition to the instance type's price. The estimate uses the list prices below, and calls no API.
+Results are in nano-dollars (10^-9 USD) per hour, like all prices in Joinery.
+"""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from agent.model.times import HOURS_PER_MONTH
 
-_ADDRESS_NANO_USD: Final = 5_000_000
-_GIB_MONTH: Final = {"gp3": 0.08, "gp2": 0.10, "io1": 0.125, "io2": 0.125, "st1": 0.045, "sc1": 0.015, "standard": 0.05}
-_IOPS_MONTH: Final = {"gp3": (3000, 0.005), "io1": (0, 0.065), "io2": (0, 0.065)}
-_THROUGHPUT_MONTH: Final = {"gp3": (125, 0.04)}
-"""Dollars in us-east-1, by volume type. Those of IOPS and of MiB/s come after the amount that is included."""
+
+class _PerformancePrice(NamedTuple):
+    """The price of a volume's provisioned IOPS, or of its throughput in MiB/s."""
+
+    included_units: int
+    """The amount that costs nothing extra."""
+    usd_per_unit_month: float
+
+
+_IPV4_NANO_USD_PER_HOUR: Final = 5_000_000
+
+# The prices in us-east-1, by volume type.
+_USD_PER_GIB_MONTH: Final = {
+    "gp3": 0.08,
+    "gp2": 0.10,
+    "io1": 0.125,
+    "io2": 0.125,
+    "st1": 0.045,
+    "sc1": 0.015,
+    "standard": 0.05,
+}
+_IOPS_PRICES: Final = {
+    "gp3": _PerformancePrice(3000, 0.005),
+    "io1": _PerformancePrice(0, 0.065),
+    "io2": _PerformancePrice(0, 0.065),
+}
+_THROUGHPUT_PRICES: Final = {"gp3": _PerformancePrice(125, 0.04)}
+_NO_CHARGE: Final = _PerformancePrice(0, 0.0)
+
 REGION_FACTORS: Final = {
     **dict.fromkeys(("us-east-1", "us-east-2", "us-west-2"), 1.0),
     "eu-north-1": 1.045,
@@ -22,29 +50,37 @@ REGION_FACTORS: Final = {
     **dict.fromkeys(("ap-northeast-1", "ap-northeast-3", "ap-southeast-1", "ap-southeast-2", "us-west-1"), 1.2),
     "sa-east-1": 1.9,
 }
-"""How much dearer volumes are than in us-east-1, whose prices stand in for all other regions."""
+"""Each region's EBS prices as a multiple of those in us-east-1. A region that is not listed gets the factor 1."""
 
 
 class Extras(msgspec.Struct, frozen=True):
-    """Nano-dollars per hour."""
+    """The cost of EBS volumes and of public IPv4 addresses, in nano-dollars per hour."""
 
     disks: int = 0
     addresses: int = 0
 
     @property
     def total(self) -> int:
-        """Both together."""
         return self.disks + self.addresses
 
 
 def extras(region: str, volumes: Iterable[Mapping[str, Any]], addresses: int) -> Extras:
-    """Return the price of these volumes, as DescribeVolumes lists them, and of this many public addresses."""
-    dollars = 0.0
+    """Return the hourly cost of these volumes and of this number of public IPv4 addresses.
+
+    ``volumes`` are in the format of DescribeVolumes. The size of a volume of an unknown type is priced as gp3.
+    """
+    monthly_usd = 0.0
     for volume in volumes:
-        kind = (volume.get("VolumeType") or "gp3").removesuffix("a")  # gp3a and io2a count as gp3 and io2
-        dollars += volume["Size"] * _GIB_MONTH.get(kind, _GIB_MONTH["gp3"])
-        for field, prices in (("Iops", _IOPS_MONTH), ("Throughput", _THROUGHPUT_MONTH)):
-            included, price = prices.get(kind, (0, 0.0))
-            dollars += max(0, (volume.get(field) or 0) - included) * price
-    disks = round(dollars * REGION_FACTORS.get(region, 1.0) * 1e9 / HOURS_PER_MONTH)
-    return Extras(disks, addresses * _ADDRESS_NANO_USD)
+        volume_type = volume.get("VolumeType") or "gp3"
+        volume_type = volume_type.removesuffix("a")  # gp3a and io2a count as gp3 and io2
+        monthly_usd += volume["Size"] * _USD_PER_GIB_MONTH.get(volume_type, _USD_PER_GIB_MONTH["gp3"])
+
+        for field, prices in (("Iops", _IOPS_PRICES), ("Throughput", _THROUGHPUT_PRICES)):
+            price = prices.get(volume_type, _NO_CHARGE)
+            provisioned_units = volume.get(field) or 0
+            billed_units = max(0, provisioned_units - price.included_units)
+            monthly_usd += billed_units * price.usd_per_unit_month
+
+    regional_monthly_usd = monthly_usd * REGION_FACTORS.get(region, 1.0)
+    hourly_nano_usd = round(regional_monthly_usd * 1e9 / HOURS_PER_MONTH)
+    return Extras(disks=hourly_nano_usd, addresses=addresses * _IPV4_NANO_USD_PER_HOUR)

@@ -1,44 +1,65 @@
-"""Renders the IAM policies of the Terraform module ``iam``, which are the one source of Joinery's rights."""
+"""Renders Joinery's IAM policies from the templates of the Terraform module ``iam``.
+
+Users get the policies either from Terraform or from Joinery's commands. Both use the same template files, so that the
+permissions are defined only once. This module implements the two kinds of placeholder that those files contain.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 Document = dict[str, Any]
+"""An IAM policy document, parsed from JSON."""
+
+_PLACEHOLDER: Final = re.compile(r"\$\{(?:jsonencode\((\w+)\)|(\w+))\}")
+"""Matches ``${jsonencode(name)}`` with the name in group 1, and ``${name}`` with the name in group 2."""
 
 
 def policy(name: str, values: Mapping[str, object]) -> Document:
-    """Return the module's policy with this name, such as ``agent``, filled in with the values."""
-    inside = Path(str(resources.files("agent"))) / "policies"
-    folder = inside if inside.is_dir() else Path(__file__).resolve().parents[2] / "terraform/modules/iam/policies"
-    return rendered((folder / f"{name}.json.tftpl").read_text("utf-8"), values)
+    """Return the policy with this name, such as ``agent``, with its placeholders filled in from ``values``."""
+    template = _template_directory() / f"{name}.json.tftpl"
+    return rendered(template.read_text("utf-8"), values)
+
+
+def _template_directory() -> Path:
+    """Return the directory of the templates: the copy in an installed wheel, or else that of the Git checkout."""
+    packaged_directory = Path(str(resources.files("agent"))) / "policies"
+    if packaged_directory.is_dir():
+        return packaged_directory
+    repository_root = Path(__file__).resolve().parents[2]
+    return repository_root / "terraform/modules/iam/policies"
 
 
 def rendered(text: str, values: Mapping[str, object]) -> Document:
-    """Render a policy template of the Terraform modules as ``templatefile`` would, and parse it."""
+    """Render a policy template as Terraform's ``templatefile`` would, and parse the result."""
 
-    def value(match: re.Match[str]) -> str:
-        encoded, plain = match.groups()
-        return msgspec.json.encode(values[encoded]).decode() if encoded else str(values[plain])
+    def substitute(match: re.Match[str]) -> str:
+        json_variable, text_variable = match.groups()
+        if json_variable:
+            return msgspec.json.encode(values[json_variable]).decode()
+        return str(values[text_variable])
 
-    document: Document = msgspec.json.decode(re.sub(r"\$\{(?:jsonencode\((\w+)\)|(\w+))\}", value, text))
+    document: Document = msgspec.json.decode(_PLACEHOLDER.sub(substitute, text))
     return document
 
 
 def only_for(instances: Sequence[str], statement: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the statement for only these of the instances that have a role; unchanged if none is named.
+    """Return a copy of the statement that applies only to calls from the instances with these IDs.
+
+    This is for a role that other instances share. If ``instances`` is empty, the copy is unchanged.
 
     An instance's ``aws:userid`` is ``ROLE-ID:INSTANCE-ID``, and every request has that key:
     https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable
-    It also holds for what a fleet and KMS do for the caller, because AWS passes the caller's session on:
+    That includes the requests that a fleet and KMS make for the caller, because AWS forwards the caller's session:
     https://docs.aws.amazon.com/IAM/latest/UserGuide/access_forward_access_sessions.html
     """
     if not instances:
         return dict(statement)
     condition = statement.get("Condition", {})
-    like = condition.get("StringLike", {}) | {"aws:userid": [f"*:{instance}" for instance in sorted(instances)]}
-    return {**statement, "Condition": condition | {"StringLike": like}}
+    user_id_patterns = [f"*:{instance_id}" for instance_id in sorted(instances)]
+    string_like = condition.get("StringLike", {}) | {"aws:userid": user_id_patterns}
+    return {**statement, "Condition": condition | {"StringLike": string_like}}

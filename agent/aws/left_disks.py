@@ -1,4 +1,9 @@
-"""Lists the EBS volumes that have outlived Joinery's instances. They have the tags of their launch."""
+"""Lists the EBS volumes that Joinery's instances left behind when they were terminated.
+
+Joinery turns off DeleteOnTermination for disks that hold data, so that the data survives if EC2 terminates the
+instance. Such a volume costs money until the user deletes it, so Joinery reports it. It is found by the tags that it
+got at the launch.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -18,10 +23,12 @@ def list_left_disks(session: AwsSession, cluster: str) -> tuple[LeftDisk, ...]:
     Raises ``AwsError``.
     """
     filters = tag_filters({names.TAG_CLUSTER: cluster, names.TAG_MANAGED: "true"})
-    filters.append({"Name": "status", "Values": ["available"]})
+    filters.append({"Name": "status", "Values": ["available"]})  # "available" means not attached
+    volumes = []
     with mapped("ec2:DescribeVolumes"):
-        pages = session.client("ec2").get_paginator("describe_volumes").paginate(Filters=filters)
-        volumes = [volume for page in pages for volume in page["Volumes"]]
+        paginator = session.client("ec2").get_paginator("describe_volumes")
+        for page in paginator.paginate(Filters=filters):
+            volumes += page["Volumes"]
     volumes.sort(key=lambda volume: (volume["CreateTime"], volume["VolumeId"]), reverse=True)
     return tuple(_parse_volume(volume, session.region) for volume in volumes)
 
@@ -32,7 +39,7 @@ def _parse_volume(volume: Mapping[str, Any], region: str) -> LeftDisk:
         id=volume["VolumeId"],
         zone=Zone(volume["AvailabilityZone"]),
         size_gib=volume["Size"],
-        price_nano_usd=extras(region, [volume], 0).disks,
+        price_nano_usd=extras(region, [volume], addresses=0).disks,
         claim=tags.get(names.TAG_CLAIM, ""),
         cluster_uid=tags.get(names.TAG_CLUSTER_UID, ""),
     )

@@ -1,4 +1,8 @@
-"""Reads a region's current instance types and prices from AWS, once: the live counterpart of the shipped table."""
+"""Reads a region's current instance types and prices from AWS, for a command that needs them once.
+
+The daemon polls for these in the background instead. Commands that work without AWS use
+``agent.aws.catalog_for_manifests``, whose result has the same method ``instance_types``.
+"""
 
 import msgspec
 
@@ -21,19 +25,21 @@ class LiveTypes(msgspec.Struct, frozen=True):
 
     def instance_types(self, node_class: NodeClass) -> tuple[InstanceType, ...]:
         """Return the instance types, with resources and offerings computed for this node class."""
-        return types_of_class(self.catalog.types, self.table.market(self.catalog.zones), node_class)
+        market = self.table.market(self.catalog.zones)
+        return types_of_class(self.catalog.types, market, node_class)
 
 
 def live_types(session: AwsSession) -> LiveTypes:
     """Read the instance types and prices from AWS.
 
-    Falls back on the shipped prices if prices cannot be read. Raises ``AwsError`` if the types cannot be read.
+    If prices cannot be read, those bundled with Joinery are used. Raises ``AwsError`` if the types cannot be read.
     """
-    catalog, prices = describe_catalog(session), Prices(session)
-    faults = []
+    catalog = describe_catalog(session)
+    prices = Prices(session)
+    price_errors = []
     for refresh in (prices.refresh_on_demand, prices.refresh_spot):
         try:
             refresh()
         except AwsError as error:
-            faults.append(str(error))
-    return LiveTypes(catalog, prices.table(), tuple(faults))
+            price_errors.append(str(error))
+    return LiveTypes(catalog, prices.table(), tuple(price_errors))

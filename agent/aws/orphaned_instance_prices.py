@@ -1,4 +1,9 @@
-"""Prices the instances of earlier clusters for commands, which do not have the daemon's prices."""
+"""Tells commands what the instances of earlier clusters cost.
+
+If a cluster is deleted and created again under the same name, the instances that Joinery launched for the old one may
+still be running. Joinery reports them, with their cost. The daemon already has current prices, but a command must first
+read them from AWS.
+"""
 
 from contextlib import suppress
 
@@ -11,11 +16,15 @@ from agent.model.plan import Snapshot
 
 
 def priced_leftovers(session: AwsSession, snapshot: Snapshot) -> list[Leftovers]:
-    """Describe the snapshot's instances of earlier clusters. Shipped prices stand in for those that cannot be read."""
+    """Return the instances of earlier clusters in the cluster's snapshot, with their cost; empty if there are none.
+
+    If prices cannot be read from AWS, those bundled with Joinery are used.
+    """
     if not foreign_machines(snapshot):
         return []  # reading prices takes seconds
     prices = Prices(session)
     for refresh in (prices.refresh_on_demand, prices.refresh_spot):
         with suppress(AwsError):
             refresh()
-    return leftovers(with_running_prices(snapshot, prices.table()))
+    priced_snapshot = with_running_prices(snapshot, prices.table())
+    return leftovers(priced_snapshot)

@@ -1,5 +1,6 @@
 """Reads and writes SSM Parameter Store, where new nodes find the bootstrap token and how to reach the cluster."""
 
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -57,7 +58,7 @@ class Ssm:
     def put(self, name: str, value: str, *, secure: bool, description: str = "", kms_key_id: str | None = None) -> int:
         """Create or overwrite a parameter, and return its new version number.
 
-        This is safe to repeat after a lost answer: it only adds another version with the same value.
+        This is safe to repeat after a lost response: it only adds another version with the same value.
 
         Args:
             name: The full path, such as ``/joinery/<cluster>/bootstrap-token``.
@@ -84,8 +85,5 @@ class Ssm:
 
     def delete(self, name: str) -> None:
         """Delete a parameter with all its versions. Does nothing if it does not exist."""
-        try:
-            with mapped("ssm:DeleteParameter"):
-                self._session.client("ssm").delete_parameter(Name=name)
-        except Gone:
-            return
+        with suppress(Gone), mapped("ssm:DeleteParameter"):
+            self._session.client("ssm").delete_parameter(Name=name)

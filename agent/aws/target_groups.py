@@ -1,4 +1,8 @@
-"""Registers instances in target groups of Elastic Load Balancing, and reads which ones are there."""
+"""Registers and deregisters instances in load balancers' target groups, and reads the state of the targets.
+
+An Auto Scaling group does this for its own instances. Joinery's instances belong to no such group, so Joinery registers
+them in the target groups that their EC2NodeClass names.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,44 +14,71 @@ from agent.model.names import InstanceId
 from agent.model.target_groups import TargetGroup
 
 WRITES: Final = ("elasticloadbalancing:DeregisterTargets", "elasticloadbalancing:RegisterTargets")
+"""The IAM actions that change a target group. A policy can limit them to certain groups."""
 READS: Final = tuple(
-    f"elasticloadbalancing:Describe{what}" for what in ("LoadBalancers", "TargetGroups", "TargetHealth")
+    f"elasticloadbalancing:Describe{subject}" for subject in ("LoadBalancers", "TargetGroups", "TargetHealth")
 )
-"""The IAM actions that cannot be limited to certain groups."""
+"""The IAM actions that only read. A policy cannot limit them to certain groups."""
 
 
 class TargetGroups:
-    """The calls for target groups. All are safe to repeat, and every method raises ``AwsError``."""
+    """A client for target groups. Every method is safe to repeat, and raises ``AwsError`` on failure."""
 
     def __init__(self, session: AwsSession) -> None:
         self._session = session
 
     def targets(self, arn: str) -> TargetGroup:
-        """Return the instances in a target group."""
+        """Return the IDs of a target group's instances by state, and the ports on which they are registered."""
         with mapped("elasticloadbalancing:DescribeTargetHealth"):
-            listed = self._session.client("elbv2").describe_target_health(TargetGroupArn=arn)
-        described = listed["TargetHealthDescriptions"]
-        states = [(one["Target"]["Id"], one["TargetHealth"]["State"]) for one in described]
+            response = self._session.client("elbv2").describe_target_health(TargetGroupArn=arn)
+
+        # These are sets, because an instance is listed once for each port on which it is registered.
+        registered = set()
+        draining = set()
+        healthy = set()
+        unhealthy = set()
+        ports = set()
+        for description in response["TargetHealthDescriptions"]:
+            target = description["Target"]
+            state = description["TargetHealth"]["State"]
+            # Only "draining" means deregistered. A target that is "unhealthy.draining" is still registered.
+            if state == "draining":
+                draining.add(target["Id"])
+            else:
+                registered.add(target["Id"])
+            if state == "healthy":
+                healthy.add(target["Id"])
+            elif state == "unhealthy":
+                unhealthy.add(target["Id"])
+            if "Port" in target:
+                ports.add(target["Port"])
+
         return TargetGroup(
-            registered=tuple(sorted({name for name, state in states if state != "draining"})),
-            draining=tuple(sorted({name for name, state in states if state == "draining"})),
-            healthy=tuple(sorted({name for name, state in states if state == "healthy"})),
-            ports=tuple(sorted({one["Target"]["Port"] for one in described if "Port" in one["Target"]})),
-            unhealthy=tuple(sorted({name for name, state in states if state == "unhealthy"})),
+            registered=tuple(sorted(registered)),
+            draining=tuple(sorted(draining)),
+            healthy=tuple(sorted(healthy)),
+            ports=tuple(sorted(ports)),
+            unhealthy=tuple(sorted(unhealthy)),
         )
 
     def described(self, arn: str) -> dict[str, Any]:
         """Return a target group's settings as AWS describes them, such as ``TargetType`` and ``VpcId``."""
         with mapped("elasticloadbalancing:DescribeTargetGroups"):
-            listed = self._session.client("elbv2").describe_target_groups(TargetGroupArns=[arn])
-        found: dict[str, Any] = listed["TargetGroups"][0]
-        return found
+            response = self._session.client("elbv2").describe_target_groups(TargetGroupArns=[arn])
+        description: dict[str, Any] = response["TargetGroups"][0]
+        return description
 
     def zones(self, load_balancers: Sequence[str]) -> set[str]:
-        """Return the zones in which these load balancers have subnets. Targets elsewhere get no requests."""
+        """Return the zones in which the load balancers with these ARNs have subnets.
+
+        Targets in any other zone get no requests.
+        """
         with mapped("elasticloadbalancing:DescribeLoadBalancers"):
-            listed = self._session.client("elbv2").describe_load_balancers(LoadBalancerArns=list(load_balancers))
-        return {zone["ZoneName"] for one in listed["LoadBalancers"] for zone in one["AvailabilityZones"]}
+            response = self._session.client("elbv2").describe_load_balancers(LoadBalancerArns=list(load_balancers))
+        zone_names: set[str] = set()
+        for load_balancer in response["LoadBalancers"]:
+            zone_names.update(zone["ZoneName"] for zone in load_balancer["AvailabilityZones"])
+        return zone_names
 
     def register(self, arn: str, instance: InstanceId) -> None:
         """Register a running instance, on the group's own port."""
