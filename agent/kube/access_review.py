@@ -20,9 +20,10 @@ class _Review(msgspec.Struct):
 def is_allowed(
     api: KubeApi, verb: str, resource: str, *, group: str = "", namespace: str = "", name: str = "", user: str = ""
 ) -> bool:
-    """Return whether ``user``, or else the caller, may use the verb on a resource, such as ``pods/status``.
+    """Return whether ``user`` may use the verb on a resource, such as ``pods`` or ``pods/status``.
 
-    An empty namespace or name stands for all. The rights of the user's groups do not count. Raises ``KubeError``.
+    An empty ``user`` means the caller, and an empty namespace or name means all. If ``user`` is given, permissions
+    that come only from that user's groups are not counted. Raises ``KubeError``.
     """
     resource, _, subresource = resource.partition("/")
     attributes = {
@@ -33,7 +34,12 @@ def is_allowed(
         "verb": verb,
         "name": name,
     }
-    spec = {"resourceAttributes": {key: value for key, value in attributes.items() if value}}
-    kind = "SubjectAccessReview" if user else "SelfSubjectAccessReview"
-    body = {"apiVersion": _API, "kind": kind, "spec": {**spec, "user": user} if user else spec}
-    return msgspec.json.decode(api.create(f"/apis/{_API}/{kind.lower()}s", body), type=_Review).status.allowed
+    spec: dict[str, object] = {"resourceAttributes": {key: value for key, value in attributes.items() if value}}
+    if user:
+        kind = "SubjectAccessReview"
+        spec["user"] = user
+    else:
+        kind = "SelfSubjectAccessReview"
+
+    response = api.create(f"/apis/{_API}/{kind.lower()}s", {"apiVersion": _API, "kind": kind, "spec": spec})
+    return msgspec.json.decode(response, type=_Review).status.allowed

@@ -1,4 +1,4 @@
-"""Reads when the certificate ends that kubeadm has issued to the API server."""
+"""Reads the expiry date of the API server's serving certificate, so that Joinery can warn before it expires."""
 
 import ssl
 from datetime import UTC, datetime
@@ -8,25 +8,29 @@ import msgspec
 
 from agent.kube.api import KubeApi
 
-_SUBJECT: Final = ("commonName", "kube-apiserver")
+_KUBEADM_SUBJECT: Final = ("commonName", "kube-apiserver")
+"""The subject attribute of the certificate that kubeadm issues to an API server."""
 
 
 class ApiCertificate(msgspec.Struct, frozen=True):
-    """The certificate of one API server."""
+    """The serving certificate of one API server."""
 
     names: frozenset[str]
-    """Its DNS names and addresses. They include those of its machine, and stay the same when it is renewed."""
+    """Its subject alternative names. They identify the API server: they include its host's, and survive a renewal."""
     ends_at: datetime
+    """When it expires."""
 
 
 def read_api_certificate(api: KubeApi) -> ApiCertificate | None:
-    """Return the certificate that the API server presents now, or None if it presents none of kubeadm's.
+    """Return the certificate that the API server presents now, or None if kubeadm did not issue it.
 
-    A proxy in front of it may have a certificate that lasts only days, and that is renewed in another way.
-    Raises ``KubeError`` if the server does not answer.
+    Raises ``KubeError`` if the server does not respond.
     """
-    presented = api.peer_certificate()
-    if not any(_SUBJECT in part for part in presented.get("subject", ())):
+    certificate = api.peer_certificate()
+    # A proxy in front of the API server may have a certificate that lasts only days, and is renewed in another way.
+    if not any(_KUBEADM_SUBJECT in attributes for attributes in certificate.get("subject", ())):
         return None
-    names = frozenset(name for _, name in presented.get("subjectAltName", ()))
-    return ApiCertificate(names, datetime.fromtimestamp(ssl.cert_time_to_seconds(presented["notAfter"]), UTC))
+
+    names = frozenset(name for _, name in certificate.get("subjectAltName", ()))
+    expires_at = datetime.fromtimestamp(ssl.cert_time_to_seconds(certificate["notAfter"]), UTC)
+    return ApiCertificate(names, expires_at)

@@ -1,7 +1,7 @@
-"""Reads the versions of the API servers, because a kubelet must not be newer than any of them.
+"""Reads the versions of all API servers, because a kubelet must not be newer than any of them.
 
-See kubernetes.io/releases/version-skew-policy. While a control plane is upgraded machine by machine, ``/version`` shows
-only the API server that happens to answer. The images of kubeadm's static pods show the versions of all.
+See kubernetes.io/releases/version-skew-policy. While a control plane is upgraded node by node, ``/version`` shows only
+the API server that happens to respond. So the versions are also taken from the image tags of kubeadm's static pods.
 """
 
 import re
@@ -14,10 +14,11 @@ from agent.kube.api import KubeApi
 from agent.kube.errors import Denied
 
 OLDEST_MINOR: Final = 28
-"""The oldest supported Kubernetes 1.x. It is the first to serve SelfSubjectReview as v1. install.sh has it too."""
-_API_SERVERS: Final = "component=kube-apiserver"
-"""The label that kubeadm gives the static pods."""
-_TAG: Final = re.compile(r":(v(\d+)\.(\d+)\.(\d+)[^@]*)")
+"""The oldest supported Kubernetes 1.x: the first to serve SelfSubjectReview as v1. Keep install.sh in step with it."""
+_API_SERVER_SELECTOR: Final = "component=kube-apiserver"
+"""The label that kubeadm gives the API servers' static pods."""
+_VERSION_TAG: Final = re.compile(r":(v(\d+)\.(\d+)\.(\d+)[^@]*)")
+"""Matches an image tag such as ``:v1.36.3``. The groups are the whole version, then major, minor and patch."""
 
 
 class _Version(msgspec.Struct, rename="camel"):
@@ -43,29 +44,43 @@ class _Pods(msgspec.Struct):
 def control_plane_versions(api: KubeApi) -> tuple[str, ...]:
     """Return the distinct versions of the cluster's API servers, such as ``v1.36.3``, lowest first.
 
-    Without permission to list pods, only the version of the API server that answers is returned.
+    Without permission to list pods, only the version of the API server that responds is returned.
 
     Raises:
-        KubeError: The API server does not answer.
+        KubeError: The API server does not respond.
     """
-    answering = msgspec.json.decode(api.get("/version"), type=_Version).git_version
+    versions = {msgspec.json.decode(api.get("/version"), type=_Version).git_version}
+    for image in _api_server_images(api):
+        tag = _VERSION_TAG.search(image)
+        if tag is not None:
+            versions.add(tag[1])
+    return tuple(sorted(versions, key=_version_sort_key))
+
+
+def _api_server_images(api: KubeApi) -> list[str]:
+    """Return the container images of the API servers' static pods; none if listing pods is forbidden."""
     try:
-        pages = list(api.pages(api_paths.pods("kube-system"), {"labelSelector": _API_SERVERS}))
+        pages = list(api.pages(api_paths.pods("kube-system"), {"labelSelector": _API_SERVER_SELECTOR}))
     except Denied:
-        pages = []
-    images = (
-        c.image for page in pages for p in msgspec.json.decode(page, type=_Pods).items or () for c in p.spec.containers
-    )
-    versions = {tag[1] for tag in map(_TAG.search, images) if tag is not None}
-    return tuple(sorted(versions | {answering}, key=_version_sort_key))
+        return []
+
+    images: list[str] = []
+    for page in pages:
+        for pod in msgspec.json.decode(page, type=_Pods).items or ():
+            images += [container.image for container in pod.spec.containers]
+    return images
 
 
 def minor_of(version: str) -> int:
-    """Return the second number of a version, such as 36 for ``v1.36.3``; 0 if the text is no version."""
-    found = re.match(r"v?1\.(\d+)", version)
-    return int(found[1]) if found is not None else 0
+    """Return the minor version, such as 36 for ``v1.36.3``, or 0 if the text is not a Kubernetes version."""
+    match = re.match(r"v?1\.(\d+)", version)
+    return int(match[1]) if match is not None else 0
 
 
 def _version_sort_key(version: str) -> tuple[tuple[int, ...], str]:
-    numbers = _TAG.match(f":{version}")
-    return tuple(int(n) for n in numbers.groups()[1:]) if numbers is not None else (), version
+    """Sort by (major, minor, patch), and then by the text. A version that cannot be parsed sorts first."""
+    match = _VERSION_TAG.match(f":{version}")
+    if match is None:
+        return (), version
+    _, major, minor, patch = match.groups()
+    return (int(major), int(minor), int(patch)), version

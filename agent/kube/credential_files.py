@@ -1,4 +1,8 @@
-"""Reads and writes files that only their owner may read, or its group too. Writes are atomic."""
+"""Reads and writes credential files, such as the daemon's token, safely.
+
+Root uses these files in a directory that belongs to the daemon's less trusted user, so symbolic links are not
+followed. A write goes to a temporary file that is then renamed, so a reader never sees half a credential.
+"""
 
 import errno
 import os
@@ -11,7 +15,7 @@ import msgspec
 
 from agent.model.reasons import system_reason
 
-_REASONS: Final = {
+_MESSAGE_BY_ERRNO: Final = {
     errno.ENOSPC: "no space is left on the file system",
     errno.EDQUOT: "the disk quota is used up",
     errno.EROFS: "the file system is read-only",
@@ -33,17 +37,15 @@ class Owner(msgspec.Struct, frozen=True):
 
 
 def read_private(path: Path) -> str | None:
-    """Return the file's content, or None if it does not exist. Raises ``FileError`` if it cannot be opened.
-
-    A symbolic link is refused, because root reads these files in the folder of a less trusted user. A pipe
-    reads as empty.
-    """
+    """Return the file's content, or None if it does not exist. Raises ``FileError`` if it cannot be opened."""
     try:
+        # The directory's owner may have replaced the file. O_NOFOLLOW rejects a symbolic link, and with O_NONBLOCK a
+        # named pipe reads as empty instead of blocking.
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise FileError(f"{path} cannot be read: {_reason(error)}") from error
+        raise FileError(f"{path} cannot be read: {_describe_error(error)}") from error
     with os.fdopen(descriptor, encoding="utf-8", errors="replace") as file:
         return file.read()
 
@@ -54,19 +56,21 @@ def write_private(path: Path, text: str, owner: Owner, mode: int = 0o600) -> Non
     try:
         _create_file(temporary, text, owner, mode)
         temporary.replace(path)
-        _sync_folder(path.parent)
+        _sync_directory(path.parent)
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        raise FileError(f"{path} could not be written: {_reason(error)}. Its previous content was kept") from error
+        raise FileError(
+            f"{path} could not be written: {_describe_error(error)}. Its previous content was kept"
+        ) from error
 
 
 def _create_file(temporary: Path, text: str, owner: Owner, mode: int) -> None:
     """Create a new file with this owner and mode, and flush the text to disk."""
-    # O_EXCL refuses a link that somebody put there first (open(2)).
+    # O_EXCL fails if somebody has already put a link at this path (see open(2)).
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        # Changing the owner is a privilege that the daemon, which owns its files already, does not have.
+        # Call fchown only if necessary. The daemon lacks that privilege, but already owns its files.
         status = os.fstat(file.fileno())
         if (status.st_uid, status.st_gid) != (owner.uid, owner.gid):
             os.fchown(file.fileno(), owner.uid, owner.gid)
@@ -76,14 +80,14 @@ def _create_file(temporary: Path, text: str, owner: Owner, mode: int) -> None:
         os.fsync(file.fileno())
 
 
-def _sync_folder(folder: Path) -> None:
-    """Flush the folder's entries to disk, so that a rename survives a crash."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def _sync_directory(directory: Path) -> None:
+    """Flush the directory's entries to disk, so that a rename survives a crash."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _reason(error: OSError) -> str:
-    return _REASONS.get(error.errno or 0, system_reason(error))
+def _describe_error(error: OSError) -> str:
+    return _MESSAGE_BY_ERRNO.get(error.errno or 0, system_reason(error))

@@ -1,11 +1,16 @@
 """A lock shared by several daemons: a ``coordination.k8s.io/v1`` Lease, acquired by compare-and-swap.
 
 The rules are those of client-go's leader election. Expiry is judged by this process's monotonic clock alone. Another
-holder counts as gone once this process has seen the Lease unchanged for the Lease's whole duration. So neither clock
-skew nor a jump of the wall clock can give the lock to two processes.
+holder's lock has expired once this process has seen the Lease unchanged for the Lease's whole duration. So neither
+clock skew nor a jump of the wall clock can give the lock to two processes.
 
-A holder that cannot do its work asks for a successor in an annotation, and a contender that can answers with its name.
-So the lock moves only to a better holder, and a lone one never lets go of it.
+Joinery adds one thing: a holder that cannot do its work can pass the lock to a daemon that can.
+
+1. The holder sets ``wants_successor``. Its renewals then set the Lease's ``SUCCESSOR`` annotation to "wanted".
+2. A healthy candidate calls ``volunteer``, which replaces "wanted" with its own identity.
+3. The holder sees that identity in ``successor``, and calls ``release``.
+
+So the lock is only released for a healthier daemon, and a daemon that runs alone keeps it.
 """
 
 from collections.abc import Callable
@@ -22,7 +27,7 @@ from agent.model.names import SUCCESSOR
 from agent.model.times import micro_time
 
 WANTED: Final = "wanted"
-"""The value of ``SUCCESSOR`` until a contender volunteers."""
+"""The value of the ``SUCCESSOR`` annotation until a candidate volunteers."""
 
 
 class _Lease(msgspec.Struct):
@@ -43,17 +48,20 @@ class LeaseLock:
         self._duration_seconds = duration_seconds
         self._renew_deadline_seconds = duration_seconds * 2 / 3
         self._last_renew: float | None = None
+        """The monotonic time of our last write as the holder. None before that, and once we lost or released it."""
         self._last_spec: LeaseSpec | None = None
         self._spec_changed_at = 0.0
-        self._raw: dict[str, Any] = {}
+        """The monotonic time at which we first saw ``_last_spec``. Another holder's lock expires relative to this."""
+        self._lease_json: dict[str, Any] = {}
+        """The whole Lease as last seen. Writes edit and resend it; its resourceVersion makes that compare-and-swap."""
         self.holder_annotations: Callable[[], dict[str, str]] = dict
-        """Returns what the holder adds to the Lease's annotations with each write."""
+        """Returns extra annotations that the holder sets on the Lease with each write. By default there are none."""
         self.holder = ""
-        """Who has the lock, as last observed; empty for nobody."""
+        """The identity that holds the lock, as last seen; "" for nobody."""
         self.fault: KubeError | None = None
-        """The error of the last attempt, or None if it succeeded or merely lost to another contender."""
+        """The error of the last attempt, or None if it succeeded or merely lost to another candidate."""
         self.wants_successor = False
-        """Whether renewals ask for a successor."""
+        """Set by the caller to ask for a successor with each renewal; see the module's docstring."""
 
     def try_acquire(self) -> bool:
         """Take the lock if it is free, expired or already ours, and return whether that worked. Errors give False."""
@@ -69,8 +77,9 @@ class LeaseLock:
         The daemon checks this before every action. Other contenders wait for the whole duration, so the action has at
         least a third of the duration to finish.
         """
-        renewed = self._last_renew
-        return renewed is not None and self.clock.monotonic() <= renewed + self._renew_deadline_seconds
+        # Read it only once, because another thread may set it to None.
+        renewed_at = self._last_renew
+        return renewed_at is not None and self.clock.monotonic() <= renewed_at + self._renew_deadline_seconds
 
     def release(self) -> None:
         """Release the lock now, so that others need not wait for it to expire.
@@ -83,14 +92,14 @@ class LeaseLock:
         self._attempt(self._clear_holder)
 
     def volunteer(self) -> None:
-        """Answer the holder's request for a successor, if the Lease had one when it was last read. Never raises."""
+        """Offer to take over the lock, if the holder was asking for a successor at the last read. Never raises."""
         if self._annotations().get(SUCCESSOR) == WANTED:
             self._attempt(self._write_as_successor)
 
     def successor(self) -> str:
-        """Return who has answered the request for a successor; empty if nobody has."""
-        named = self._annotations().get(SUCCESSOR, WANTED)
-        return "" if named == WANTED else named
+        """Return the identity that has volunteered to take over the lock, or "" if none has."""
+        annotation = self._annotations().get(SUCCESSOR, WANTED)
+        return "" if annotation == WANTED else annotation
 
     @property
     def duration_seconds(self) -> int:
@@ -98,16 +107,19 @@ class LeaseLock:
         return self._duration_seconds
 
     def pause_seconds(self) -> float:
-        """Return how long to wait before the next attempt: 2/15 of the duration, plus up to 20 % of jitter."""
+        """Return how long to wait before the next attempt: 2/15 of the duration, plus up to 20% of jitter.
+
+        For a Lease of 15 s, that is the retry period of 2 s that Kubernetes' own controllers use.
+        """
         return self._duration_seconds * 2 / 15 * (1 + self.clock.jitter() / 5)
 
-    def _attempt(self, step: Callable[[], bool]) -> bool:
-        """Run the step and return its result, or False on an error. Any error but Conflict is kept in ``fault``."""
+    def _attempt(self, operation: Callable[[], bool]) -> bool:
+        """Return the operation's result, or False on an API error. Any error but Conflict is stored in ``fault``."""
         self.fault = None
         try:
-            return step()
+            return operation()
         except Conflict:
-            # Somebody else wrote the Lease meanwhile; the next attempt reads who.
+            # Another process wrote the Lease first. The next attempt will read its version.
             return False
         except KubeError as error:
             self.fault = error
@@ -119,11 +131,14 @@ class LeaseLock:
             spec = self._read()
         except NotFound:
             return self._write_as_holder(transitions=0, create=True)
-        ours = spec.holder_identity == self._identity
-        if not ours and spec.holder_identity and not self._has_expired(spec):
+
+        transitions = spec.lease_transitions or 0
+        if spec.holder_identity == self._identity:
+            return self._write_as_holder(transitions=transitions)
+        if spec.holder_identity and not self._has_expired(spec):
             self._last_renew = None
             return False
-        return self._write_as_holder(transitions=(spec.lease_transitions or 0) + (not ours))
+        return self._write_as_holder(transitions=transitions + 1)
 
     def _renew(self) -> bool:
         """Renew the Lease and return True, or return False if it is no longer ours."""
@@ -131,7 +146,7 @@ class LeaseLock:
         try:
             return self._write_as_holder(transitions=self._last_spec.lease_transitions or 0)
         except Conflict:
-            # The cause may be our own write whose answer was lost, or somebody's annotation: check the holder.
+            # The cause may be our own write whose response was lost, or a new annotation. So check the holder.
             spec = self._read()
             if spec.holder_identity == self._identity:
                 return self._write_as_holder(transitions=spec.lease_transitions or 0)
@@ -140,21 +155,22 @@ class LeaseLock:
 
     def _annotations(self) -> dict[str, str]:
         """Return the annotations of the Lease as last read. Changes to them go out with the next write."""
-        annotations: dict[str, str] = self._raw.setdefault("metadata", {}).setdefault("annotations", {})
+        annotations: dict[str, str] = self._lease_json.setdefault("metadata", {}).setdefault("annotations", {})
         return annotations
 
     def _write_as_successor(self) -> bool:
-        """Write our name into the annotation. The spec stays as it is, so this does not prolong the holder's time."""
+        """Write our identity into the ``SUCCESSOR`` annotation. Returns True or raises."""
+        # The spec is not changed, so this does not extend the holder's lock.
         self._annotations()[SUCCESSOR] = self._identity
-        self._remember_lease(self._api.replace(api_paths.leases(self._namespace, self._name), self._raw))
+        self._replace(self._lease_json)
         return True
 
     def _clear_holder(self) -> bool:
-        """Clear the Lease's holder. Always returns True."""
-        spec = self._raw.setdefault("spec", {})
-        # One second, so that observers of a lock without holder do not wait; zero is refused by validation.
+        """Write the Lease without a holder. Returns True or raises."""
+        spec = self._lease_json.setdefault("spec", {})
+        # The shortest duration, so that no candidate waits for the released lock. The API server rejects 0.
         spec |= {"holderIdentity": "", "leaseDurationSeconds": 1, "renewTime": micro_time(self.clock.now())}
-        self._remember_lease(self._api.replace(api_paths.leases(self._namespace, self._name), self._raw))
+        self._replace(self._lease_json)
         return True
 
     def _has_expired(self, spec: LeaseSpec) -> bool:
@@ -164,17 +180,24 @@ class LeaseLock:
     def _read(self) -> LeaseSpec:
         return self._remember_lease(self._api.get(api_paths.leases(self._namespace, self._name)))
 
+    def _replace(self, lease: dict[str, Any]) -> None:
+        """Write the Lease. Raises ``Conflict`` if it has changed since we last saw it."""
+        self._remember_lease(self._api.replace(api_paths.leases(self._namespace, self._name), lease))
+
     def _write_as_holder(self, *, transitions: int, create: bool = False) -> bool:
-        """Write the Lease with this process as its holder, and note the time of renewal. Returns True or raises."""
-        started = self.clock.monotonic()
+        """Write the Lease with this process as its holder, and record the time of renewal. Returns True or raises."""
+        # The renewal counts from before the request, so that a slow response cannot lengthen our lock.
+        started_at = self.clock.monotonic()
         now = micro_time(self.clock.now())
-        raw = self._new_lease() if create else self._raw
-        spec = raw.get("spec") or {}
+
+        # Send back the whole object as it was read, so that other clients' fields and labels survive.
+        lease = self._new_lease() if create else self._lease_json
+        spec = lease.get("spec") or {}
         is_new_holder = spec.get("holderIdentity") != self._identity
         if is_new_holder:
             spec["acquireTime"] = now
         if self.wants_successor and not is_new_holder:
-            self._annotations().setdefault(SUCCESSOR, WANTED)
+            self._annotations().setdefault(SUCCESSOR, WANTED)  # do not overwrite a volunteer's identity
         else:
             self._annotations().pop(SUCCESSOR, None)
         spec |= {
@@ -183,16 +206,15 @@ class LeaseLock:
             "renewTime": now,
             "leaseTransitions": transitions,
         }
-        # Send back the whole object as it was read, so that other clients' fields and labels survive.
-        raw["spec"] = spec
-        if added := self.holder_annotations():
-            raw["metadata"]["annotations"] = (raw["metadata"].get("annotations") or {}) | added
+        lease["spec"] = spec
+        if extra_annotations := self.holder_annotations():
+            lease["metadata"]["annotations"] = (lease["metadata"].get("annotations") or {}) | extra_annotations
+
         if create:
-            self._remember_lease(self._api.create(api_paths.leases(self._namespace), raw))
+            self._remember_lease(self._api.create(api_paths.leases(self._namespace), lease))
         else:
-            self._remember_lease(self._api.replace(api_paths.leases(self._namespace, self._name), raw))
-        # Counted from before the request: a slow answer must not lengthen the lease.
-        self._last_renew = started
+            self._replace(lease)
+        self._last_renew = started_at
         return True
 
     def _new_lease(self) -> dict[str, Any]:
@@ -206,13 +228,13 @@ class LeaseLock:
         """Parse and store a Lease from the server, and return its spec. Records the time if the spec has changed."""
         try:
             spec = msgspec.json.decode(body, type=_Lease).spec
-            raw = msgspec.json.decode(body, type=dict[str, Any])
+            lease_json = msgspec.json.decode(body, type=dict[str, Any])
         except msgspec.MsgspecError as error:
             raise KubeError(f"the Lease {self._namespace}/{self._name} cannot be read: {error}") from error
-        # A foreign annotation does not prolong a lease: only its spec counts.
+        # Only a change of the spec restarts the expiry timer. A changed annotation must not extend the lock.
         if spec != self._last_spec:
             self._spec_changed_at = self.clock.monotonic()
         self._last_spec = spec
-        self._raw = raw
+        self._lease_json = lease_json
         self.holder = spec.holder_identity or ""
         return spec

@@ -34,7 +34,7 @@ class Watching:
 
     def _await_watch(self, count):
         self._eventually(lambda: self._server.count("GET", "/nodes", watch="true") == count)
-        self._eventually(lambda: self.cache._watchers["nodes"]._unsure)  # it is open
+        self._eventually(lambda: self.cache._watchers["nodes"]._needs_comparison)  # it is open
 
 
 @pytest.fixture

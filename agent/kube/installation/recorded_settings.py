@@ -1,7 +1,10 @@
-"""A copy of the daemon's settings on Joinery's namespace, for commands on a computer that has no settings file.
+"""Stores a copy of the daemon's settings in an annotation on Joinery's namespace.
 
-`joinery install` writes it. The daemon may not write namespaces, so it cannot choose the region, the tags or the
-policies of an administrator's command.
+The settings are in a file on the daemon's host. CLI commands on other computers cannot read that file, so
+`joinery install` leaves this copy in the cluster.
+
+It is on the Namespace because the daemon may not write namespaces. So the daemon cannot choose the region, the tags or
+the policies that an administrator's command uses.
 """
 
 import hashlib
@@ -18,85 +21,109 @@ from agent.settings import Settings, SettingsError, parse
 
 LOCAL: Final = frozenset(
     {
-        *("kubeconfig", "observeRecord", "userdataTemplates", "listenAddress", "apiServerEndpoint"),
-        *("webhookUrl", "heartbeatUrl", "packageMirror", "packageKey", "registryMirrors"),
-        *("httpProxy", "httpsProxy", "noProxy"),
+        "kubeconfig",
+        "observeRecord",
+        "userdataTemplates",
+        "listenAddress",
+        "apiServerEndpoint",
+        "webhookUrl",
+        "heartbeatUrl",
+        "packageMirror",
+        "packageKey",
+        "registryMirrors",
+        "httpProxy",
+        "httpsProxy",
+        "noProxy",
     }
 )
-"""The settings whose values stay on the daemon's machine: paths, addresses, and URLs, which can be secrets."""
+"""The settings whose values are never copied to or from the cluster: paths, addresses and URLs, which can be secret."""
 
 
 class Recorded(NamedTuple):
-    """The daemon's settings, as far as the cluster knows them."""
+    """The daemon's settings, as read from the copy in the cluster."""
 
     settings: Settings
     withheld: frozenset[str]
-    """The names of the ``LOCAL`` settings that are set on the daemon's machine. Here they have their defaults."""
+    """The names of the ``LOCAL`` settings that are set on the daemon's host. ``settings`` has their defaults."""
     digest: str
     """The ``digest`` of the settings that were recorded."""
 
 
 def record_settings(api: KubeApi, namespace: str, settings: Settings) -> None:
-    """Write the settings on the namespace, which must exist. Raises ``KubeError``."""
-    _annotate(api, namespace, _encoded(settings))
+    """Write the copy to the namespace, which must exist. Raises ``KubeError``."""
+    _set_annotation(api, namespace, _encode(settings))
 
 
 def forget_settings(api: KubeApi) -> None:
-    """Remove the copy, which would otherwise stay on a namespace that is the user's. Raises ``KubeError``."""
-    if namespace := _annotated_namespace(api):
-        _annotate(api, namespace["metadata"]["name"], None)
+    """Remove the copy. Uninstalling does not delete a namespace that the user created. Raises ``KubeError``."""
+    if namespace := _find_annotated_namespace(api):
+        _set_annotation(api, namespace["metadata"]["name"], None)
 
 
 def read_settings(api: KubeApi) -> Recorded | None:
-    """Return the recorded settings, or None if there are none. Those that a later release has added are left out.
+    """Return the recorded settings, or None if there are none.
 
     Raises ``KubeError``, or ``SettingsError`` if the copy is not valid.
     """
-    if (namespace := _annotated_namespace(api)) is None:
+    namespace = _find_annotated_namespace(api)
+    if namespace is None:
         return None
+
     text = namespace["metadata"]["annotations"][names.SETTINGS]
     source = f"the annotation {names.SETTINGS} of namespace {namespace['metadata']['name']}"
     try:
-        written = msgspec.json.decode(text, type=dict[str, Any])
+        values = msgspec.json.decode(text, type=dict[str, Any])
     except msgspec.MsgspecError as error:
         raise SettingsError([f"{source}: {error}; to write it again: `joinery install USER@HOST`"]) from error
-    known = {field.alias or name for name, field in Settings.model_fields.items()} - LOCAL
-    settings = parse({name: value for name, value in written.items() if name in known}, source)
-    return Recorded(settings, LOCAL.intersection(written), _digest_of(text))
+
+    # Ignore unknown settings, which a newer release may have written. Never take a path or an address from the cluster.
+    accepted_names = {field.alias or name for name, field in Settings.model_fields.items()} - LOCAL
+    settings = parse({name: value for name, value in values.items() if name in accepted_names}, source)
+    return Recorded(settings, withheld=LOCAL.intersection(values), digest=_hash_text(text))
 
 
 def digest(settings: Settings) -> str:
-    """Return a fingerprint of the copy that these settings would give. It shows whether a recorded copy is outdated."""
-    return _digest_of(_encoded(settings))
+    """Return a hash of the copy that these settings would give. If a recorded copy has another hash, it is outdated."""
+    return _hash_text(_encode(settings))
 
 
-def _digest_of(text: str) -> str:
+def _hash_text(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _encoded(settings: Settings) -> str:
-    """Return the settings that are set as JSON, with null in place of the values of the ``LOCAL`` ones."""
-    written = settings.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
-    # The service copies kube-scheduler's constraints only after the first installation, and most clusters have none.
-    written = {name: value for name, value in written.items() if value != []}
-    return msgspec.json.encode(written | dict.fromkeys(LOCAL.intersection(written)), order="sorted").decode()
+def _encode(settings: Settings) -> str:
+    """Return the explicitly set settings as JSON. The ``LOCAL`` ones are listed, but with null as their value."""
+    values = settings.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
+    # At its first start, the service adds kube-scheduler's default spread constraints to the settings. In most clusters
+    # that is an empty list, which must not make the copy outdated.
+    values = {name: value for name, value in values.items() if value != []}
+    for name in LOCAL.intersection(values):
+        values[name] = None
+    return msgspec.json.encode(values, order="sorted").decode()
 
 
-def _annotate(api: KubeApi, namespace: str, text: str | None) -> None:
+def _set_annotation(api: KubeApi, namespace: str, text: str | None) -> None:
+    """Set the annotation, or remove it if ``text`` is None."""
     api.merge_patch(api_paths.namespaces(namespace), {"metadata": {"annotations": {names.SETTINGS: text}}})
 
 
-def _annotated_namespace(api: KubeApi) -> Manifest | None:
-    """Return Joinery's namespace if it has the copy.
+def _find_annotated_namespace(api: KubeApi) -> Manifest | None:
+    """Return Joinery's Namespace object if it has the copy, or else None."""
+    if default_namespace := _read_namespace_if_annotated(api, names.NAMESPACE):
+        return default_namespace
 
-    The daemon's ClusterRoleBinding names that namespace. A search by label would also find one that a tenant has made.
-    """
-
-    def annotated(name: str) -> Manifest | None:
-        found = read(api, api_paths.namespaces(name))
-        return found if found and names.SETTINGS in (found["metadata"].get("annotations") or {}) else None
-
-    if default := annotated(names.NAMESPACE):
-        return default
+    # Joinery may be installed in another namespace, which the daemon's ClusterRoleBinding names. A search by label
+    # would be unsafe, because it would also find a namespace that a tenant has created.
     binding = read(api, f"/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/{rbac.SERVICE_ACCOUNT}") or {}
-    return next((annotated(one["namespace"]) for one in binding.get("subjects") or () if "namespace" in one), None)
+    for subject in binding.get("subjects") or ():
+        if "namespace" in subject:
+            return _read_namespace_if_annotated(api, subject["namespace"])
+    return None
+
+
+def _read_namespace_if_annotated(api: KubeApi, name: str) -> Manifest | None:
+    namespace = read(api, api_paths.namespaces(name))
+    if not namespace:
+        return None
+    annotations = namespace["metadata"].get("annotations") or {}
+    return namespace if names.SETTINGS in annotations else None

@@ -1,4 +1,4 @@
-"""Names a context of a kubeconfig."""
+"""Carries the context that a user chose with --context along with the kubeconfig's path."""
 
 from typing import Self
 
@@ -14,9 +14,9 @@ class PathWithContext(str):
 
     def __new__(cls, path: str, context: str) -> Self:
         """Attach the context to the path."""
-        chosen = super().__new__(cls, path)
-        chosen.context = context
-        return chosen
+        instance = super().__new__(cls, path)
+        instance.context = context
+        return instance
 
 
 def context_of(path: str) -> str | None:

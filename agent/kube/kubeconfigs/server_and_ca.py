@@ -1,4 +1,8 @@
-"""Reads the API server's address and CA from a kubeconfig, and writes a kubeconfig for them."""
+"""Builds the daemon's kubeconfig from the API server's address and CA in another one, usually kubeadm's admin.conf.
+
+``read_endpoint`` takes only those two values, and never the administrator's credentials. ``render_kubeconfig``
+combines them with the path of the daemon's own token.
+"""
 
 import base64
 from pathlib import Path
@@ -57,24 +61,27 @@ def read_endpoint(kubeconfig: Path) -> Endpoint | None:
         EndpointError: The file cannot be read, or names no API server.
     """
     try:
-        read = msgspec.convert(read_yaml(kubeconfig), type=Kubeconfig)
-        return _current_endpoint(read, kubeconfig.parent)
+        content = msgspec.convert(read_yaml(kubeconfig), type=Kubeconfig)
+        return _current_endpoint(content, kubeconfig.parent)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, StopIteration) as error:
-        why = " ".join(str(error).split()) or "its current context names no cluster"
-        raise EndpointError(f"{kubeconfig} does not name an API server: {why}") from error
+        # The StopIteration from ``_current_endpoint`` has no message of its own.
+        cause = " ".join(str(error).split()) or "its current context names no cluster"
+        raise EndpointError(f"{kubeconfig} does not name an API server: {cause}") from error
 
 
-def _current_endpoint(kubeconfig: Kubeconfig, folder: Path) -> Endpoint:
+def _current_endpoint(kubeconfig: Kubeconfig, directory: Path) -> Endpoint:
     """Return the API server of the current context. Raises StopIteration if the context or its cluster is missing."""
-    context = next(c.context for c in kubeconfig.contexts or () if c.name == kubeconfig.current_context)
-    cluster = next(c.cluster for c in kubeconfig.clusters or () if c.name == context.cluster)
-    if cluster.certificate_authority_data or not cluster.certificate_authority:
+    context = next(entry.context for entry in kubeconfig.contexts or () if entry.name == kubeconfig.current_context)
+    cluster = next(entry.cluster for entry in kubeconfig.clusters or () if entry.name == context.cluster)
+
+    is_ca_in_file = cluster.certificate_authority and not cluster.certificate_authority_data
+    if not is_ca_in_file:
         return Endpoint(cluster.server, cluster.certificate_authority_data)
-    # A relative path starts at the kubeconfig's folder, as in client-go.
-    bundle = (folder / cluster.certificate_authority).read_bytes()
-    return Endpoint(cluster.server, base64.b64encode(bundle).decode())
+    # A relative path starts at the kubeconfig's directory, as in client-go.
+    ca_bundle = (directory / cluster.certificate_authority).read_bytes()
+    return Endpoint(cluster.server, base64.b64encode(ca_bundle).decode())
 
 
 def render_kubeconfig(endpoint: Endpoint, token_file: Path) -> str:
