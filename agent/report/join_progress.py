@@ -1,4 +1,13 @@
-"""Summarizes a machine's console output in one sentence about how far its join has got."""
+"""Summarizes an instance's console output in one message about how far its join has progressed.
+
+When an instance does not become a node, its EC2 console output is often the only evidence. Joinery's userData script
+prints a line there as it enters each phase, and another if it fails:
+
+    joinery: phase=packages
+    joinery: phase=failed at=packages status=100 reason=...
+
+``read`` finds the last of these lines. Bootstrap tokens are masked, because the result is logged and shown to users.
+"""
 
 import re
 from typing import Final
@@ -8,18 +17,20 @@ import msgspec
 from agent.model.user_messages import printable, wrapped
 
 REDACTED: Final = "[token]"
-_TOKEN = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
-_PHASE = re.compile(r"joinery: phase=(\S+)(?: at=(\S*) status=(\d+) reason=(.*))?")
-_WAITING = re.compile(r"joinery: (waiting for .*|no .* within .*|kubeadm join failed and is tried again)")
-_NO_TOKEN = re.compile(r"ssm:GetParameter|AccessDenied|ParameterNotFound|holds no bootstrap token|Parameter Store")
-"""Finds the answers of Parameter Store in a machine's message."""
-_ESCAPE = re.compile(r"\x1b(?:\[[0-9;?]*[A-Za-z]|M)")
-"""Finds the codes with which systemd colours its lines and moves the cursor."""
+_BOOTSTRAP_TOKEN = re.compile(r"\b[a-z0-9]{6}\.[a-z0-9]{16}\b")
+_PHASE_LINE = re.compile(r"joinery: phase=(\S+)(?: at=(\S*) status=(\d+) reason=(.*))?")
+"""The groups are the phase and, if that is "failed", the phase that failed, the exit status and the reason."""
+_WAIT_MESSAGE = re.compile(r"joinery: (waiting for .*|no .* within .*|kubeadm join failed and is tried again)")
+_TOKEN_ERROR = re.compile(r"ssm:GetParameter|AccessDenied|ParameterNotFound|holds no bootstrap token|Parameter Store")
+"""Matches a wait message which shows that the bootstrap token cannot be read from Parameter Store."""
+_ESCAPE_CODE = re.compile(r"\x1b(?:\[[0-9;?]*[A-Za-z]|M)")
+"""Matches the terminal codes with which systemd colors its lines and moves the cursor."""
 _SHUTDOWN_BEGINS = re.compile(r"Stopped target (?:multi-user|Multi-User)")
 _SHUTDOWN_ENDS = re.compile(r"systemd-shutdown\[|reboot: (?:Power down|System halted)|Reached target .*Power[ -]Off")
 _UNIT_STATUS = re.compile(r"\[(?:  OK  |[ *]{6})\] | +(?:Stopping|Starting|Unmounting|Deactivating) |.*systemd\[1\]: ")
+"""Matches systemd's own lines about its units, such as ``[  OK  ] Stopped ...``."""
 LINES: Final = 40
-"""How many lines are shown, from the last one back."""
+"""The most lines of console output that are kept for display."""
 
 PHASES: Final = {
     "begin": "its script has started",
@@ -41,78 +52,115 @@ PHASES: Final = {
     "join": "kubeadm join is running; it may be waiting for its certificate to be approved",
     "joined": "it has joined; if the node is not Ready, look at the pod network and the kubelet",
 }
-"""What a machine does in each phase."""
+"""What the instance is doing in each phase of the script."""
 
 
 class JoinProgress(msgspec.Struct, frozen=True):
-    """How far a machine's join has got, according to its output."""
+    """How far an instance's join has progressed, according to its console output."""
 
     sentence: str
+    """The summary for users, such as "it is in phase images: container images are being pulled"."""
     phase: str = ""
-    """The last phase that the boot script reported; empty if it has reported none."""
+    """The last phase that the script reported, or the one in which it failed; empty if it has reported none."""
     failed: bool = False
     lines: tuple[str, ...] = ()
     """The last lines before the failure or the shutdown, if there is one, with bootstrap tokens masked."""
     predicate: str = ""
-    """The sentence without its subject, if the script has reported a phase."""
+    """The summary without its leading "it", for callers that name the instance. Empty if no phase was reported."""
     shut_down: bool = False
-    """Whether the output shows the machine's shutdown."""
+    """Whether the output shows that the instance shut down."""
 
-    def excerpt(self, width: int | None, most: int = LINES) -> list[str]:
-        """Return the last ``most`` of the lines, indented, and wrapped to ``width`` unless that is None."""
-        return [part for line in self.lines[-most:] for part in wrapped(line, width, "  ", "      ")]
+    def excerpt(self, width: int | None, max_lines: int = LINES) -> list[str]:
+        """Return the last ``max_lines`` lines, indented, and wrapped to ``width`` unless that is None."""
+        wrapped_lines: list[str] = []
+        for line in self.lines[-max_lines:]:
+            wrapped_lines += wrapped(line, width, "  ", "      ")
+        return wrapped_lines
 
 
 def read(output: str) -> JoinProgress:
-    """Return a machine's join progress from its output: the last phase, whether it failed, and the last lines."""
-    plain = redacted(_ESCAPE.sub("", redacted(output)))  # a colour code may hide a token's edge, or be that edge
-    lines = [text for line in plain.splitlines() if (text := printable(line).rstrip())]
+    """Return the join progress that the console output shows: the last phase, any failure, and the last lines."""
+    lines = _clean_lines(output)
     if not lines:
         return JoinProgress("it has not printed anything yet; EC2 shows console output only a few minutes after boot")
     lines, shut_down = _without_shutdown(lines)
-    last_lines = tuple(lines[-LINES:])
-    phases = [(number, match) for number, line in enumerate(lines) if (match := _PHASE.search(line))]
-    if not phases:
-        state = "has shut down before it ran" if shut_down else "is still booting"
-        sentence = f"Joinery's script has not printed anything; the machine {state}, or its userData is not Joinery's"
-        return JoinProgress(sentence, lines=last_lines, shut_down=shut_down)
-    number, match = phases[-1]
-    failed = match[1] == "failed"
+
+    for index in reversed(range(len(lines))):
+        if phase_match := _PHASE_LINE.search(lines[index]):
+            return _progress_at_phase(lines, index, phase_match, shut_down=shut_down)
+
+    state = "has shut down before it ran" if shut_down else "is still booting"
+    summary = f"Joinery's script has not printed anything; the machine {state}, or its userData is not Joinery's"
+    return JoinProgress(summary, lines=tuple(lines[-LINES:]), shut_down=shut_down)
+
+
+def _clean_lines(output: str) -> list[str]:
+    """Return the non-empty lines of the output, without terminal codes and bootstrap tokens."""
+    # Tokens are masked twice. A color code may hide the word boundary next to a token, or be the only such boundary.
+    plain_text = redacted(_ESCAPE_CODE.sub("", redacted(output)))
+    lines = (printable(line).rstrip() for line in plain_text.splitlines())
+    return [line for line in lines if line]
+
+
+def _progress_at_phase(
+    lines: list[str], phase_index: int, phase_match: re.Match[str], *, shut_down: bool
+) -> JoinProgress:
+    """Return the progress, given the index and the match of the last line that reports a phase."""
+    phase, failed_phase, _exit_status, failure_reason = phase_match.groups()
+    failed = phase == "failed"
     if failed:
-        last_lines = tuple(lines[: number + 1][-LINES:])
-    phase = match[2] if failed else match[1]
-    messages = [found[1] for line in lines[0 if failed else number :] if (found := _WAITING.search(line))]
-    if phase == "certificate" and messages and _NO_TOKEN.search(messages[-1]):
-        # The script reads the token in this phase too, and asks for nothing without it.
-        said = messages[-1].partition(": ")[2]
-        does = f"cannot read the bootstrap token from Parameter Store, so it has asked for nothing: {said}"
-        return JoinProgress(f"it {does}", "token", failed, last_lines, does, shut_down)
-    if failed:
-        does = f"failed in phase {phase} ({PHASES.get(phase, '')}): {match[4] or 'no reason was given'}"
-    elif shut_down and phase not in {"joined", "baked"}:
-        does = f"shut down in phase {phase} ({PHASES.get(phase, '')}) without giving a reason"
+        phase = failed_phase
+        last_lines = tuple(lines[: phase_index + 1][-LINES:])
+        wait_message = _last_wait_message(lines)
     else:
-        does = f"is in phase {phase}: {PHASES.get(phase, 'a phase of a later version')}"
-    if messages:
-        does += f"; its last message: {messages[-1]}"
-    return JoinProgress(f"it {does}", phase, failed, last_lines, does, shut_down)
+        last_lines = tuple(lines[-LINES:])
+        wait_message = _last_wait_message(lines[phase_index:])  # the waits of earlier phases are over
+
+    if phase == "certificate" and _TOKEN_ERROR.search(wait_message):
+        # The script reads the token in this phase too, and cannot request a certificate without it.
+        _, _, error = wait_message.partition(": ")
+        status = f"cannot read the bootstrap token from Parameter Store, so it has asked for nothing: {error}"
+        return JoinProgress(f"it {status}", "token", failed, last_lines, status, shut_down)
+
+    if failed:
+        status = f"failed in phase {phase} ({PHASES.get(phase, '')}): {failure_reason or 'no reason was given'}"
+    elif shut_down and phase not in {"joined", "baked"}:  # in these two phases, the script has finished
+        status = f"shut down in phase {phase} ({PHASES.get(phase, '')}) without giving a reason"
+    else:
+        status = f"is in phase {phase}: {PHASES.get(phase, 'a phase of a later version')}"
+    if wait_message:
+        status += f"; its last message: {wait_message}"
+    return JoinProgress(f"it {status}", phase, failed, last_lines, status, shut_down)
+
+
+def _last_wait_message(lines: list[str]) -> str:
+    """Return the script's last message about what it is waiting for or retrying, or "" if there is none."""
+    for line in reversed(lines):
+        if match := _WAIT_MESSAGE.search(line):
+            return match[1]
+    return ""
 
 
 def _without_shutdown(lines: list[str]) -> tuple[list[str], bool]:
-    """Return the lines without systemd's report of a shutdown, and whether there was one.
+    """Return the lines without systemd's report of a shutdown, and whether there was a shutdown.
 
-    Only a shutdown after the last boot and the last phase counts. Other programs' lines amid the report are kept,
-    because a script's last words may reach the console late.
+    Only a shutdown after the last boot and the last phase counts. Other programs' lines within the report are kept,
+    because a script's last output may reach the console late.
     """
-    marks = (number for number, line in enumerate(lines, 1) if _PHASE.search(line) or "Linux version" in line)
-    start = max(marks, default=0)
-    later = lines[start:]
-    end = next((number for number, line in enumerate(later) if _SHUTDOWN_ENDS.search(line)), None)
-    if end is None and not any(_SHUTDOWN_BEGINS.search(line) for line in later):
+    tail_start = 0
+    for index, line in enumerate(lines):
+        is_boot_line = "Linux version" in line
+        if is_boot_line or _PHASE_LINE.search(line):
+            tail_start = index + 1
+    tail = lines[tail_start:]
+
+    shutdown_end = next((index for index, line in enumerate(tail) if _SHUTDOWN_ENDS.search(line)), None)
+    if shutdown_end is None and not any(_SHUTDOWN_BEGINS.search(line) for line in tail):
         return lines, False
-    return lines[:start] + [line for line in later[:end] if not _UNIT_STATUS.match(line)], True
+    other_output = [line for line in tail[:shutdown_end] if not _UNIT_STATUS.match(line)]
+    return lines[:tail_start] + other_output, True
 
 
 def redacted(text: str) -> str:
     """Return the text with everything that looks like a bootstrap token masked."""
-    return _TOKEN.sub(REDACTED, text)
+    return _BOOTSTRAP_TOKEN.sub(REDACTED, text)

@@ -1,8 +1,13 @@
 """The status document that `joinery status`, the status page and ``/api/v1/status`` all show.
 
-These classes define the JSON (docs/reference/json.md): fields may be added, but never renamed or dropped. Money is US
-dollars at list price, CPU is in cores, memory and storage are in bytes. This module does not import the engine, so
-that commands that only query the daemon start at once.
+The classes define its JSON (docs/reference/json.md), with ``Fleet`` at the top. Fields may be added, but never renamed
+or dropped. Money is in US dollars at list price, CPU is in cores, and memory and storage are in bytes. The functions
+derive the list of problems and the headline from a document, so that all outputs agree on them.
+
+A *fixed* node is one that Joinery did not launch. A *baked image* is an AMI that Joinery has prepared from an
+EC2NodeClass's base image, so that nodes start faster. A *builder* is the instance that prepares it.
+
+This module must not import ``agent.core``, so that commands that only query the daemon start quickly.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,7 +34,7 @@ GOING: Final = frozenset({"Replacing", "Draining", "Terminating"})
 COMING: Final = frozenset({"Launching", "Joining", "Starting"})
 """Phases of a node that is being launched and takes no pods yet."""
 CLOSED: Final = "Closed"
-"""The code of a pending pod whose pool is closed."""
+"""The code of a pending pod whose NodePool is in its closed hours, in which it launches no nodes."""
 
 
 class _Part(msgspec.Struct, frozen=True, rename="camel", gc=False):
@@ -54,34 +59,37 @@ class NodeStartup(_Part, frozen=True):
     steps: dict[str, int] = {}
     """The seconds of each finished step, in their order: request, boot, userData, join, ready, firstPod.
 
-    Steps that cannot be told apart are one, with a name such as ``boot+userData+join``.
+    Steps that cannot be measured separately are merged, with a name such as ``boot+userData+join``.
     """
     ready_seconds: int | None = None
     """The seconds from the creation of the NodeClaim until it was ready for pods; None until then."""
     baked: bool | None = None
-    """Whether the machine started from a baked image; None if it has not said so."""
+    """Whether the instance started from a baked image; None if it has not reported that."""
 
 
 class PoolStartup(_Part, frozen=True):
-    """The medians of the starts of a pool's present nodes."""
+    """The median startup times of a pool's current nodes."""
 
     nodes: int
     """How many nodes were counted: those that have become ready."""
     baked_nodes: int
+    """How many of them started from a baked image."""
     ready_seconds: int
     steps: dict[str, int]
+    """The median seconds of each step, named as in ``NodeStartup.steps``."""
 
 
 class ClassImage(_Part, frozen=True):
-    """The image in use for one architecture of a baked class, with the median seconds until a node is ready."""
+    """The image in use for one architecture of an EC2NodeClass that has baking enabled."""
 
     node_class: str
     architecture: str
     baked_image: str
-    """The ID of the baked image in use; empty if nodes start from the plain one."""
+    """The ID of the baked image in use; empty if nodes start from the base image."""
     baked_seconds: int | None
-    """From that image, or else from the last one that was baked; None if no such node has been timed."""
+    """The median time until a node from this image, or else from the last baked one, is ready; None if unmeasured."""
     plain_seconds: int | None
+    """The same for nodes from the base image."""
 
 
 class FleetNode(_Part, frozen=True):
@@ -92,7 +100,7 @@ class FleetNode(_Part, frozen=True):
     phase: str
     """Launching, Joining, Starting, Booked, Ready, NotReady, Cordoned, Replacing, Draining, Terminating or Orphaned.
 
-    Baking is the phase of a builder, a machine that prepares an image and never becomes a node.
+    Baking is the phase of a builder, which never becomes a node.
     """
     since: datetime | None = None
     """When the phase began, if that is known."""
@@ -114,23 +122,25 @@ class FleetNode(_Part, frozen=True):
     startup: NodeStartup | None = None
     """None if Joinery did not launch it, or has not yet."""
     used_memory: int | None = None
-    """What its pods use at present; None if that is not known."""
+    """The bytes that its pods currently use; None if that is not known."""
 
     @property
     def used_share(self) -> float | None:
         """The used memory as a fraction of the allocatable; None if either is not known."""
         allocatable = self.resources.get("memory", Amount()).allocatable
-        return self.used_memory / allocatable if self.used_memory is not None and allocatable else None
+        if self.used_memory is None or not allocatable:
+            return None
+        return self.used_memory / allocatable
 
 
 class UsedMemory(_Part, frozen=True):
-    """What the pods of the measured nodes use at present."""
+    """The memory that pods currently use, summed over the nodes that have metrics."""
 
     used: int
     allocatable: float
-    """Of those nodes only."""
+    """The allocatable memory of the same nodes."""
     unmeasured_nodes: int = 0
-    """The number of nodes that run pods, and that both amounts lack."""
+    """The number of nodes that run pods but have no metrics. Both amounts leave them out."""
 
     @property
     def share(self) -> float:
@@ -153,7 +163,7 @@ class Disruption(_Part, frozen=True):
     allowed: int | None
     """How many more nodes may be disrupted now; None for any number."""
     message: str
-    """A sentence on which budget sets that number."""
+    """A message that says which budget sets that number."""
 
 
 class FleetPool(_Part, frozen=True):
@@ -165,7 +175,9 @@ class FleetPool(_Part, frozen=True):
     """How many nodes a static pool keeps; None for other pools."""
     ready: int = 0
     coming: int = 0
+    """The number of nodes that are being launched."""
     going: int = 0
+    """The number of nodes that are being removed."""
     price_per_hour: float = 0
     idle_per_hour: float = 0
     resources: dict[str, Amount] = {}
@@ -178,7 +190,7 @@ class FleetPool(_Part, frozen=True):
     startup: PoolStartup | None = None
     """None while none of its nodes has become ready."""
     unpriced_nodes: int = 0
-    """The number of nodes that ``price_per_hour`` lacks, because their price is not known."""
+    """The number of nodes that ``price_per_hour`` leaves out, because their price is not known."""
     not_ready: int = 0
     """How many of the nodes that ``ready`` counts have the phase NotReady."""
 
@@ -189,7 +201,7 @@ class FleetPool(_Part, frozen=True):
 
 
 class PoolReason(_Part, frozen=True):
-    """Why one NodePool buys no node for a pod. The name is empty for a reason that no pool can change."""
+    """Why one NodePool launches no node for a pod. ``node_pool`` is empty if no pool could change the reason."""
 
     node_pool: str
     code: str
@@ -211,25 +223,27 @@ class PendingPod(_Part, frozen=True):
     cpu: float = 0
     memory: float = 0
     code: str = ""
-    """Why it is refused, as a code for programs."""
+    """Why it is unschedulable, as a code for programs."""
     workload: str = ""
     """``namespace/name`` of its Deployment or other owner, or its own if it has none."""
     reasons: tuple[PoolReason, ...] = ()
-    """Of a refusal: each pool's, the closest first."""
+    """For an unschedulable pod, each pool's reason. The pool that comes closest to fitting is first."""
     expendable: bool = False
-    """Whether its priority is so low that it is meant to wait for spare room."""
+    """Whether its priority is so low that it is meant to wait for free capacity."""
     waits_from: datetime | None = None
     """If its pool is or was closed, the time before which it does not count as waiting. Only a daemon knows that."""
     workload_kind: str = ""
 
     @property
     def is_meant_to_wait(self) -> bool:
-        """Whether it has no node by its users' choice: it is expendable, or its pool is closed."""
+        """Whether the user intends it to be pending: it is expendable, or its pool is in its closed hours."""
         return self.expendable or self.code == CLOSED
 
     def waited(self, now: datetime) -> timedelta:
         """Return how long it has waited for a node. The time before its pool opened does not count."""
-        return max(timedelta(0), now - max(filter(None, (self.created_at, self.waits_from)), default=now))
+        known_times = [moment for moment in (self.created_at, self.waits_from) if moment is not None]
+        waiting_since = max(known_times, default=now)
+        return max(timedelta(0), now - waiting_since)
 
 
 class Request(_Part, frozen=True):
@@ -245,9 +259,10 @@ class Request(_Part, frozen=True):
 
 
 class Trouble(_Part, frozen=True):
-    """A problem to report to the operator."""
+    """A problem to report to the user."""
 
     kind: str
+    """The kind of the affected object, such as NodePool, or else a subject such as Daemon or Cluster."""
     name: str
     code: str
     """A stable code, for programs."""
@@ -257,9 +272,9 @@ class Trouble(_Part, frozen=True):
     handled: bool = False
     """Whether it needs no action, because the daemon deals with it or it is harmless."""
     topic: str = ""
-    """Shared by troubles that are signs of one problem, which the webhook gets once. Empty: code and name."""
+    """Symptoms of one cause share a topic, which the webhook reports once. If empty, code and name are the topic."""
     wasted_per_hour: float = 0.0
-    """The dollars of a pool's waste, or of a leak's nodes. The webhook gets it again once that has doubled."""
+    """The dollars that a pool wastes, or that leaked nodes cost. The webhook reports again once this has doubled."""
 
 
 class Step(_Part, frozen=True):
@@ -289,9 +304,9 @@ class Money(_Part, frozen=True):
 
     per_hour: float = 0
     per_month: float = 0
-    """For 730 hours at the present price."""
+    """The cost of 730 hours at the current price."""
     own_per_hour: float = 0
-    """For the nodes that Joinery launched."""
+    """The part of the cost that is for the nodes that Joinery launched."""
     max_per_hour: float | None = None
     """The cap on ``own_per_hour``, which is the setting maxPricePerHour; None if it is not set or not known."""
     spot_saves_per_hour: float = 0
@@ -308,13 +323,13 @@ class Money(_Part, frozen=True):
     namespaces: dict[str, float] = {}
     """The hourly cost of each namespace's pods, highest first."""
     emptied_nodes: int = 0
-    """The number of fixed machines that `joinery replace` has emptied, and that still run."""
+    """The number of fixed nodes that `joinery replace` has drained, and whose instances still run."""
     emptied_per_hour: float = 0
-    """The part of the cost that is for those, as far as their prices are known."""
+    """The part of the cost that is for those nodes, as far as their prices are known."""
 
     @property
     def is_known(self) -> bool:
-        """Whether the sums say anything. They do not if all nodes that cost money lack a price."""
+        """Whether the totals are meaningful. They are not if they are 0 only because prices are missing."""
         return bool(self.per_hour) or not self.unpriced_nodes
 
     @property
@@ -324,17 +339,18 @@ class Money(_Part, frozen=True):
 
 
 class Saved(_Part, frozen=True):
-    """How much less the machines have cost than the fixed ones from before Joinery's first node."""
+    """How much less the cluster has cost than the baseline: its fixed nodes before Joinery's first launch."""
 
     per_hour: float
-    """The average over the daemon's record; negative if they have cost more."""
+    """The average saving over the recorded history; negative if the cluster has cost more."""
     seconds: int
     """How much time that average covers."""
     fixed_at: datetime
-    """When the cluster had those fixed machines."""
+    """When the baseline was taken."""
     fixed_per_hour: float
+    """The hourly cost of the baseline."""
     fixed_unpriced_nodes: int = 0
-    """How many of them ``fixed_per_hour`` lacks."""
+    """How many of the baseline's nodes have no known price, and are left out of ``fixed_per_hour``."""
 
 
 class Running(_Part, frozen=True):
@@ -355,7 +371,7 @@ class Running(_Part, frozen=True):
     faults: tuple[str, ...] = ()
     """One message for each source that it cannot read now."""
     is_denied: bool = False
-    """Whether AWS refuses it even the list of instances, for lack of rights or credentials."""
+    """Whether AWS denies it even the list of instances, for lack of permissions or credentials."""
     stuck: str = ""
     """Why it needs a restart, such as a thread that hangs; empty if it needs none."""
 
@@ -365,8 +381,9 @@ class Change(_Part, frozen=True):
 
     at: datetime
     action: str
-    """bought or removed."""
+    """The value "bought" for a launch, or "removed"."""
     node: str
+    """The name of its NodeClaim, or a builder's instance ID."""
     node_pool: str
     instance_type: str
     capacity_type: str
@@ -377,9 +394,9 @@ class Change(_Part, frozen=True):
     bought_at: datetime | None = None
     """For a removed node, when it was launched."""
     instance: str = ""
-    """The ID of its instance, which is its node's name by default. ``node`` is the name of its NodeClaim."""
+    """The ID of its instance, which is its node's name by default."""
     bought_for: dict[str, float] = {}
-    """The shares of its price, by the kind and name of the workloads or the headroom that it was launched for."""
+    """What it was launched for, as fractions of its price, such as ``{"Deployment shop/cart": 1}``."""
     node_name: str = ""
     """For a removed node, the name of its Node, if it had one."""
     is_estimate: bool = False
@@ -393,8 +410,8 @@ class Change(_Part, frozen=True):
     @property
     def cost(self) -> float:
         """The cost of a removed node over its whole life, at its launch price. It is 0 if this change is a launch."""
-        lasted = self.at - self.bought_at if self.bought_at is not None else timedelta(0)
-        return self.price_per_hour * lasted.total_seconds() / 3600
+        lifetime = self.at - self.bought_at if self.bought_at is not None else timedelta(0)
+        return self.price_per_hour * lifetime.total_seconds() / 3600
 
 
 class Fleet(_Part, frozen=True):
@@ -417,172 +434,223 @@ class Fleet(_Part, frozen=True):
     waits: Waits | None = None
     """How long the new pods of the last day waited for a node. Only a daemon knows that."""
     daemon: Running | None = None
-    """None if the status has only what the cluster's objects show. A trouble then says why."""
+    """None if the status has only what the cluster's objects show. An item of ``trouble`` then says why."""
     api_version: str = API_VERSION
     kind: str = "Status"
     used_memory: UsedMemory | None = None
-    """None if no node is measured."""
+    """None if no node has metrics."""
     saved: Saved | None = None
-    """None until Joinery has launched a node in a cluster with fixed machines. Only a daemon knows that."""
+    """None until Joinery has launched a node in a cluster with fixed nodes. Only a daemon knows that."""
     images: tuple[ClassImage, ...] = ()
 
 
 STUCK_SECONDS: Final = 60.0
 """The daemon counts as stuck after this long without a cycle. One is due every ten seconds."""
 
-
 NAMED: Final = 3
 """The most problems that the headline lists, and the most messages that are shown for one code."""
 LONG_WAIT: Final = timedelta(minutes=10)
-"""A pod that has waited this long needs attention even if its refusal ends by itself."""
+"""A pod that has waited this long needs attention, even if the reason is a temporary one."""
 DAEMON_DOWN: Final = "daemon"
-"""The topic of all troubles that mean that no daemon makes decisions."""
+"""The topic of all problems that mean that no daemon makes decisions."""
 JOB_FAILING: Final = "JobFailing"
-"""The code of the trouble that a job or a watch of the daemon fails. It stops the heartbeat."""
+"""The problem code for a job or a watch of the daemon that fails. Such a problem stops the heartbeat."""
 NO_POOL: Final = "NoNodePool"
-"""The code of the note that there is no NodePool. Nobody is alarmed, because every installation begins so."""
+"""The problem code for a cluster without a NodePool. It raises no alert, because every installation starts that way."""
 EMPTIED: Final = frozenset({"MachinesEmptied", "MachinesKept", "MachinesOff"})
-"""The codes of the troubles about machines that `joinery replace` has emptied."""
+"""The problem codes for fixed nodes that `joinery replace` has drained."""
 API_UNREADABLE: Final = "the API server cannot be read"
-_NEED_RIGHTS: Final = frozenset({"Unreadable", "PricesUnreadable", "TokenNotRenewed"})
-"""The codes of the troubles that a daemon without rights in AWS has."""
+"""The title of the problem that the daemon cannot read from the Kubernetes API."""
+_MISSING_PERMISSION_CODES: Final = frozenset({"Unreadable", "PricesUnreadable", "TokenNotRenewed"})
+"""The codes of the problems that follow from a daemon's lack of permissions in AWS."""
 ABOUT_THE_DAEMON: Final = frozenset({"Daemon", "Lease"})
-"""The kinds of troubles that a daemon knows of even if it does not lead, or cannot see the cluster."""
+"""The kinds of problems that a daemon knows of even if it is not the leader, or cannot read the cluster."""
 
 
 def needs_attention(fleet: Fleet) -> tuple[Trouble, ...]:
-    """Return everything that needs a person, most important first.
+    """Return all problems that need the user's attention, most important first.
 
     This is the one list behind the headline, the page, the webhook and the metric ``trouble``. It adds a pause,
-    unreadable sources and refused pods to ``fleet.trouble``. If the daemon cannot decide, that comes first and stands
-    for all that it cannot read. The troubles of its last decision follow, because nothing has ended them.
+    unreadable sources and unschedulable pods to ``fleet.trouble``.
     """
-    found = [*_paused(fleet), *_unreadable(fleet)]
-    titles = {trouble.title for trouble in found}
-    found += [trouble for trouble in fleet.trouble if not trouble.handled and trouble.title not in titles]
-    if _awaits_rights(fleet):
-        found = [trouble for trouble in found if trouble.code not in _NEED_RIGHTS or trouble.title == API_UNREADABLE]
-    if fleet.daemon is not None and (stopped := not_deciding(fleet.daemon)) is not None:
-        found = [stopped, *(trouble for trouble in found if trouble.code not in {"Unreadable", JOB_FAILING})]
-    return (*found, *_refused_pods(fleet, found), *_refused_requests(fleet))
+    problems = [*_pause_problems(fleet), *_unreadable_source_problems(fleet)]
+    listed_titles = {problem.title for problem in problems}
+    problems += [problem for problem in fleet.trouble if not problem.handled and problem.title not in listed_titles]
+
+    if _is_awaiting_permissions(fleet):
+        # These are expected in a new installation. ``next_steps`` reports them instead.
+        problems = [problem for problem in problems if not _follows_from_missing_permissions(problem)]
+
+    daemon_problem = not_deciding(fleet.daemon) if fleet.daemon is not None else None
+    if daemon_problem is not None:
+        # This problem covers all that the daemon cannot read. The problems of its last decision remain, because
+        # nothing has resolved them.
+        remaining = [problem for problem in problems if problem.code not in {"Unreadable", JOB_FAILING}]
+        problems = [daemon_problem, *remaining]
+
+    return (*problems, *_unschedulable_pod_problems(fleet, problems), *_provisioning_request_problems(fleet))
+
+
+def _follows_from_missing_permissions(problem: Trouble) -> bool:
+    return problem.code in _MISSING_PERMISSION_CODES and problem.title != API_UNREADABLE
 
 
 def next_steps(fleet: Fleet) -> list[Trouble]:
-    """Return what a new installation still lacks, in the order in which it is added: rights in AWS, and a NodePool."""
-    steps = [trouble for trouble in fleet.trouble if trouble.code == NO_POOL]
-    if _awaits_rights(fleet) and (denial := next(_unreadable(fleet), None)):
-        title = "the daemon has no rights in AWS yet"
-        return [Trouble("Daemon", "rights", denial.code, f"{title}: {denial.message}", title, handled=True), *steps]
-    return steps
+    """Return what a new installation still lacks, in the order of setup: permissions in AWS, then a NodePool."""
+    steps = [problem for problem in fleet.trouble if problem.code == NO_POOL]
+    if not _is_awaiting_permissions(fleet):
+        return steps
+    denial = next(_unreadable_source_problems(fleet), None)
+    if denial is None:
+        return steps
+    title = "the daemon has no rights in AWS yet"
+    permissions_step = Trouble("Daemon", "rights", denial.code, f"{title}: {denial.message}", title, handled=True)
+    return [permissions_step, *steps]
 
 
 def emptied_notes(fleet: Fleet) -> list[Trouble]:
-    """Return what is said of emptied machines while they need nobody. It stands beside the cost."""
-    return [trouble for trouble in fleet.trouble if trouble.handled and trouble.code in EMPTIED]
+    """Return the notes about drained fixed nodes that need no action yet. They are shown next to the cost."""
+    return [problem for problem in fleet.trouble if problem.handled and problem.code in EMPTIED]
 
 
-def _awaits_rights(fleet: Fleet) -> bool:
-    """Return whether AWS refuses a daemon that has neither a NodePool nor a node. Every installation begins so."""
-    is_denied = fleet.daemon is not None and fleet.daemon.is_denied
-    return is_denied and any(t.code == NO_POOL for t in fleet.trouble) and not any(n.node_claim for n in fleet.nodes)
+def _is_awaiting_permissions(fleet: Fleet) -> bool:
+    """Return whether AWS denies access to a daemon that has no NodePool and no NodeClaim, as in a new installation."""
+    if fleet.daemon is None or not fleet.daemon.is_denied:
+        return False
+    has_no_pool = any(problem.code == NO_POOL for problem in fleet.trouble)
+    return has_no_pool and not any(node.node_claim for node in fleet.nodes)
 
 
 def not_deciding(daemon: Running) -> Trouble | None:
-    """Return the trouble that the daemon is stuck or lacks what it needs for a decision; None if it decides."""
-    outcome = "it launches and removes no node"
+    """Return the problem that the daemon is stuck or lacks the data for a decision; None if it is making decisions."""
+    consequence = "it launches and removes no node"
     if daemon.stuck:
-        code, title = "LoopStuck", f"the daemon is stuck: {daemon.stuck}"
-        outcome = "it is about to exit; if systemd runs it, it starts again"
+        code = "LoopStuck"
+        title = f"the daemon is stuck: {daemon.stuck}"
+        consequence = "it is about to exit; if systemd runs it, it starts again"
     elif daemon.cycle_age_seconds > STUCK_SECONDS:
-        code, title = "LoopStuck", f"the daemon has not finished a cycle for {daemon.cycle_age_seconds:.0f} s"
+        code = "LoopStuck"
+        title = f"the daemon has not finished a cycle for {daemon.cycle_age_seconds:.0f} s"
     elif daemon.waiting:
-        code, title = "CannotDecide", f"the daemon cannot decide anything: {daemon.waiting}"
+        code = "CannotDecide"
+        title = f"the daemon cannot decide anything: {daemon.waiting}"
     else:
         return None
-    where = f" on {daemon.host}" if daemon.host else ""
-    message = "; ".join((title, *daemon.faults, f"{outcome}; see{where}: `journalctl -u joinery`"))
+    on_host = f" on {daemon.host}" if daemon.host else ""
+    message = "; ".join((title, *daemon.faults, f"{consequence}; see{on_host}: `journalctl -u joinery`"))
     return Trouble("Daemon", "cycle", code, message, title=title, topic=DAEMON_DOWN)
 
 
 def verdict(fleet: Fleet) -> tuple[bool, str]:
     """Return whether all is well, and the status headline, which names up to ``NAMED`` problems."""
-    needs = list(dict.fromkeys(shared_title(alike) for alike in by_code(needs_attention(fleet))))
-    if not needs and (first_step := next(iter(next_steps(fleet)), None)):
-        return True, first_step.title[0].upper() + first_step.title[1:]
-    if not needs:
+    problem_groups = by_code(needs_attention(fleet))
+    titles = list(dict.fromkeys(shared_title(group) for group in problem_groups))
+    if not titles:
+        steps = next_steps(fleet)
+        if steps:
+            return True, _capitalize(steps[0].title)
         return True, "All is well"
-    more = [f"{len(needs) - NAMED + 1} more things need attention"] if len(needs) > NAMED else []
-    sentence = "; ".join([*needs[: NAMED - len(more)], *more])
-    # People copy names such as i-0123 and maxNodes, so their case stays.
-    first = sentence.partition(" ")[0]
-    return False, sentence if "-" in first or not first.islower() else sentence[0].upper() + sentence[1:]
+
+    if len(titles) > NAMED:
+        shown = titles[: NAMED - 1]
+        titles = [*shown, f"{len(titles) - len(shown)} more things need attention"]
+    headline = "; ".join(titles)
+
+    # Users copy names such as i-0123 and maxNodes, so their case must not change.
+    first_word = headline.partition(" ")[0]
+    starts_with_name = "-" in first_word or not first_word.islower()
+    return False, headline if starts_with_name else _capitalize(headline)
 
 
-def by_code(troubles: Iterable[Trouble]) -> list[list[Trouble]]:
-    """Group the troubles by their code, keeping their order."""
+def _capitalize(text: str) -> str:
+    """Return the text with an uppercase first letter. Unlike ``str.capitalize``, this keeps the other letters' case."""
+    return text[0].upper() + text[1:]
+
+
+def by_code(problems: Iterable[Trouble]) -> list[list[Trouble]]:
+    """Group the problems by their code, keeping their order."""
     groups: dict[str, list[Trouble]] = {}
-    for trouble in troubles:
-        groups.setdefault(trouble.code, []).append(trouble)
+    for problem in problems:
+        groups.setdefault(problem.code, []).append(problem)
     return list(groups.values())
 
 
-def shared_title(alike: Iterable[Trouble]) -> str:
-    """Return one title for troubles of one code: the first, and how many different ones follow."""
-    first, *others = dict.fromkeys(t.title or f"{t.kind} {t.name} needs attention" for t in alike)
+def shared_title(problems: Iterable[Trouble]) -> str:
+    """Return one title for problems with the same code: the first title, and the number of other distinct titles."""
+    titles = (problem.title or f"{problem.kind} {problem.name} needs attention" for problem in problems)
+    first, *others = dict.fromkeys(titles)
     return f"{first} (+{len(others)})" if others else first
 
 
-def messages(troubles: Iterable[Trouble], most: int = NAMED) -> list[str]:
-    """Return the troubles' different messages, at most ``most`` for each code, and count the rest."""
-    return [_with_object(trouble) + rest for trouble, rest in _first_of_each_code(troubles, most)]
+def messages(problems: Iterable[Trouble], most: int = NAMED) -> list[str]:
+    """Return the problems' distinct messages, up to ``most`` for each code. The last says how many were left out."""
+    return [_message_with_object(problem) + suffix for problem, suffix in _limit_per_code(problems, most)]
 
 
-def laid_out(troubles: Iterable[Trouble], most: int = NAMED) -> list[Message]:
-    """Return the troubles' different messages in their shape, at most ``most`` for each code, and count the rest."""
-    shown = ((_message(trouble), rest) for trouble, rest in _first_of_each_code(troubles, most))
-    return [msgspec.structs.replace(message, title=message.title + rest) for message, rest in shown]
+def laid_out(problems: Iterable[Trouble], most: int = NAMED) -> list[Message]:
+    """Return the same selection as ``messages``, but with each message split into its parts for display."""
+    user_messages = []
+    for problem, suffix in _limit_per_code(problems, most):
+        message = _to_user_message(problem)
+        user_messages.append(msgspec.structs.replace(message, title=message.title + suffix))
+    return user_messages
 
 
-def _first_of_each_code(troubles: Iterable[Trouble], most: int) -> Iterator[tuple[Trouble, str]]:
-    """Yield up to ``most`` troubles of each code with different messages, each with the words that count the rest.
+def _limit_per_code(problems: Iterable[Trouble], limit: int) -> Iterator[tuple[Trouble, str]]:
+    """Yield up to ``limit`` problems with distinct messages for each code, each with a suffix for its message.
 
-    Refused pods share a code whatever their reasons are, so their rest gets a trouble of its own.
+    The suffix is empty, except on the last problem of a code if more were left out: " (and 2 more like it)".
     """
-    for alike in by_code(troubles):
-        different = list({_with_object(trouble): trouble for trouble in alike}.values())
-        (*first, last), rest = different[:most], different[most:]
-        yield from ((trouble, "") for trouble in first)
-        if rest and last.code == "PodsRefused":
-            title = f"pods of {count(len({trouble.name for trouble in rest}), 'more workload')} cannot get a node"
+    for group in by_code(problems):
+        by_message = {_message_with_object(problem): problem for problem in group}
+        distinct = list(by_message.values())
+        *leading, last = distinct[:limit]
+        omitted = distinct[limit:]
+
+        for problem in leading:
+            yield problem, ""
+        if not omitted:
+            yield last, ""
+        elif last.code == "PodsRefused":
+            # Unschedulable pods share this code whatever their reasons are, so "more like it" would be wrong.
+            workloads = {problem.name for problem in omitted}
+            title = f"pods of {count(len(workloads), 'more workload')} cannot get a node"
             yield last, ""
             yield Trouble("Workload", "", "MorePodsRefused", f"{title}; see: `joinery pending`", title), ""
         else:
-            yield last, f" (and {len(rest)} more like it)" if rest else ""
+            yield last, f" (and {len(omitted)} more like it)"
 
 
-def _message(trouble: Trouble) -> Message:
-    # The title of refused pods counts those of all workloads, but each message begins with its own.
-    title = trouble.message.partition(": ")[0] if trouble.code == "PodsRefused" else trouble.title
-    if trouble.handled:
-        return Message.of(_with_object(trouble))
-    return Message.of(trouble.message if title else _with_object(trouble), title=title, level="fail")
+def _to_user_message(problem: Trouble) -> Message:
+    if problem.handled:
+        return Message.of(_message_with_object(problem))
+    title = problem.title
+    if problem.code == "PodsRefused":
+        # That title counts the pods of all workloads, while the start of the message names only this workload's.
+        title = problem.message.partition(": ")[0]
+    text = problem.message if title else _message_with_object(problem)
+    return Message.of(text, title=title, level="fail")
 
 
-def _with_object(trouble: Trouble) -> str:
-    """Return the trouble's message, after the name of its Kubernetes object if it does not mention that."""
-    is_object = trouble.kind in {"Pod", "Node", "NodePool", "EC2NodeClass", "NodeOverlay"}
-    is_named = not is_object or trouble.name in trouble.message
-    return trouble.message if is_named else f"{trouble.kind} {trouble.name}: {trouble.message}"
+def _message_with_object(problem: Trouble) -> str:
+    """Return the problem's message, prefixed with its Kubernetes object unless the message already names it."""
+    is_about_object = problem.kind in {"Pod", "Node", "NodePool", "EC2NodeClass", "NodeOverlay"}
+    if is_about_object and problem.name not in problem.message:
+        return f"{problem.kind} {problem.name}: {problem.message}"
+    return problem.message
 
 
 def pod_groups(pods: Iterable[PendingPod]) -> list[list[PendingPod]]:
-    """Group each workload's pending pods that have the same requests and reason: refused ones first, then by age."""
+    """Group each workload's pending pods with the same requests and reason: unschedulable first, then oldest first."""
     groups: dict[tuple[str, str, str, str, float, float], list[PendingPod]] = {}
-    for pod in sorted(pods, key=lambda p: (p.state != "Refused", p.created_at.timestamp() if p.created_at else 0)):
-        groups.setdefault((pod.workload_kind, pod.workload, pod.state, pod.message, pod.cpu, pod.memory), []).append(
-            pod
-        )
+    for pod in sorted(pods, key=_unschedulable_then_oldest):
+        key = (pod.workload_kind, pod.workload, pod.state, pod.message, pod.cpu, pod.memory)
+        groups.setdefault(key, []).append(pod)
     return list(groups.values())
+
+
+def _unschedulable_then_oldest(pod: PendingPod) -> tuple[bool, float]:
+    return pod.state != "Refused", pod.created_at.timestamp() if pod.created_at else 0
 
 
 def group_name(pods: list[PendingPod]) -> str:
@@ -590,36 +658,40 @@ def group_name(pods: list[PendingPod]) -> str:
     return f"{pods[0].name} (+{len(pods) - 1})" if len(pods) > 1 else pods[0].name
 
 
-def _paused(fleet: Fleet) -> Iterator[Trouble]:
+def _pause_problems(fleet: Fleet) -> Iterator[Trouble]:
     if fleet.paused:
         title = "paused: no more nodes are launched or disrupted until joinery resume"
         yield Trouble("Cluster", fleet.cluster, "Paused", f"{title}; to continue: `joinery resume`", title=title)
 
 
-def _unreadable(fleet: Fleet) -> Iterator[Trouble]:
-    for fault in fleet.daemon.faults if fleet.daemon is not None else ():
-        title = fault.partition(":")[0]
-        message = f"{fault}; to test the daemon's access: `joinery check`"
+def _unreadable_source_problems(fleet: Fleet) -> Iterator[Trouble]:
+    if fleet.daemon is None:
+        return
+    for error in fleet.daemon.faults:
+        title = error.partition(":")[0]
+        message = f"{error}; to test the daemon's access: `joinery check`"
         yield Trouble("Daemon", title, "Unreadable", message, title=title, topic=title)
 
 
-def _refused_pods(fleet: Fleet, known: Iterable[Trouble]) -> Iterator[Trouble]:
-    """Yield a trouble for each workload and reason for which pods get no node, unless a ``known`` trouble is the cause.
+def _unschedulable_pod_problems(fleet: Fleet, reported: Iterable[Trouble]) -> Iterator[Trouble]:
+    """Yield a problem for each workload and reason for which pods get no node.
 
-    The title counts those pods too, so that it agrees with the list of pending pods.
+    A pod is skipped if its code is that of a ``reported`` problem, which is then the cause. The title still counts
+    such pods, so that it agrees with the list of pending pods.
     """
-    codes = {trouble.code for trouble in known}
-    refused = [
-        pod
-        for pod in fleet.pending_pods
-        if not pod.is_meant_to_wait and (pod.state == "Refused" or (pod.code and pod.waited(fleet.at) >= LONG_WAIT))
-    ]
-    title = f"{f'pod {refused[0].name}' if len(refused) == 1 else f'{len(refused)} pods'} cannot get a node"
-    workloads: dict[tuple[str, str, str], list[PendingPod]] = {}
-    for pod in chain.from_iterable(pod_groups(refused)):  # so that both lists name a group by the same pod
-        if pod.code not in codes:
-            workloads.setdefault((pod.workload or pod.name, pod.workload_kind, pod.message), []).append(pod)
-    for (workload, _, _), pods in workloads.items():
+    reported_codes = {problem.code for problem in reported}
+    stuck_pods = [pod for pod in fleet.pending_pods if _is_stuck(pod, fleet.at)]
+    subject = f"pod {stuck_pods[0].name}" if len(stuck_pods) == 1 else f"{len(stuck_pods)} pods"
+    title = f"{subject} cannot get a node"
+
+    # The order is that of ``pod_groups``, so that this list and the list of pending pods name a group by the same pod.
+    groups: dict[tuple[str, str, str], list[PendingPod]] = {}
+    for pod in chain.from_iterable(pod_groups(stuck_pods)):
+        if pod.code not in reported_codes:
+            key = (pod.workload or pod.name, pod.workload_kind, pod.message)
+            groups.setdefault(key, []).append(pod)
+
+    for (workload, _, _), pods in groups.items():
         first = pods[0]
         message = (
             f"pod {group_name(pods)} cannot get a node: {first.message}; see: `joinery explain pod/{shell(first.name)}`"
@@ -627,7 +699,16 @@ def _refused_pods(fleet: Fleet, known: Iterable[Trouble]) -> Iterator[Trouble]:
         yield Trouble("Workload", workload, "PodsRefused", message, title=title)
 
 
-def _refused_requests(fleet: Fleet) -> Iterator[Trouble]:
+def _is_stuck(pod: PendingPod, now: datetime) -> bool:
+    """Return whether the pod gets no node at all, or has waited too long for a temporary reason."""
+    if pod.is_meant_to_wait:
+        return False
+    if pod.state == "Refused":
+        return True
+    return bool(pod.code) and pod.waited(now) >= LONG_WAIT
+
+
+def _provisioning_request_problems(fleet: Fleet) -> Iterator[Trouble]:
     for request in fleet.provisioning_requests:
         if request.state == "Refused":
             title = f"ProvisioningRequest {request.name} cannot get nodes"

@@ -1,1 +1,5 @@
-"""Formats numbers, tables and JSON alike for all output."""
+"""Formatting helpers, so that all commands and the status page show the same value in the same way.
+
+``money_and_units`` formats single values, ``columns`` aligns tables, and ``json_output`` has what all JSON output
+shares. The modules do not depend on each other.
+"""

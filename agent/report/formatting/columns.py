@@ -1,15 +1,22 @@
-"""Aligns rows of text in columns."""
+"""Aligns rows of text in columns, as kubectl does in its tables."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 GAP: Final = "  "
+"""The space between two columns."""
 
 
 def aligned(rows: Iterable[Sequence[str]]) -> list[str]:
-    """Return one line per row, with the cells padded to form columns. Columns that are all empty are left out."""
-    listed = list(rows)
-    widths = [max(map(len, column)) for column in zip(*listed, strict=True)]
-    return [
-        GAP.join(cell.ljust(width) for cell, width in zip(row, widths, strict=True) if width).rstrip() for row in listed
-    ]
+    """Return one line per row, with the cells padded to form columns. Columns that are all empty are left out.
+
+    Raises ``ValueError`` unless all rows have the same number of cells.
+    """
+    table = list(rows)
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+
+    lines = []
+    for row in table:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True) if width]
+        lines.append(GAP.join(cells).rstrip())
+    return lines

@@ -5,7 +5,10 @@ from typing import Final
 import msgspec
 
 API_VERSION: Final = "joinery.sh/v1alpha1"
-_NANO: Final = 1_000_000_000
+"""The value of ``apiVersion`` in JSON output."""
+_NANO_USD_PER_USD: Final = 1_000_000_000
+"""Joinery computes prices in whole nano-dollars, and converts them to dollars only for output."""
+
 Json = dict[str, object]
 
 
@@ -16,4 +19,4 @@ def pretty(document: object) -> bytes:
 
 def dollars(nano_usd: float) -> float:
     """Convert nano-dollars to dollars. A whole number of nano-dollars then prints with at most nine decimals."""
-    return nano_usd / _NANO
+    return nano_usd / _NANO_USD_PER_USD

@@ -1,25 +1,38 @@
-"""Formats money, shares, resources, durations and times for people."""
+"""Formats money, fractions, resources, durations and times, so that all output shows them in the same way."""
 
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Final
 
-MINUTE, HOUR, DAY = 60, 3600, 86_400
-_BYTES: Final = (("Ti", 40), ("Gi", 30), ("Mi", 20), ("Ki", 10))
-_SMALL: Final = 10
-_MANY: Final = 100
+# Durations in seconds.
+MINUTE: Final = 60
+HOUR: Final = 3600
+DAY: Final = 86_400
+
+_BYTE_UNITS: Final = (("Ti", 40), ("Gi", 30), ("Mi", 20), ("Ki", 10))
+"""Each suffix with its power of two, largest first."""
+_SIZE_DECIMAL_BELOW: Final = 10
+"""A size below this number of its unit is shown with one decimal: 1.5Gi, but 12Gi."""
+_COUNT_DECIMAL_BELOW: Final = 100
+"""The same for other resources, such as CPU cores."""
+_CENTS_BELOW_USD: Final = 1000
 
 
 def usd(amount: float) -> str:
     """Format dollars, with more decimals for smaller amounts: ``$1,204``, ``$8.31``, ``$0.104``."""
-    size = abs(amount)
-    decimals = 0 if size >= 1000 else 2 if size >= 1 or not size else 3  # noqa: PLR2004 - thousands need no cents
+    magnitude = abs(amount)
+    if magnitude >= _CENTS_BELOW_USD:
+        decimals = 0
+    elif magnitude >= 1 or magnitude == 0:
+        decimals = 2
+    else:
+        decimals = 3
     sign = "-" if amount < 0 else ""
-    return f"{sign}${size:,.{decimals}f}"
+    return f"{sign}${magnitude:,.{decimals}f}"
 
 
 def about(is_estimate: bool) -> str:
-    """Return the word that goes before an estimated amount, or "" for a known amount."""
+    """Return the prefix "about " for an estimated amount, or "" for a known amount."""
     return "about " if is_estimate else ""
 
 
@@ -31,12 +44,19 @@ def percent(share: float) -> str:
 def amount(resource: str, value: float) -> str:
     """Format an amount of a resource: memory and storage with a unit (``1.5Gi``), the others as a plain number."""
     if resource in {"memory", "ephemeral-storage"}:
-        for suffix, bits in _BYTES:
-            if abs(value) >= 1 << bits:
-                size = value / (1 << bits)
-                return f"{size:.1f}{suffix}" if size < _SMALL and size % 1 else f"{size:.0f}{suffix}"
-        return f"{value:.0f}"
-    return f"{value:.1f}" if value % 1 and value < _MANY else f"{value:.0f}"
+        return _format_bytes(value)
+    needs_decimal = value % 1 != 0 and value < _COUNT_DECIMAL_BELOW
+    return f"{value:.1f}" if needs_decimal else f"{value:.0f}"
+
+
+def _format_bytes(byte_count: float) -> str:
+    for suffix, exponent in _BYTE_UNITS:
+        unit_bytes = 1 << exponent
+        if abs(byte_count) >= unit_bytes:
+            size = byte_count / unit_bytes
+            needs_decimal = size < _SIZE_DECIMAL_BELOW and size % 1 != 0
+            return f"{size:.1f}{suffix}" if needs_decimal else f"{size:.0f}{suffix}"
+    return f"{byte_count:.0f}"
 
 
 def lasted(since: datetime | None, now: datetime) -> str:
@@ -46,33 +66,39 @@ def lasted(since: datetime | None, now: datetime) -> str:
 
 def span(seconds: float) -> str:
     """Format a duration in the largest unit that fits at least twice: ``90s``, ``2m``, ``36h``, ``2d``."""
-    whole = max(0, int(seconds))
-    for unit, size in (("d", DAY), ("h", HOUR), ("m", MINUTE)):
-        if whole >= 2 * size:
-            return f"{whole // size}{unit}"
-    return f"{whole}s"
+    whole_seconds = max(0, int(seconds))
+    for suffix, unit_seconds in (("d", DAY), ("h", HOUR), ("m", MINUTE)):
+        if whole_seconds >= 2 * unit_seconds:
+            return f"{whole_seconds // unit_seconds}{suffix}"
+    return f"{whole_seconds}s"
 
 
 def step_name(step: str) -> str:
-    """Return the name of a step of a node's start for people: ``firstPod`` is ``first pod``."""
+    """Return the display name of a step of a node's startup: ``firstPod`` is ``first pod``."""
     return step.replace("firstPod", "first pod").replace("ready", "Ready")
 
 
 def step_seconds(steps: Mapping[str, int]) -> str:
-    """Format the steps of a node's start: ``request 2s, boot 14s``."""
+    """Format the durations of a node's startup steps: ``request 2s, boot 14s``."""
     return ", ".join(f"{step_name(step)} {seconds}s" for step, seconds in steps.items())
 
 
 def clock(moment: datetime, now: datetime) -> str:
     """Format a UTC time as ``HH:MM``, adding the weekday or the date if it is far from ``now``."""
-    away = abs(moment - now)
-    if away < timedelta(hours=20):
+    distance = abs(moment - now)
+    if distance < timedelta(hours=20):
         return f"{moment:%H:%M}"
-    return f"{moment:%a %H:%M}" if away < timedelta(days=6) else f"{moment:%Y-%m-%d %H:%M}"
+    if distance < timedelta(days=6):
+        return f"{moment:%a %H:%M}"
+    return f"{moment:%Y-%m-%d %H:%M}"
 
 
 def cause_name(cause: str) -> str:
-    """Return a cause of cost for people. A NodePool or a CapacityBuffer stands for its headroom."""
+    """Return the display name of a cause of cost.
+
+    A cause is what a node's price is charged to, written as a kind and a key, such as ``Deployment shop/cart``. A
+    NodePool or a CapacityBuffer is charged for its headroom: the spare capacity that it keeps for future pods.
+    """
     kind, _, key = cause.partition(" ")
     match kind:
         case "NodePool" | "CapacityBuffer":
@@ -93,7 +119,9 @@ def cause_name(cause: str) -> str:
 
 def namespace_of(cause: str) -> str:
     """Return the namespace of a cause of cost, such as ``Deployment shop/cart``, or "" if it has none."""
-    return cause.partition(" ")[2].rpartition("/")[0]
+    _, _, key = cause.partition(" ")
+    namespace, _, _ = key.rpartition("/")
+    return namespace
 
 
 def first_and_count(names: Collection[str]) -> str:

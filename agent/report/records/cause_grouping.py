@@ -1,7 +1,8 @@
 """Groups small causes of cost, so that a short list of causes still adds up to the whole cost.
 
-A cluster can have thousands of causes, because each CI pod without a controller is one. A cause that is too small to
-name counts for its namespace, as ``Others ci/*``. What still does not fit in a list counts as ``Others``.
+A *cause* is what a node's price is charged to, written as a kind and a key, such as ``Deployment shop/cart``. A cluster
+can have thousands of causes, because each CI pod without a controller is one. A cause that is too small to list is
+added to a group for its namespace, such as ``Others ci/*``. What still does not fit in a list is added to ``Others``.
 """
 
 from collections import defaultdict
@@ -12,13 +13,13 @@ from agent.report.formatting.money_and_units import namespace_of
 
 OTHERS: Final = "Others"
 UNRECORDED: Final = "Unrecorded"
-"""The cost for which a line of the record has no cause. Lines of 0.13.0 kept only the largest causes."""
+"""Stands for cost that a line of the history does not attribute. Version 0.13.0 stored only the largest causes."""
 LEAST_SHARE_OF_NAMESPACE: Final = 0.2
-"""A summary names a cause only if it has at least this share of its namespace."""
+"""A summary lists a cause by name only if it has at least this fraction of its namespace's cost."""
 
 
 def others_in(namespace: str) -> str:
-    """Return the cause that stands for the unnamed causes of a namespace."""
+    """Return the name of the group for a namespace's small causes."""
     return f"{OTHERS} {namespace}/*"
 
 
@@ -28,12 +29,17 @@ def largest_first(amounts: Mapping[str, float]) -> list[str]:
 
 
 def grouped_by_namespace(amounts: Mapping[str, float], named: Container[str] = ()) -> dict[str, float]:
-    """Return the amounts, with the causes that are not ``named`` added up for each namespace."""
+    """Return the amounts, with the causes that are not ``named`` added up for each namespace.
+
+    A cause without a namespace, such as ``NodePool gpu``, is never grouped.
+    """
     grouped: defaultdict[str, float] = defaultdict(float)
     for cause, amount in amounts.items():
         namespace = namespace_of(cause)
-        group = others_in(namespace) if namespace and cause not in named else cause
-        grouped[group] += amount
+        if namespace and cause not in named:
+            grouped[others_in(namespace)] += amount
+        else:
+            grouped[cause] += amount
     return dict(grouped)
 
 
@@ -42,6 +48,7 @@ def prominent_causes(amounts: Mapping[str, float]) -> set[str]:
     namespace_totals: defaultdict[str, float] = defaultdict(float)
     for cause, amount in amounts.items():
         namespace_totals[namespace_of(cause)] += amount
+
     prominent: set[str] = set()
     for cause, amount in amounts.items():
         if amount >= LEAST_SHARE_OF_NAMESPACE * namespace_totals[namespace_of(cause)]:
@@ -49,11 +56,11 @@ def prominent_causes(amounts: Mapping[str, float]) -> set[str]:
     return prominent
 
 
-def summarize(costs: Mapping[str, float], most: int) -> dict[str, float]:
-    """Return the ``most`` largest causes or namespaces, followed by ``OTHERS`` if there are more."""
-    grouped = grouped_by_namespace(costs, prominent_causes(costs))
+def summarize(costs: Mapping[str, float], limit: int) -> dict[str, float]:
+    """Return the ``limit`` largest causes or namespace groups, followed by ``OTHERS`` if there are more."""
+    grouped = grouped_by_namespace(costs, named=prominent_causes(costs))
     ranked = largest_first(grouped)
-    summary = {cause: grouped[cause] for cause in ranked[:most]}
-    if len(ranked) > most:
-        summary[OTHERS] = sum(grouped[cause] for cause in ranked[most:])
+    summary = {cause: grouped[cause] for cause in ranked[:limit]}
+    if len(ranked) > limit:
+        summary[OTHERS] = sum(grouped[cause] for cause in ranked[limit:])
     return summary

@@ -1,6 +1,10 @@
-"""The fixed machines that a cluster had before Joinery launched its first node. Savings are measured against them.
+"""The baseline against which Joinery's savings are measured: what the cluster cost before its first launch.
 
-Each control-plane node keeps its own record, so a new one compares with the fixed machines that are left.
+At that time the cluster had only fixed nodes, which are those that Joinery did not launch. Where there is a choice,
+this module understates the saving.
+
+Each control-plane node keeps its own history. So the baseline on a control-plane node that is added later has only the
+fixed nodes that are left by then.
 """
 
 from collections.abc import Iterable
@@ -13,23 +17,24 @@ from agent.report.status_document import Share
 
 
 class Baseline(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """The fixed machines at one moment. Known prices never change afterwards, so no mistake can enlarge a saving."""
+    """The fixed nodes at one moment. Unless it is an estimate it is final, so no later mistake can inflate a saving."""
 
     at: datetime
     nodes: int
     per_hour: float
+    """Their hourly cost, in dollars."""
     unpriced_nodes: int = 0
-    """How many of the nodes ``per_hour`` lacks."""
+    """How many of the nodes have no known price, and are left out of ``per_hour``."""
     is_estimate: bool = False
     """Whether ``per_hour`` has another region's prices. Such a baseline is replaced once the prices are known."""
 
     def saves_per_hour(self, per_hour: float, unpriced_nodes: int) -> float:
-        """Return how much less the cluster costs at this hourly price; negative if it costs more.
-
-        While further nodes lack a price, they may cost the whole difference, so nothing counts as saved.
-        """
-        less = self.per_hour - per_hour
-        return min(less, 0) if unpriced_nodes > self.unpriced_nodes else less
+        """Return the dollars per hour that the cluster saves if it costs ``per_hour``; negative if it costs more."""
+        saving = self.per_hour - per_hour
+        if unpriced_nodes > self.unpriced_nodes:
+            # The additional nodes without a price may cost the whole difference, so nothing counts as saved.
+            return min(saving, 0)
+        return saving
 
 
 class Costs(Protocol):
@@ -37,7 +42,7 @@ class Costs(Protocol):
 
     @property
     def at(self) -> datetime:
-        """The moment."""
+        """When the costs applied."""
 
     @property
     def shares(self) -> tuple[Share, ...]:
@@ -45,25 +50,31 @@ class Costs(Protocol):
 
     @property
     def unpriced_nodes(self) -> int:
-        """The number of nodes that the shares' prices lack."""
+        """The number of nodes that have no known price."""
 
     @property
     def is_estimate(self) -> bool:
         """Whether some of the prices are those of another region."""
 
 
-def baseline_of(moments: Iterable[Costs]) -> Baseline | None:
-    """Return the fixed machines of these moments, or None if there were none with a price.
+def baseline_of(samples: Iterable[Costs]) -> Baseline | None:
+    """Choose the baseline from samples of the cluster's costs, oldest first. None if no fixed node had a price."""
+    # Of the samples with the same node counts, only the latest is a candidate, because early prices may be estimates.
+    candidates: dict[tuple[int, int], Baseline] = {}
+    for sample in samples:
+        fixed_costs = [share for share in sample.shares if not share.node_pool]
+        per_hour = sum(share.price_per_hour for share in fixed_costs)
+        if not per_hour:
+            continue
+        node_count = sum(share.nodes for share in fixed_costs)
+        baseline = Baseline(sample.at, node_count, per_hour, sample.unpriced_nodes, sample.is_estimate)
+        candidates[node_count, sample.unpriced_nodes] = baseline
+    return min(candidates.values(), key=_preference, default=None)
 
-    The cheapest moment counts, because machines that came and went were not fixed. Moments with more known prices come
-    before that. Of those with as many machines only the latest counts, because the first prices may be estimates.
+
+def _preference(baseline: Baseline) -> tuple[bool, int, float]:
+    """Return a sort key that puts the best known prices first, and then the lowest cost.
+
+    The cheapest sample wins because a node that was there only for a while is not part of the permanent fleet.
     """
-    latest = dict[tuple[int, int], Baseline]()
-    for moment in moments:
-        fixed = [share for share in moment.shares if not share.node_pool]
-        if price := sum(share.price_per_hour for share in fixed):
-            nodes = sum(share.nodes for share in fixed)
-            latest[nodes, moment.unpriced_nodes] = Baseline(
-                moment.at, nodes, price, moment.unpriced_nodes, moment.is_estimate
-            )
-    return min(latest.values(), key=lambda one: (one.is_estimate, one.unpriced_nodes, one.per_hour), default=None)
+    return baseline.is_estimate, baseline.unpriced_nodes, baseline.per_hour

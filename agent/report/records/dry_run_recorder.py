@@ -1,4 +1,8 @@
-"""Writes and reads the record of observe mode (`joinery run --dry-run`): what each plan would have done."""
+"""Writes and reads the dry-run record: what each plan of `joinery run --dry-run` would have done.
+
+A dry run changes nothing in the cluster, so this file is what `joinery report` later uses to show which nodes Joinery
+would have launched and removed. ``dry_run_totals`` defines its lines.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,6 +15,7 @@ from agent.report.records.jsonl_file import REPEAT_AFTER, Record, read_lines
 from agent.report.records.log_and_events import Publisher
 
 MOST_BYTES: Final = 8 << 20
+"""The size at which the file is rotated: 8 MiB."""
 
 
 class Observing:
@@ -18,20 +23,22 @@ class Observing:
 
     def __init__(self, publisher: Publisher, path: Path, most_bytes: int = MOST_BYTES) -> None:
         self._publisher = publisher
-        self._record = Record[Line](path, "what was observed", most_bytes)
-        self._last: Line | None = None
+        self._file = Record[Line](path, "what was observed", most_bytes)
+        self._last_written: Line | None = None
 
     def publish(self, snapshot: Snapshot, plan: Plan, started: tuple[Action, ...]) -> None:
-        """Pass the cycle on to the wrapped publisher, and append the plan's decisions to the record.
-
-        Unchanged decisions are appended again only after ``REPEAT_AFTER``.
-        """
+        """Pass the cycle on to the wrapped publisher, and append the plan's decisions to the record."""
         self._publisher.publish(snapshot, plan, started)
-        observed = record_line(snapshot, plan, self._last)
-        # The last line is in the future if the clock has been set back.
-        news = self._last is None or not observed.same(self._last) or abs(observed.at - self._last.at) >= REPEAT_AFTER
-        if news and self._record.append(observed):
-            self._last = observed
+        line = record_line(snapshot, plan, self._last_written)
+        if self._should_write(line) and self._file.append(line):
+            self._last_written = line
+
+    def _should_write(self, line: Line) -> bool:
+        """Return whether the decisions have changed, or are due to be repeated to show that the daemon is running."""
+        if self._last_written is None or not line.same(self._last_written):
+            return True
+        # abs(), because the last line is in the future if the clock has been set back.
+        return abs(line.at - self._last_written.at) >= REPEAT_AFTER
 
     def completed(self, actions: Iterable[Action]) -> None:
         """Forward the actions that have succeeded."""

@@ -1,6 +1,11 @@
-"""Formats the totals of observe mode, as text and as JSON."""
+"""Formats the report of a dry run for `joinery report`, as text and as JSON.
+
+The report says which nodes Joinery would have launched and removed, and what that would have cost. For comparison, it
+gives the cost of the fixed nodes, which are those that Joinery did not launch. ``dry_run_totals`` computes the figures.
+"""
 
 from collections import defaultdict
+from collections.abc import Iterable
 from datetime import timedelta
 
 import msgspec
@@ -13,119 +18,140 @@ from agent.report.records.dry_run_totals import Account, Period, Unwanted, Wante
 from agent.report.status_document import HOURS_PER_MONTH
 
 
-def text(account: Account) -> str:
-    """Return the observe-mode report as text.
-
-    It lists the nodes that would have been launched and removed. It also gives the cost of the nodes that Joinery did
-    not launch.
-    """
-    whole = (account.ended - account.began).total_seconds()
+def text(totals: Account) -> str:
+    """Return the report as text."""
     lines = [
-        f"Observed from {rfc3339(account.began)} to {rfc3339(account.ended)}: {_duration_text(account.seen_seconds)}."
+        *_observed_time_lines(totals),
+        "",
+        *_launch_lines(totals.bought),
+        *_removal_lines(totals.removed),
+        *_fixed_node_lines(totals),
     ]
-    if whole - account.seen_seconds > 1:
-        lines.append(
-            f"The record lacks {_duration_text(whole - account.seen_seconds)} of that time, which is not counted."
-        )
-    lines += ["", *_launch_lines(account.bought), *_removal_lines(account.removed)]
-    fixed = dollars(account.fixed_nano_usd)
-    hourly = fixed / (account.seen_seconds / HOUR)
-    if fixed or not account.unpriced:
-        lines.append(f"The fixed nodes cost {_money(fixed)} in that time, ${hourly:.4f} an hour at list price.")
-    if account.unpriced:
-        subject = "The prices of some of these are not known" if fixed else "No fixed node's price is known"
-        lines.append(f"{subject}: {', '.join(account.unpriced)}.")
-    if account.most_refused:
-        pods = count(account.most_refused, "pod")
+    if totals.most_refused:
+        pods = count(totals.most_refused, "pod")
         lines.append(f"Up to {pods} could not get a node; to see why: `joinery explain pod/NAME`")
     return "\n".join(lines)
 
 
+def _observed_time_lines(totals: Account) -> list[str]:
+    observed_time = _duration_text(totals.seen_seconds)
+    lines = [f"Observed from {rfc3339(totals.began)} to {rfc3339(totals.ended)}: {observed_time}."]
+    missing_seconds = (totals.ended - totals.began).total_seconds() - totals.seen_seconds
+    if missing_seconds > 1:
+        lines.append(f"The record lacks {_duration_text(missing_seconds)} of that time, which is not counted.")
+    return lines
+
+
+def _fixed_node_lines(totals: Account) -> list[str]:
+    cost = dollars(totals.fixed_nano_usd)
+    hourly_cost = cost / (totals.seen_seconds / HOUR)
+    lines = []
+    # A cost of 0 would be misleading if it only means that no price is known.
+    if cost or not totals.unpriced:
+        lines.append(f"The fixed nodes cost {_money(cost)} in that time, ${hourly_cost:.4f} an hour at list price.")
+    if totals.unpriced:
+        subject = "The prices of some of these are not known" if cost else "No fixed node's price is known"
+        lines.append(f"{subject}: {', '.join(totals.unpriced)}.")
+    return lines
+
+
 def _launch_lines(periods: tuple[Period, ...]) -> list[str]:
-    """Return report lines about the nodes that would have been launched.
+    """Return the lines about the nodes that would have been launched. Each period stands for one node.
 
     There is one line, with its cost, for each combination of instance type, capacity type and pool.
     """
     if not periods:
         return ["It would not have bought anything."]
-    total = dollars(sum(s.nano_usd for s in periods))
-    together = _duration_text(sum(s.seconds for s in periods))
-    lines = [
-        f"It would have bought {count(len(periods), 'node')} for {together} in total, at a cost of {_money(total)}:"
-    ]
+    nodes = count(len(periods), "node")
+    lines = [f"It would have bought {nodes} for {_total_time(periods)} in total, at a cost of {_total_cost(periods)}:"]
+
     groups: defaultdict[tuple[str, str, str], list[Period]] = defaultdict(list)
     for period in periods:
-        assert isinstance(period.what, Wanted)
-        groups[period.what.instance_type, period.what.capacity_type, period.what.node_pool].append(period)
-    for (kind, capacity_type, pool), group in sorted(groups.items()):
-        price = dollars(group[0].what.price_nano_usd)
-        spent = dollars(sum(s.nano_usd for s in group))
-        still = sum(s.lasts for s in group)
+        launch = period.what
+        assert isinstance(launch, Wanted)
+        groups[launch.instance_type, launch.capacity_type, launch.node_pool].append(period)
+
+    peak_nano_usd_per_hour = 0
+    for (instance_type, capacity_type, pool), group in sorted(groups.items()):
+        price_nano_usd = group[0].what.price_nano_usd
+        peak_nano_usd_per_hour += _peak_node_count(group) * price_nano_usd
+        ongoing_count = sum(1 for period in group if period.lasts)
+        ongoing_note = f"; {ongoing_count} still wanted" if ongoing_count else ""
         lines.append(
-            f"  {len(group)} x {kind} {capacity_type} of pool {pool} at ${price:.4f}/h: "
-            f"{_duration_text(sum(s.seconds for s in group))}, {_money(spent)}"
-            + (f"; {still} still wanted" if still else "")
+            f"  {len(group)} x {instance_type} {capacity_type} of pool {pool} at ${dollars(price_nano_usd):.4f}/h: "
+            f"{_total_time(group)}, {_total_cost(group)}{ongoing_note}"
         )
-    kept = (
-        dollars(sum(_most_at_once(group) * group[0].what.price_nano_usd for group in groups.values())) * HOURS_PER_MONTH
-    )
-    lines.append(f"  Running the highest number of each all the time would cost ${kept:.2f} a month.")
+
+    peak_per_month = dollars(peak_nano_usd_per_hour) * HOURS_PER_MONTH
+    lines.append(f"  Running the highest number of each all the time would cost ${peak_per_month:.2f} a month.")
     lines.append("  Booting, consolidateAfter and draining add a few minutes for each node.")
     return lines
 
 
-def _most_at_once(periods: list[Period]) -> int:
+def _peak_node_count(periods: list[Period]) -> int:
     """Return the largest number of periods that overlap at any moment."""
-    edges = sorted(
-        [(s.began, 1) for s in periods] + [(s.began + timedelta(seconds=s.seconds), -1) for s in periods],
-    )
-    highest = now = 0
-    for _, step in edges:
-        now += step
-        highest = max(highest, now)
-    return highest
+    starts = [(period.began, 1) for period in periods]
+    ends = [(period.began + timedelta(seconds=period.seconds), -1) for period in periods]
+    running = 0
+    peak = 0
+    # At equal times an end sorts before a start, so periods that only touch do not overlap.
+    for _, change in sorted(starts + ends):
+        running += change
+        peak = max(peak, running)
+    return peak
 
 
 def _removal_lines(periods: tuple[Period, ...]) -> list[str]:
     """Return lines that list the nodes that would have been removed, and what keeping them cost."""
     if not periods:
         return ["It would not have removed any nodes."]
-    total = dollars(sum(s.nano_usd for s in periods))
-    lines = [f"It would have removed {count(len(periods), 'node')}, which cost {_money(total)} since:"]
+    lines = [f"It would have removed {count(len(periods), 'node')}, which cost {_total_cost(periods)} since:"]
     for period in periods:
-        assert isinstance(period.what, Unwanted)
-        lines.append(
-            f"  {period.what.node} ({period.what.instance_type}) from {rfc3339(period.began)}: {period.what.why}"
-        )
+        removal = period.what
+        assert isinstance(removal, Unwanted)
+        lines.append(f"  {removal.node} ({removal.instance_type}) from {rfc3339(period.began)}: {removal.why}")
     return lines
 
 
-def document(account: Account) -> Json:
-    """Return the observe-mode report as JSON, with prices in dollars."""
+def document(totals: Account) -> Json:
+    """Return the report as JSON, with prices in dollars."""
     return {
         "apiVersion": API_VERSION,
         "kind": "ObservationReport",
-        "from": rfc3339(account.began),
-        "to": rfc3339(account.ended),
-        "seenSeconds": account.seen_seconds,
-        "bought": [_period_json(s) for s in account.bought],
-        "removed": [_period_json(s) for s in account.removed],
-        "fixedCost": dollars(account.fixed_nano_usd),
-        "unpricedTypes": account.unpriced,
-        "mostUnschedulablePods": account.most_refused,
+        "from": rfc3339(totals.began),
+        "to": rfc3339(totals.ended),
+        "seenSeconds": totals.seen_seconds,
+        "bought": [_period_json(period) for period in totals.bought],
+        "removed": [_period_json(period) for period in totals.removed],
+        "fixedCost": dollars(totals.fixed_nano_usd),
+        "unpricedTypes": totals.unpriced,
+        "mostUnschedulablePods": totals.most_refused,
     }
 
 
 def _period_json(period: Period) -> dict[str, object]:
-    about: dict[str, object] = msgspec.to_builtins(period.what)
-    about["price"] = dollars(period.what.price_nano_usd)
-    del about["priceNanoUsd"]
-    times = {"from": rfc3339(period.began), "seconds": period.seconds, "lasts": period.lasts}
-    return about | times | {"cost": dollars(period.nano_usd)}
+    node_fields: dict[str, object] = msgspec.to_builtins(period.what)
+    del node_fields["priceNanoUsd"]
+    return node_fields | {
+        "price": dollars(period.what.price_nano_usd),
+        "from": rfc3339(period.began),
+        "seconds": period.seconds,
+        "lasts": period.lasts,
+        "cost": dollars(period.nano_usd),
+    }
+
+
+def _total_time(periods: Iterable[Period]) -> str:
+    return _duration_text(sum(period.seconds for period in periods))
+
+
+def _total_cost(periods: Iterable[Period]) -> str:
+    return _money(dollars(sum(period.nano_usd for period in periods)))
 
 
 def _money(usd: float) -> str:
-    return f"${usd:.2f}" if usd >= 1 or not usd else f"${usd:.4f}"
+    """Format dollars, with four decimals for an amount between 0 and 1."""
+    return f"${usd:.2f}" if usd >= 1 or usd == 0 else f"${usd:.4f}"
 
 
 def _duration_text(seconds: float) -> str:
@@ -134,4 +160,6 @@ def _duration_text(seconds: float) -> str:
         return f"{seconds:.0f} seconds"
     if seconds < 2 * HOUR:
         return f"{seconds / MINUTE:.0f} minutes"
-    return f"{seconds / HOUR:.1f} hours" if seconds < 3 * DAY else f"{seconds / DAY:.1f} days"
+    if seconds < 3 * DAY:
+        return f"{seconds / HOUR:.1f} hours"
+    return f"{seconds / DAY:.1f} days"

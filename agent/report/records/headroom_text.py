@@ -1,4 +1,9 @@
-"""Formats proposals of headroom, as text and as JSON."""
+"""Formats the headroom proposals of `joinery report`, as text and as JSON.
+
+Headroom is spare capacity that a NodePool keeps ready, so that new pods need not wait for an instance to boot. To
+propose an amount, Joinery replays the recorded pods once as they were (the *baseline*), and once for each size of
+headroom (a *trial*). This module shows each trial's waits and cost, and the annotation that applies the best one.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -17,103 +22,126 @@ from agent.report.records.daily_costs import DAY
 from agent.report.records.replay_comparison import heading
 
 
-def annotation(pool: NodePool, room: Headroom) -> str:
-    """Return the value of the pool's headroom annotation with one more entry."""
-    return "".join(f"- {_entry(one)}\n" for one in (*pool.headroom, room))
+def annotation(pool: NodePool, added: Headroom) -> str:
+    """Return the YAML value of the pool's headroom annotation: its existing entries, followed by ``added``."""
+    entries = [*pool.headroom, added]
+    return "".join(f"- {_entry_yaml(entry)}\n" for entry in entries)
 
 
-def _entry(room: Headroom) -> str:
-    fields = f"replicas: {room.replicas}, requests: {_requests(room)}"
-    if room.schedule is not None:
-        hours, minutes = divmod((room.duration_seconds or 0) // 60, 60)
-        fields += f", schedule: {json.dumps(room.schedule)}, duration: {hours}h{f'{minutes}m' * bool(minutes)}"
-    return f"{{{fields}}}"
+def _entry_yaml(headroom: Headroom) -> str:
+    fields = f"replicas: {headroom.replicas}, requests: {_requests_yaml(headroom)}"
+    if headroom.schedule is not None:
+        total_minutes = (headroom.duration_seconds or 0) // 60
+        hours, minutes = divmod(total_minutes, 60)
+        window = f"{hours}h{minutes}m" if minutes else f"{hours}h"
+        fields += f", schedule: {json.dumps(headroom.schedule)}, duration: {window}"
+    return "{" + fields + "}"
 
 
-def _requests(room: Headroom) -> str:
-    amounts = (f"{name}: {amount}" for name, amount in format_resources(room.requests).items() if name != "pods")
-    return f"{{{', '.join(amounts)}}}"
+def _requests_yaml(headroom: Headroom) -> str:
+    quantities = format_resources(headroom.requests)
+    fields = [f"{resource}: {quantity}" for resource, quantity in quantities.items() if resource != "pods"]
+    return "{" + ", ".join(fields) + "}"
 
 
-def _size(room: Headroom) -> str:
-    return f"{room.replicas} x {_requests(room)}"
+def _size_text(headroom: Headroom) -> str:
+    """Format the size of the headroom, such as ``3 x {cpu: 1, memory: 2Gi}``."""
+    return f"{headroom.replicas} x {_requests_yaml(headroom)}"
 
 
-def lines(before: Replay, proposals: Sequence[Proposal]) -> Iterator[str]:
-    """Yield the waits of a replay, and for each pool the sizes that were tried and the advice."""
-    yield heading(before)
-    if not before.arrivals:
+def lines(baseline: Replay, proposals: Sequence[Proposal]) -> Iterator[str]:
+    """Yield the text of the report: the baseline's waits, and for each pool a table of its trials and the advice."""
+    yield heading(baseline)
+    if not baseline.arrivals:
         yield f"  No new pod came after the first {duration(WARM_UP.total_seconds())}, so no headroom is proposed."
         return
-    source = "the measured" if before.start_times.is_measured else "an estimated"
-    yield f"  With {source} {duration(before.start_times.seconds)} for a new node, {before.waiting}."
-    if never := sum(one.pool is None for one in before.arrivals):
-        yield f"  {count(never, 'pod')} got no node at all, which headroom does not change; see `joinery pending`."
+
+    source = "the measured" if baseline.start_times.is_measured else "an estimated"
+    yield f"  With {source} {duration(baseline.start_times.seconds)} for a new node, {baseline.waiting}."
+    never_scheduled = sum(1 for arrival in baseline.arrivals if arrival.pool is None)
+    if never_scheduled:
+        pods = count(never_scheduled, "pod")
+        yield f"  {pods} got no node at all, which headroom does not change; see `joinery pending`."
+
     if not proposals:
         yield "No pool's pods often wait for a boot, so no headroom is proposed."
+        return
     for proposal in proposals:
         yield ""
-        yield from _table(before, proposal)
+        yield from _trial_table(baseline, proposal)
         yield ""
-        yield from _advice(proposal)
-    if proposals and before.ended - before.began < 6 * DAY:
+        yield from _advice_lines(proposal)
+
+    covers_about_a_week = baseline.ended - baseline.began >= 6 * DAY
+    if not covers_about_a_week:
         yield "\nThe prices assume that the whole month is like this time. A week (--since 168h) gives a better answer."
 
 
-def _table(before: Replay, proposal: Proposal) -> Iterator[str]:
-    room = proposal.trials[0].room
-    when = f", for {duration(room.duration_seconds)} a day" if room.duration_seconds else ""
-    more = "More headroom" if proposal.pool.headroom else "Headroom"
-    yield f"{more} in NodePool {proposal.pool.name}{when}:"
+def _trial_table(baseline: Replay, proposal: Proposal) -> Iterator[str]:
+    window_seconds = proposal.trials[0].room.duration_seconds  # all trials of a pool have the same daily window
+    window = f", for {duration(window_seconds)} a day" if window_seconds else ""
+    subject = "More headroom" if proposal.pool.headroom else "Headroom"
+    yield f"{subject} in NodePool {proposal.pool.name}{window}:"
+
     rows = [("ROOM FOR", "PODS THAT WAIT", "WAITING IN ALL", "A MONTH", "BILL")]
-    rows.append(("as it is", *_waiting(before), "", ""))
+    rows.append(("as it is", *_wait_cells(baseline), "", ""))
     for trial in proposal.trials:
-        price = f"+{_monthly(trial)}"
-        rows.append((_size(trial.room), *_waiting(trial.played), price, f"{trial.extra:+.0%}"))
-    yield from (f"  {line}" for line in aligned(rows))
+        extra_cost = f"+{_monthly_cost(trial)}"
+        rows.append((_size_text(trial.room), *_wait_cells(trial.played), extra_cost, f"{trial.extra:+.0%}"))
+    for line in aligned(rows):
+        yield f"  {line}"
 
 
-def _waiting(played: Replay) -> tuple[str, str]:
-    return f"{played.waiting.waited} of {played.waiting.pods}", duration(played.waiting.total_seconds)
+def _wait_cells(replay: Replay) -> tuple[str, str]:
+    """Return two table cells: how many pods waited, and their total waiting time."""
+    waits = replay.waiting
+    return f"{waits.waited} of {waits.pods}", duration(waits.total_seconds)
 
 
-def _monthly(trial: Trial) -> str:
+def _monthly_cost(trial: Trial) -> str:
     return f"${dollars(trial.monthly_nano_usd):,.0f}"
 
 
-def _advice(proposal: Proposal) -> Iterator[str]:
+def _advice_lines(proposal: Proposal) -> Iterator[str]:
+    """Yield the recommended headroom with the YAML that applies it, or why none is recommended."""
     best = proposal.best
     if best is None:
-        helps = any(trial.avoided >= LEAST_GAIN for trial in proposal.trials)
-        yield f"Headroom {'is expensive for' if helps else 'does little for'} these pods, so none is proposed."
+        would_help = any(trial.avoided >= LEAST_GAIN for trial in proposal.trials)
+        objection = "is expensive for" if would_help else "does little for"
+        yield f"Headroom {objection} these pods, so none is proposed."
         return
-    price = f"for about {_monthly(best)} a month" if best.monthly_nano_usd > 0 else "at no extra cost"
-    room = _size(best.room)
-    yield f"Room for {room} would have avoided {percent(best.avoided)} of this pool's waiting, {price}."
+
+    price = f"for about {_monthly_cost(best)} a month" if best.monthly_nano_usd > 0 else "at no extra cost"
+    size = _size_text(best.room)
+    yield f"Room for {size} would have avoided {percent(best.avoided)} of this pool's waiting, {price}."
     yield f"To keep it, put this into NodePool {proposal.pool.name}:\n"
     yield f"metadata:\n  annotations:\n    {names.HEADROOM}: |"
-    yield from (f"      {line}" for line in annotation(proposal.pool, best.room).splitlines())
+    for line in annotation(proposal.pool, best.room).splitlines():
+        yield f"      {line}"
 
 
-def document(before: Replay, proposals: Sequence[Proposal]) -> Json:
-    """Return the same as JSON, with prices in dollars."""
+def document(baseline: Replay, proposals: Sequence[Proposal]) -> Json:
+    """Return the baseline and all trials as JSON, with prices in dollars."""
+    trials = []
+    for proposal in proposals:
+        trials += [_trial_json(proposal, trial) for trial in proposal.trials]
     return {
-        "from": rfc3339(before.began),
-        "to": rfc3339(before.ended),
-        "bootSeconds": float(before.start_times.seconds),
-        "bootIsMeasured": before.start_times.is_measured,
-        "cost": dollars(before.nano_usd),
-        "waits": before.waiting,
-        "trials": [
-            {
-                "nodePool": proposal.pool.name,
-                "annotation": annotation(proposal.pool, trial.room),
-                "waits": trial.played.waiting,
-                "cost": dollars(trial.played.nano_usd),
-                "extraPerMonth": dollars(trial.monthly_nano_usd),
-                "proposed": trial is proposal.best,
-            }
-            for proposal in proposals
-            for trial in proposal.trials
-        ],
+        "from": rfc3339(baseline.began),
+        "to": rfc3339(baseline.ended),
+        "bootSeconds": float(baseline.start_times.seconds),
+        "bootIsMeasured": baseline.start_times.is_measured,
+        "cost": dollars(baseline.nano_usd),
+        "waits": baseline.waiting,
+        "trials": trials,
+    }
+
+
+def _trial_json(proposal: Proposal, trial: Trial) -> Json:
+    return {
+        "nodePool": proposal.pool.name,
+        "annotation": annotation(proposal.pool, trial.room),
+        "waits": trial.played.waiting,
+        "cost": dollars(trial.played.nano_usd),
+        "extraPerMonth": dollars(trial.monthly_nano_usd),
+        "proposed": trial is proposal.best,
     }

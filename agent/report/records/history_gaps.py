@@ -1,7 +1,10 @@
-"""Finds the periods that the history lacks, so that no report takes them for quiet times.
+"""Finds the periods that are missing from the daemon's history, so that no report mistakes them for quiet times.
+
+A running daemon writes a line at regular intervals. So there is a gap where two lines are more than ``LONGEST_GAP``
+apart, and at every restart.
 
 Each control-plane node keeps its own history. A gap therefore says nothing about the cluster: another daemon may have
-led meanwhile, or this one may have worked with a full disk.
+been the leader meanwhile, or this one may have kept working with a full disk.
 """
 
 from collections.abc import Sequence
@@ -23,11 +26,11 @@ class Line(Protocol):
 
     @property
     def down_since(self) -> datetime | None:
-        """In the first line of a process, when the process before it wrote its last line."""
+        """When the previous process wrote its last line. None except in the first line after a restart."""
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """A period of which the history may lack events."""
+    """A period whose events may be missing from the history."""
 
     began: datetime
     ended: datetime | None

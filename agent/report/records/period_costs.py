@@ -1,7 +1,16 @@
-"""Adds up the lines of the history to the costs of a period, for `joinery cost --since`."""
+"""Adds up the daemon's history to the costs of a period, for `joinery cost --since`.
+
+Each line of the history has hourly prices, which apply for a *span* of time: until the next line. A period's cost is
+the sum of price times duration over its spans.
+
+To show why the bill has changed, the period is also compared with the one before it, cause by cause. A *cause* is what
+a node's price is charged to: a workload such as ``Deployment shop/cart``, or a NodePool or CapacityBuffer for its
+*headroom*, the spare capacity that it keeps for future pods. *Fixed* nodes, which Joinery did not launch, together
+count as one cause.
+"""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -20,16 +29,18 @@ from agent.report.records.cost_causes import MOST_CAUSES
 from agent.report.records.cost_history import Entry
 from agent.report.records.daily_costs import HOUR
 from agent.report.records.jsonl_file import in_time_order, spans
-from agent.report.status_document import FIXED
+from agent.report.status_document import FIXED, Change
 
-MOST_CHANGED: Final = 3
-LEAST_CHANGE: Final = 0.01
-"""A cause has changed if its cost differs by more than this share of the period's total."""
-ROUNDING_ERROR: Final = 0.001
-"""The causes of a line may lack this share of its cost only because they are rounded."""
-LONGEST_COMPARED: Final = timedelta(days=366)
+_MAX_LISTED_CHANGES: Final = 3
+"""The most causes that the comparison lists by name."""
+_MIN_CHANGE_FRACTION: Final = 0.01
+"""A cause has changed if its cost differs by more than this fraction of the period's total."""
+_ROUNDING_TOLERANCE: Final = 0.001
+"""The causes of a line are rounded, so their sum may fall short of its cost by this fraction."""
+_MAX_COMPARED_PERIOD: Final = timedelta(days=366)
 
 type Span = tuple[datetime, datetime, Entry]
+"""The begin and the end of the time during which a line applies, and the line."""
 
 
 class CostChange(msgspec.Struct, frozen=True, rename="camel"):
@@ -39,7 +50,7 @@ class CostChange(msgspec.Struct, frozen=True, rename="camel"):
     """Its kind and name, or ``FIXED`` for the nodes that Joinery did not launch."""
     cost: float
     before: float
-    """At the earlier period's rate, for as long as the later one was recorded."""
+    """The cost in the earlier period, scaled to the recorded length of the later one."""
 
 
 class Spent(msgspec.Struct, frozen=True, rename="camel"):
@@ -51,148 +62,215 @@ class Spent(msgspec.Struct, frozen=True, rename="camel"):
     """How much of the period is recorded. The rest is not counted."""
     total: float
     idle: float
+    """The cost of capacity that no pod requested, without headroom."""
     spot_saved: float
+    """How much less the spot instances cost than they would have on demand."""
     pools: dict[str, dict[str, float]]
     """The cost by NodePool and capacity type. Nodes that Joinery did not launch have an empty pool name."""
     namespaces: dict[str, float]
     bought: int
+    """The number of nodes that were launched."""
     removed: int
     waits: Waits | None = None
-    """The waits for a node that ended in the period. None if they were not recorded."""
+    """The pods' waits for a node that ended in the period. None if they were not recorded."""
     waits_since: datetime | None = None
-    """When their record begins, if that is later than ``began``."""
+    """When the recording of waits began; None unless that was later than ``began``."""
     unpriced_seconds: float = 0
-    """For how much of the period the costs lack nodes whose price was not known."""
+    """For how much of the period the costs leave out nodes whose price was not known."""
     headroom: dict[str, float] = {}
-    """By who has asked for it. It is not part of ``idle``. A CapacityBuffer's is part of its namespace's cost."""
+    """The cost of headroom, by the NodePool or CapacityBuffer that requested it."""
     causes: dict[str, float] = {}
-    """The whole cost of Joinery's nodes, by the workloads and the headroom that they ran for, the highest first."""
+    """The whole cost of the nodes that Joinery launched, by cause, highest first."""
     changed: tuple[CostChange, ...] | None = None
-    """What has changed most against the period before, and then all the rest as ``OTHERS`` if that has changed too.
+    """The causes that changed most since the period before, then the others as ``OTHERS`` if their sum changed too.
 
-    None if the record has too little of that period.
+    None if too little of the earlier period is recorded.
     """
     estimated_seconds: float = 0
-    """For how much of the period nodes count at the prices of the region ``prices_of``."""
+    """For how much of the period nodes are counted at the prices of another region, ``prices_of``."""
     prices_of: str = ""
 
 
 def spent(entries: Sequence[Entry], since: datetime | None, until: datetime) -> Spent | None:
-    """Return the total costs between ``since`` and ``until``, or None if no entry covers that period."""
-    kept = in_time_order(entries)
-    held = spans(kept, since, until)
-    if not held:
+    """Return the total costs between ``since`` and ``until``, or None if no entry covers that period.
+
+    If ``since`` is None, the period begins with the first entry.
+    """
+    ordered_entries = in_time_order(entries)
+    period = spans(ordered_entries, since, until)
+    if not period:
         return None
-    pools: defaultdict[str, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
-    namespaces: defaultdict[str, float] = defaultdict(float)
-    headroom: defaultdict[str, float] = defaultdict(float)
-    idle = saved = seconds = 0.0
-    for begin, end, entry in held:
-        hours = (end - begin).total_seconds() / 3600
-        seconds += (end - begin).total_seconds()
-        saved += entry.spot_saves_per_hour * hours
-        for share in entry.shares:
-            pools[share.node_pool][share.capacity_type] += share.price_per_hour * hours
-            idle += share.idle_per_hour * hours
-        for name, price in entry.namespaces.items():
-            namespaces[name] += price * hours
-        for asker, price in entry.headroom.items():
-            headroom[asker] += price * hours
-    for asker, cost in headroom.items():
-        if namespace := namespace_of(asker):
-            namespaces[namespace] += cost
-    causes = _cost_by_cause(held)
-    began = since or held[0][0]
-    changes = [c for e in kept for c in e.changes if (since or held[0][0]) <= c.at <= until and not c.is_builder]
-    counted = [e for e in kept if e.waits is not None and held[0][0] <= e.at <= until]
+    recorded_from, _, first_entry = period[0]
+    _, recorded_until, _ = period[-1]
+    requested_from = since or recorded_from
+
+    totals = _Totals()
+    for begin, end, entry in period:
+        totals.add(entry, seconds=(end - begin).total_seconds())
+    # A CapacityBuffer's headroom also counts for its namespace. A NodePool has no namespace.
+    for requester, cost in totals.headroom.items():
+        if namespace := namespace_of(requester):
+            totals.namespaces[namespace] += cost
+
+    node_changes = _node_changes(ordered_entries, requested_from, until)
+
+    # Lines of old releases have no waits, which must not be mistaken for "no pod waited".
+    entries_with_waits = [
+        entry for entry in ordered_entries if entry.waits is not None and recorded_from <= entry.at <= until
+    ]
+    waits = None
+    waits_since = None
+    if entries_with_waits:
+        waits = sum((entry.waits for entry in entries_with_waits if entry.waits), start=Waits())
+        if first_entry.waits is None:
+            waits_since = entries_with_waits[0].at
+
+    causes = _highest_first(_cost_by_cause(period))
+    compared_length = min(until - requested_from, _MAX_COMPARED_PERIOD)
+    previous_period = spans(ordered_entries, requested_from - compared_length, requested_from)
+
     return Spent(
-        began=held[0][0],
-        ended=held[-1][1],
-        seen_seconds=seconds,
-        total=sum(sum(by_capacity.values()) for by_capacity in pools.values()),
-        idle=max(0.0, idle - sum(headroom.values())),
-        spot_saved=saved,
-        pools={name: dict(by_capacity) for name, by_capacity in pools.items()},
-        namespaces=dict(sorted(namespaces.items(), key=lambda item: -item[1])),
-        bought=sum(c.action == "bought" for c in changes),
-        removed=sum(c.action == "removed" for c in changes),
-        waits=sum((entry.waits for entry in counted if entry.waits), Waits()) if counted else None,
-        waits_since=counted[0].at if counted and held[0][2].waits is None else None,
-        unpriced_seconds=sum(
-            (end - begin).total_seconds() for begin, end, e in held if e.unpriced_nodes or not e.is_known
-        ),
-        estimated_seconds=sum((end - begin).total_seconds() for begin, end, entry in held if entry.is_estimate),
-        prices_of=max(entry.prices_of for _, _, entry in held),
-        headroom=dict(headroom),
-        causes={cause: cost for cause, cost in sorted(causes.items(), key=lambda item: -item[1]) if cause != FIXED},
-        changed=_changed_most(held, spans(kept, began - min(until - began, LONGEST_COMPARED), began)),
+        began=recorded_from,
+        ended=recorded_until,
+        seen_seconds=totals.seconds,
+        total=sum(sum(by_capacity_type.values()) for by_capacity_type in totals.pools.values()),
+        idle=max(0.0, totals.idle - sum(totals.headroom.values())),
+        spot_saved=totals.spot_saved,
+        pools={pool: dict(by_capacity_type) for pool, by_capacity_type in totals.pools.items()},
+        namespaces=_highest_first(totals.namespaces),
+        bought=sum(1 for change in node_changes if change.action == "bought"),
+        removed=sum(1 for change in node_changes if change.action == "removed"),
+        waits=waits,
+        waits_since=waits_since,
+        unpriced_seconds=_seconds_where(period, lambda entry: bool(entry.unpriced_nodes) or not entry.is_known),
+        estimated_seconds=_seconds_where(period, lambda entry: entry.is_estimate),
+        prices_of=max(entry.prices_of for _, _, entry in period),  # any region's name sorts after ""
+        headroom=dict(totals.headroom),
+        causes={cause: cost for cause, cost in causes.items() if cause != FIXED},
+        changed=_largest_changes(period, previous_period),
     )
 
 
-def _cost_by_cause(held: Iterable[Span]) -> dict[str, float]:
-    """Return the dollars of each cause and of the fixed nodes. They add up to the total of the spans."""
+class _Totals:
+    """Running sums over the spans of a period. Costs are in dollars."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self.idle = 0.0
+        """Includes the headroom."""
+        self.spot_saved = 0.0
+        self.pools: defaultdict[str, defaultdict[str, float]] = defaultdict(lambda: defaultdict(float))
+        self.namespaces: defaultdict[str, float] = defaultdict(float)
+        self.headroom: defaultdict[str, float] = defaultdict(float)
+
+    def add(self, entry: Entry, seconds: float) -> None:
+        hours = seconds / 3600
+        self.seconds += seconds
+        self.spot_saved += entry.spot_saves_per_hour * hours
+        for share in entry.shares:
+            self.pools[share.node_pool][share.capacity_type] += share.price_per_hour * hours
+            self.idle += share.idle_per_hour * hours
+        for namespace, price in entry.namespaces.items():
+            self.namespaces[namespace] += price * hours
+        for requester, price in entry.headroom.items():
+            self.headroom[requester] += price * hours
+
+
+def _node_changes(entries: Iterable[Entry], since: datetime, until: datetime) -> list[Change]:
+    """Return the launches and removals of nodes between two times. Instances that build images are not nodes."""
+    changes = []
+    for entry in entries:
+        changes += [change for change in entry.changes if since <= change.at <= until and not change.is_builder]
+    return changes
+
+
+def _highest_first(costs: Mapping[str, float]) -> dict[str, float]:
+    return {name: costs[name] for name in sorted(costs, key=lambda name: -costs[name])}
+
+
+def _seconds_where(period: Iterable[Span], condition: Callable[[Entry], bool]) -> float:
+    return sum((end - begin).total_seconds() for begin, end, entry in period if condition(entry))
+
+
+def _cost_by_cause(period: Iterable[Span]) -> dict[str, float]:
+    """Return the dollars of each cause, including ``FIXED``. They add up to the total of the spans."""
     costs: defaultdict[str, float] = defaultdict(float)
-    for begin, end, entry in held:
+    for begin, end, entry in period:
         hours = (end - begin) / HOUR
         fixed_per_hour = sum(share.price_per_hour for share in entry.shares if not share.node_pool)
         costs[FIXED] += fixed_per_hour * hours
+
         causes = entry.causes or {}
         for cause, price in causes.items():
             costs[cause] += price * hours
+
+        # Lines of old releases have no causes, or only the largest ones.
         unrecorded_per_hour = entry.per_hour - fixed_per_hour - sum(causes.values())
-        if unrecorded_per_hour > ROUNDING_ERROR * entry.per_hour:
+        if unrecorded_per_hour > _ROUNDING_TOLERANCE * entry.per_hour:
             costs[UNRECORDED] += unrecorded_per_hour * hours
     return costs
 
 
-def _with_causes(held: Iterable[Span]) -> list[Span]:
-    return [(begin, end, entry) for begin, end, entry in held if entry.causes is not None and entry.is_known]
+def _largest_changes(period: Sequence[Span], previous_period: Sequence[Span]) -> tuple[CostChange, ...] | None:
+    """Return the causes whose cost differs most between two periods.
+
+    Returns None if the period has no comparable spans, or if the previous period has less than half as many hours.
+    """
+    period = _comparable_spans(period)
+    previous_period = _comparable_spans(previous_period)
+    if not any(entry.is_estimate for _, _, entry in period):
+        # Against another region's prices, every cause would seem to have changed.
+        previous_period = [(begin, end, entry) for begin, end, entry in previous_period if not entry.is_estimate]
+    if not period or _total_hours(previous_period) < _total_hours(period) / 2:
+        return None
+
+    scale = _total_hours(period) / _total_hours(previous_period)
+    costs = _cost_by_cause(period)
+    previous_costs = {cause: cost * scale for cause, cost in _cost_by_cause(previous_period).items()}
+    min_change = _MIN_CHANGE_FRACTION * sum(costs.values())
+
+    # A cause keeps its own name only if it has clearly changed; otherwise it is grouped with its namespace. One that a
+    # larger cause has pushed out of the lines only seems to have become cheaper, so that much is uncertain.
+    uncertainty = max(_max_hidden_cost(period), _max_hidden_cost(previous_period) * scale)
+    differences = _absolute_differences(costs, previous_costs)
+    named = {cause for cause in prominent_causes(differences) if differences[cause] > min_change + uncertainty}
+    costs = grouped_by_namespace(costs, named)
+    previous_costs = grouped_by_namespace(previous_costs, named)
+
+    # List the largest changes. They are removed from both mappings, so that what is left there is ``OTHERS``.
+    differences = _absolute_differences(costs, previous_costs)
+    changes = []
+    for cause in largest_first(differences)[:_MAX_LISTED_CHANGES]:
+        if differences[cause] > min_change:
+            changes.append(CostChange(cause, costs.pop(cause, 0), previous_costs.pop(cause, 0)))
+    others = CostChange(OTHERS, sum(costs.values()), sum(previous_costs.values()))
+    if abs(others.cost - others.before) > min_change:
+        changes.append(others)
+    return tuple(changes)
 
 
-def _hours_of(held: Iterable[Span]) -> float:
-    return sum((end - begin) / HOUR for begin, end, _ in held)
+def _comparable_spans(period: Iterable[Span]) -> list[Span]:
+    """Return the spans that have both causes and prices."""
+    return [(begin, end, entry) for begin, end, entry in period if entry.causes is not None and entry.is_known]
 
 
-def _most_unnamed_cost(held: Iterable[Span]) -> float:
-    """Return the most dollars that any one cause can have cost while it was too small for the lines to name it."""
+def _total_hours(period: Iterable[Span]) -> float:
+    return sum((end - begin) / HOUR for begin, end, _ in period)
+
+
+def _max_hidden_cost(period: Iterable[Span]) -> float:
+    """Return the most dollars that any one cause can have cost while it was too small for the lines to name it.
+
+    A line names only the ``MOST_CAUSES`` largest causes, so any other costs at most as much as the last of those.
+    """
     cost = 0.0
-    for begin, end, entry in held:
+    for begin, end, entry in period:
         prices = sorted((entry.causes or {}).values(), reverse=True)
         if len(prices) >= MOST_CAUSES:
             cost += prices[MOST_CAUSES - 1] * ((end - begin) / HOUR)
     return cost
 
 
-def _differences(costs: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
-    """Return by how many dollars each cause has risen or fallen, without the sign."""
-    return {cause: abs(costs.get(cause, 0) - before.get(cause, 0)) for cause in {*costs, *before}}
-
-
-def _changed_most(held: Sequence[Span], earlier: Sequence[Span]) -> tuple[CostChange, ...] | None:
-    """Return the causes whose cost differs most between two periods; None if less than half can be compared."""
-    held = _with_causes(held)
-    earlier = _with_causes(earlier)
-    if not any(entry.is_estimate for _, _, entry in held):
-        # Against another region's prices, every cause would seem to have changed.
-        earlier = [(begin, end, entry) for begin, end, entry in earlier if not entry.is_estimate]
-    if not held or _hours_of(earlier) < _hours_of(held) / 2:
-        return None
-    scale = _hours_of(held) / _hours_of(earlier)
-    costs = _cost_by_cause(held)
-    before = {cause: cost * scale for cause, cost in _cost_by_cause(earlier).items()}
-    least_change = LEAST_CHANGE * sum(costs.values())
-
-    # A cause that a larger one has pushed out of the lines only seems to have fallen.
-    uncertainty = max(_most_unnamed_cost(held), _most_unnamed_cost(earlier) * scale)
-    differences = _differences(costs, before)
-    named = {cause for cause in prominent_causes(differences) if differences[cause] > least_change + uncertainty}
-    costs = grouped_by_namespace(costs, named)
-    before = grouped_by_namespace(before, named)
-
-    differences = _differences(costs, before)
-    listed = [cause for cause in largest_first(differences)[:MOST_CHANGED] if differences[cause] > least_change]
-    changes = [CostChange(cause, costs.pop(cause, 0), before.pop(cause, 0)) for cause in listed]
-    rest = CostChange(OTHERS, sum(costs.values()), sum(before.values()))
-    if abs(rest.cost - rest.before) > least_change:
-        changes.append(rest)
-    return tuple(changes)
+def _absolute_differences(costs: Mapping[str, float], previous_costs: Mapping[str, float]) -> dict[str, float]:
+    all_causes = {*costs, *previous_costs}
+    return {cause: abs(costs.get(cause, 0) - previous_costs.get(cause, 0)) for cause in all_causes}

@@ -1,16 +1,24 @@
-"""Records which pods came and went, in a small file that can be replayed with other manifests.
+"""Writes and reads the demand record, demand.jsonl: when pods were created and deleted, and what they requested.
 
-Each line holds the changes since the previous one. Pods are numbered, and pods with the same requests and constraints
-share a "shape". From time to time a line holds the full state, so that the file stays readable after its beginning
-is dropped. Pod names are not stored; namespaces, labels and selectors are stored as hashes. Labels that no affinity or
-spread rule selects are left out, because otherwise every Job's pods would need their own shape.
+`joinery report` replays these pods with other NodePools, to show what a past period would have cost. A replay also
+needs the DaemonSets, the *fixed* nodes (those that Joinery did not launch) and the nodes' startup times, so these are
+recorded too.
+
+The file has to cover weeks in a few megabytes:
+
+* Pods are numbered. Pods with the same requests and constraints share one description, their *shape*.
+* A shape has only the labels that some affinity or spread rule selects. Otherwise every Job would need its own shape.
+* A line holds only the changes since the previous line. From time to time a line holds the full state instead, and
+  restarts all numbering, so that the file stays readable after rotation has dropped its beginning.
+
+Pod names are not stored. Namespaces, pod labels and pod selectors are stored as hashes.
 """
 
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
-from itertools import chain
+from itertools import chain, dropwhile
 from pathlib import Path
 from typing import Final
 
@@ -34,26 +42,25 @@ from agent.report.records.jsonl_file import Record, read_lines
 from agent.settings import Settings
 
 NAME: Final = "demand.jsonl"
-"""The file's name. It is in the same folder as the record of `joinery run --dry-run`."""
+"""The file's name. It is in the same directory as the record of `joinery run --dry-run`."""
 MOST_BYTES: Final = 8 << 20
-REPEAT_ALL_AFTER: Final = timedelta(days=1)
-"""How often the full state is written, so that older lines can be dropped."""
-_DIGITS: Final = 8
+"""The size at which the file is rotated: 8 MiB."""
+_FULL_STATE_INTERVAL: Final = timedelta(days=1)
+_HASH_LENGTH: Final = 8
+"""The number of hexadecimal digits that are kept of a hashed name."""
 
 
 def demand_path(settings: Settings) -> Path:
-    """Return the path of the demand record, the log of pod arrivals and departures."""
+    """Return the path of the demand record."""
     return Path(settings.observe_record).with_name(NAME)
 
 
 class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """One line of the demand record, the log of pod arrivals and departures.
-
-    A line holds the changes since the previous line, or the full state if ``whole`` is set.
-    """
+    """One line of the demand record. The field names are the file's JSON keys."""
 
     at: datetime
     whole: bool = False
+    """Whether the line holds the full state. Otherwise it holds the changes since the previous line."""
     shapes: tuple[Pod, ...] = ()
     """New shapes. They are numbered in order, starting from 0 at each ``whole`` line."""
     came: tuple[tuple[int, int, datetime], ...] = ()
@@ -61,123 +68,162 @@ class Entry(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     ran: tuple[tuple[int, datetime], ...] = ()
     """Pods that got a node, as (pod number, start time)."""
     went: tuple[int, ...] = ()
+    """The numbers of the pods that have finished or were deleted."""
     fixed: tuple[Node, ...] | None = None
-    """Nodes that Joinery did not launch, if they have changed."""
+    """All fixed nodes; None if they have not changed."""
     daemonsets: tuple[DaemonSet, ...] | None = None
+    """All DaemonSets; None if they have not changed."""
     starts: tuple[Start, ...] = ()
-    """Joinery's nodes that have become ready. A ``whole`` line repeats those that are still there."""
+    """The startup times of Joinery's nodes that have become ready. A ``whole`` line has those of all current nodes."""
+
+
+type _PodStates = dict[str, tuple[int, bool]]
+"""By UID: the pod's number, and whether it has a node."""
 
 
 class Demand:
-    """Writes the demand record: a file that logs pod arrivals and departures, so that they can be replayed.
-
-    Pods with the same requests and constraints share one anonymous description, their "shape". Used by one thread.
-    """
+    """Writes the demand record. Used by one thread."""
 
     def __init__(self, path: Path, most_bytes: int = MOST_BYTES) -> None:
-        self._record = Record[Entry](path, "what pods ask for", most_bytes)
-        self._last_whole: datetime | None = None
-        self._next = 0
-        self._shapes: dict[bytes, int] = {}
-        """Shape numbers, by the hash of the shape."""
-        self._selected: frozenset[str] = frozenset()
+        self._file = Record[Entry](path, "what pods ask for", most_bytes)
+        self._full_state_at: datetime | None = None
+        """When the full state was last written. None if the next line must have it."""
+        self._next_pod_number = 0
+        self._shape_numbers: dict[bytes, int] = {}
+        """By the hash of the shape."""
+        self._selected_keys: frozenset[str] = frozenset()
         """The label keys that affinity and spread rules select."""
-        self._pods: dict[str, tuple[int, bool]] = {}
-        """By UID: the pod's number, and whether it has a node."""
-        self._fixed: tuple[Node, ...] = ()
+        self._last_objects: object = None
+        """The snapshot's objects at the last call. Unchanged ones compare quickly, because they are identical."""
+
+        # What the file says as of its last line.
+        self._pod_states: _PodStates = {}
+        self._fixed_nodes: tuple[Node, ...] = ()
         self._daemonsets: tuple[DaemonSet, ...] = ()
-        self._ready: set[str] = set()
-        """The UIDs of the NodeClaims whose start is recorded."""
-        self._objects: object = None
-        """The objects at the last call. Comparing unchanged ones is quick, because they are the very same."""
+        self._ready_claim_uids: set[str] = set()
 
     def update(self, snapshot: Snapshot) -> None:
-        """Append a line to the record with the changes to pods, fixed nodes and DaemonSets since the last call.
+        """Append a line with the changes since the last call, unless nothing has changed.
 
-        Writes nothing if nothing has changed. The full state is written instead of the changes in four cases: on the
-        first call, once a day, after a failed write, and when pods' rules start to select a new label key.
+        The full state is written instead in four cases: on the first call, once a day, after a failed write, and when
+        a pod's rules select a new label key, which the recorded shapes lack.
         """
-        is_due = self._last_whole is None or abs(snapshot.now - self._last_whole) >= REPEAT_ALL_AFTER
-        before, self._objects = self._objects, (snapshot.pods, snapshot.nodes, snapshot.claims, snapshot.daemonsets)
-        if self._objects == before and not is_due:
+        is_full_state_due = (
+            self._full_state_at is None or abs(snapshot.now - self._full_state_at) >= _FULL_STATE_INTERVAL
+        )
+        previous_objects = self._last_objects
+        self._last_objects = (snapshot.pods, snapshot.nodes, snapshot.claims, snapshot.daemonsets)
+        if self._last_objects == previous_objects and not is_full_state_due:
             return
-        new = (pod for pod in snapshot.pods if pod.meta.uid not in self._pods)
-        selected = self._selected.union(*map(_selected, new))
-        whole = is_due or selected != self._selected
-        if whole:
-            self._shapes, self._pods, self._next, self._ready = {}, {}, 0, set()
-            self._selected = frozenset().union(*map(_selected, snapshot.pods))
-        shapes, came, ran = list[Pod](), list[tuple[int, int, datetime]](), list[tuple[int, datetime]]()
-        present = dict[str, tuple[int, bool]]()
-        cluster = ClusterState.of(msgspec.structs.replace(snapshot, pods=()))  # only Services and workloads are asked
+
+        new_pods = (pod for pod in snapshot.pods if pod.meta.uid not in self._pod_states)
+        is_full_state = is_full_state_due or not _selected_label_keys(new_pods) <= self._selected_keys
+        if is_full_state:
+            self._restart_numbering(snapshot)
+
+        pod_entry, pod_states = self._diff_pods(snapshot)
+        ready_fixed_nodes = _ready_fixed_nodes(snapshot)
+        daemonsets = tuple(_anonymous_daemonset(daemonset, self._selected_keys) for daemonset in snapshot.daemonsets)
+        ready_claims = {claim.meta.uid: claim for claim in snapshot.claims if claim.is_true("Initialized")}
+        newly_ready_claims = [claim for uid, claim in ready_claims.items() if uid not in self._ready_claim_uids]
+        entry = msgspec.structs.replace(
+            pod_entry,
+            whole=is_full_state,
+            fixed=ready_fixed_nodes if is_full_state or ready_fixed_nodes != self._fixed_nodes else None,
+            daemonsets=daemonsets if is_full_state or daemonsets != self._daemonsets else None,
+            starts=tuple(_startup_times(newly_ready_claims)),
+        )
+        has_no_changes = entry == Entry(at=snapshot.now)
+        if has_no_changes:
+            return
+
+        if not self._file.append(entry):
+            self._full_state_at = None  # later lines could not build on the lost one
+            return
+        self._pod_states = pod_states
+        self._fixed_nodes = ready_fixed_nodes
+        self._daemonsets = daemonsets
+        self._ready_claim_uids = set(ready_claims)
+        if is_full_state:
+            self._full_state_at = snapshot.now
+
+    def _restart_numbering(self, snapshot: Snapshot) -> None:
+        """Forget what has been written, so that the next line lists every pod, shape and startup time as new."""
+        self._shape_numbers = {}
+        self._pod_states = {}
+        self._next_pod_number = 0
+        self._ready_claim_uids = set()
+        self._selected_keys = _selected_label_keys(snapshot.pods)
+
+    def _diff_pods(self, snapshot: Snapshot) -> tuple[Entry, _PodStates]:
+        """Return an entry with only the changes of pods, and the pods' new states. New pods and shapes get numbers."""
+        # Shapes need only the cluster's Services and workloads, so its pods need not be indexed.
+        cluster = ClusterState.of(msgspec.structs.replace(snapshot, pods=()))
+        new_shapes: list[Pod] = []
+        created = []
+        started = []
+        pod_states: _PodStates = {}
         for pod in snapshot.pods:
             if pod.goes_with_node or pod.is_finished:
                 continue
-            known = self._pods.get(pod.meta.uid)
-            if known is None:
-                number, self._next = self._next, self._next + 1
-                came.append((number, self._shape_number(cluster, pod, shapes), pod.meta.created_at or snapshot.now))
+            previous_state = self._pod_states.get(pod.meta.uid)
+            if previous_state is not None:
+                number, had_node = previous_state
             else:
-                number = known[0]
-            if pod.node_name is not None and (known is None or not known[1]):
-                ran.append((number, pod.started_at or snapshot.now))
-            present[pod.meta.uid] = (number, pod.node_name is not None)
-        went = tuple(number for uid, (number, _) in self._pods.items() if uid not in present)
-        fixed, daemonsets = (
-            _fixed(snapshot),
-            tuple(_anonymous_daemonset(daemonset, self._selected) for daemonset in snapshot.daemonsets),
-        )
-        ready = {claim.meta.uid: claim for claim in snapshot.claims if claim.is_true("Initialized")}
-        entry = Entry(
-            at=snapshot.now,
-            whole=whole,
-            shapes=tuple(shapes),
-            came=tuple(came),
-            ran=tuple(ran),
-            went=went,
-            fixed=fixed if whole or fixed != self._fixed else None,
-            daemonsets=daemonsets if whole or daemonsets != self._daemonsets else None,
-            starts=tuple(_starts(claim for uid, claim in ready.items() if uid not in self._ready)),
-        )
-        if entry == Entry(at=snapshot.now):
-            return
-        if not self._record.append(entry):
-            self._last_whole = None  # write the full state once the disk has room again
-            return
-        self._pods, self._fixed, self._daemonsets, self._ready = present, fixed, daemonsets, set(ready)
-        self._last_whole = snapshot.now if whole else self._last_whole
+                number = self._next_pod_number
+                self._next_pod_number += 1
+                had_node = False
+                shape_number = self._shape_number(cluster, pod, new_shapes)
+                created.append((number, shape_number, pod.meta.created_at or snapshot.now))
 
-    def _shape_number(self, cluster: ClusterState, pod: Pod, new: list[Pod]) -> int:
-        """Return the number of the pod's shape. An unseen shape gets the next number and is added to ``new``."""
-        shape = _with_workload(cluster, pod, shape_of(pod, self._selected))
-        key = hashlib.sha256(msgspec.json.encode(shape)).digest()
-        if key not in self._shapes:
-            self._shapes[key] = len(self._shapes)
-            new.append(shape)
-        return self._shapes[key]
+            has_node = pod.node_name is not None
+            if has_node and not had_node:
+                started.append((number, pod.started_at or snapshot.now))
+            pod_states[pod.meta.uid] = (number, has_node)
+
+        ended = tuple(number for uid, (number, _) in self._pod_states.items() if uid not in pod_states)
+        entry = Entry(at=snapshot.now, shapes=tuple(new_shapes), came=tuple(created), ran=tuple(started), went=ended)
+        return entry, pod_states
+
+    def _shape_number(self, cluster: ClusterState, pod: Pod, new_shapes: list[Pod]) -> int:
+        """Return the number of the pod's shape. An unseen shape gets the next number and is added to ``new_shapes``."""
+        shape = _with_workload_facts(cluster, pod, shape_of(pod, self._selected_keys))
+        shape_hash = hashlib.sha256(msgspec.json.encode(shape)).digest()
+        if shape_hash not in self._shape_numbers:
+            self._shape_numbers[shape_hash] = len(self._shape_numbers)
+            new_shapes.append(shape)
+        return self._shape_numbers[shape_hash]
 
 
-def _starts(claims: Iterable[NodeClaim]) -> Iterator[Start]:
-    """Yield the starts of these ready claims. Test nodes are left out, because no pod may ever use their image."""
-    for claim in claims:
-        took, ready_at = startup(claim, None, None), claim.changed_at("Initialized")
-        if took and took.ready_seconds and ready_at and claim.pool and not claim.is_trial:
-            yield Start(ready_at, claim.pool, took.ready_seconds)
+def _startup_times(ready_claims: Iterable[NodeClaim]) -> Iterator[Start]:
+    """Yield how long each NodeClaim took to become ready, if that is known."""
+    for claim in ready_claims:
+        # Test nodes are left out, because their image may never be used for pods.
+        if not claim.pool or claim.is_trial:
+            continue
+        durations = startup(claim, None, None)
+        ready_at = claim.changed_at("Initialized")
+        if durations and durations.ready_seconds and ready_at:
+            yield Start(ready_at, claim.pool, durations.ready_seconds)
 
 
-def _selected(pod: Pod) -> Iterator[str]:
-    """Yield the label keys that the pod's affinity and spread rules select."""
-    terms = (pod.affinity, pod.anti_affinity, pod.preferred_affinity, pod.preferred_anti_affinity)
-    for selector in (*(term.selector for term in chain.from_iterable(terms)), *(rule.selector for rule in pod.spread)):
-        yield from (requirement.key for requirement in selector or ())
+def _selected_label_keys(pods: Iterable[Pod]) -> frozenset[str]:
+    """Return the label keys that the pods' affinity and spread rules select."""
+    keys: set[str] = set()
+    for pod in pods:
+        terms = chain(pod.affinity, pod.anti_affinity, pod.preferred_affinity, pod.preferred_anti_affinity)
+        selectors = [term.selector for term in terms] + [rule.selector for rule in pod.spread]
+        for selector in selectors:
+            keys.update(requirement.key for requirement in selector or ())
+    return frozenset(keys)
 
 
-def shape_of(pod: Pod, selected: frozenset[str]) -> Pod:
+def shape_of(pod: Pod, selected_keys: frozenset[str]) -> Pod:
     """Return an anonymous copy of the pod with just its requests and scheduling constraints.
 
-    Only labels with a key in ``selected`` are kept. Labels, namespaces and pod selectors are hashed.
+    Only labels with a key in ``selected_keys`` are kept. Labels, namespaces and pod selectors are hashed.
     """
-    labels = {_digest(key): _digest(value) for key, value in pod.meta.labels.items() if key in selected}
+    labels = {_digest(key): _digest(value) for key, value in pod.meta.labels.items() if key in selected_keys}
     return Pod(
         meta=Meta("", _digest(pod.meta.namespace), labels=labels),
         requests=pod.requests,
@@ -197,25 +243,30 @@ def shape_of(pod: Pod, selected: frozenset[str]) -> Pod:
     )
 
 
-def _with_workload(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
-    """Return a server's shape with the digest of its workload, and with the facts that ``holds`` asks of its pods.
+def _with_workload_facts(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
+    """Return the shape with what a replay needs to decide whether the pod blocks the removal of its node.
 
-    A replay judges these by the daemon's own rules. All that rules a second pod out is recorded as an opt-out.
+    This concerns only long-running pods of a StatefulSet or behind a Service. The replay applies the daemon's own
+    rules for them, but has no Services, volumes or images to examine. So the findings are stored in the shape.
     """
     if pod.restart_policy != "Always" or not pod.owner_uid:
         return shape
     if pod.owner_kind != "StatefulSet" and not services_with_users(cluster, pod):
         return shape
+
+    # In a hand-over, a replacement pod starts before the old one stops. A disposable pod's local data may be lost.
     annotations = {names.HAND_OVER: "true"} if is_opted_in(pod) else {}
     if is_opted_in(pod) or is_disposable(cluster, pod):
         annotations[names.DISPOSABLE] = "true"
     if not single_replica_hand_over.can_run_twice(cluster, pod):
-        annotations[names.HAND_OVER] = "false"
+        annotations[names.HAND_OVER] = "false"  # whatever rules out a second pod is recorded as an opt-out
+
     labels = shape.meta.labels | {names.RECORDED_WORKLOAD: _digest(workload_of(cluster, pod.owner_uid))}
     return msgspec.structs.replace(
         shape,
         meta=msgspec.structs.replace(shape.meta, labels=labels, annotations=annotations),
         lacks_probe=single_replica_hand_over.lacks_probe(cluster, pod),
+        # Fixed words replace the real values, which could reveal names.
         empty_dir="data" if pod.empty_dir else "",
         sign_of_store="a store" if sign_of_data(cluster, pod) else "",
         writes_to_network_volume=pod.writes_to_network_volume or has_lasting_claim(pod),
@@ -223,13 +274,19 @@ def _with_workload(cluster: ClusterState, pod: Pod, shape: Pod) -> Pod:
 
 
 def _digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:_DIGITS] if text else ""
+    """Return a short hash that stands for a name in the record. An empty name stays empty."""
+    return hashlib.sha256(text.encode()).hexdigest()[:_HASH_LENGTH] if text else ""
 
 
 def _hashed_selector(selector: Selector | None) -> Selector | None:
     if selector is None:
         return None
-    return tuple(Requirement(_digest(r.key), r.operator, tuple(_digest(v) for v in r.values)) for r in selector)
+    return tuple(_hashed_requirement(requirement) for requirement in selector)
+
+
+def _hashed_requirement(requirement: Requirement) -> Requirement:
+    values = tuple(_digest(value) for value in requirement.values)
+    return Requirement(_digest(requirement.key), requirement.operator, values)
 
 
 def _hashed_terms(terms: Iterable[PodAffinityTerm]) -> tuple[PodAffinityTerm, ...]:
@@ -249,33 +306,29 @@ def _hashed_spread(rule: TopologySpread) -> TopologySpread:
     return msgspec.structs.replace(rule, selector=_hashed_selector(rule.selector))
 
 
-def _anonymous_daemonset(daemonset: DaemonSet, selected: frozenset[str]) -> DaemonSet:
+def _anonymous_daemonset(daemonset: DaemonSet, selected_keys: frozenset[str]) -> DaemonSet:
     name = _digest(f"{daemonset.meta.namespace}/{daemonset.meta.name}")
-    return DaemonSet(Meta(name, uid=name), shape_of(daemonset.template, selected))
+    return DaemonSet(Meta(name, uid=name), shape_of(daemonset.template, selected_keys))
 
 
-def _fixed(snapshot: Snapshot) -> tuple[Node, ...]:
-    """Return the ready nodes that Joinery did not launch, sorted by name and reduced to their stable fields.
+def _ready_fixed_nodes(snapshot: Snapshot) -> tuple[Node, ...]:
+    """Return the fixed nodes that are Ready, sorted by name and reduced to the fields that rarely change."""
+    nodes = sorted(fixed_nodes(snapshot), key=lambda node: node.name)
+    return tuple(_reduced_node(snapshot, node) for node in nodes if node.ready == "True")
 
-    Each gets the label of its instance type, by which `joinery report` finds its price.
-    """
 
-    def labels(node: Node) -> dict[str, str]:
-        kind = instance_type_of(snapshot, node)
-        kept = {key: value for key, value in node.meta.labels.items() if key != names.HOSTNAME}
-        return kept | ({names.INSTANCE_TYPE: kind} if kind else {})
-
-    return tuple(
-        Node(
-            Meta(node.name, uid=node.name, labels=labels(node)),
-            taints=node.taints,
-            unschedulable=node.unschedulable,
-            capacity=node.capacity,
-            allocatable=node.allocatable,
-            ready="True",
-        )
-        for node in sorted(fixed_nodes(snapshot), key=lambda node: node.name)
-        if node.ready == "True"
+def _reduced_node(snapshot: Snapshot, node: Node) -> Node:
+    labels = {key: value for key, value in node.meta.labels.items() if key != names.HOSTNAME}
+    # `joinery report` finds the node's price by this label, which a fixed node may lack.
+    if instance_type := instance_type_of(snapshot, node):
+        labels[names.INSTANCE_TYPE] = instance_type
+    return Node(
+        Meta(node.name, uid=node.name, labels=labels),
+        taints=node.taints,
+        unschedulable=node.unschedulable,
+        capacity=node.capacity,
+        allocatable=node.allocatable,
+        ready="True",
     )
 
 
@@ -285,37 +338,51 @@ class Recorded(msgspec.Struct, frozen=True):
     began: datetime
     ended: datetime
     stays: tuple[Stay, ...]
+    """The lifetime of each pod that existed during the period."""
     fixed: tuple[Node, ...]
     """The fixed nodes at the end of the period."""
     daemonsets: tuple[DaemonSet, ...]
     torn: int
     """The number of lines that could not be read."""
     start_times: StartTimes
-    """Those of the latest nodes in the whole record, whatever the period."""
+    """The startup times of the latest nodes in the whole record, whatever the period."""
 
 
 def read_demand(path: Path, since: datetime | None = None) -> Recorded | None:
-    """Read the log of pod arrivals and departures at ``path``. Returns None if it has no data for the period.
+    """Read the demand record from ``since`` to its end. Returns None if it has no data for that period.
 
     Pods that ended before ``since`` are left out. Raises ``OSError`` if the file cannot be read.
     """
-    entries, torn = read_lines(path, Entry)
-    first = next((number for number, entry in enumerate(entries) if entry.whole), None)
-    if first is None or (since is not None and entries[-1].at <= since):
+    all_entries, unreadable_count = read_lines(path, Entry)
+    # Lines before the first full state refer to pods and shapes that rotation has dropped.
+    entries = list(dropwhile(lambda entry: not entry.whole, all_entries))
+    if not entries or (since is not None and entries[-1].at <= since):
         return None
-    kept = _with_future_times_corrected(entries[first:])
-    fixed, daemonsets = tuple[Node, ...](), tuple[DaemonSet, ...]()
-    for entry in kept:
-        fixed = entry.fixed if entry.fixed is not None else fixed
-        daemonsets = entry.daemonsets if entry.daemonsets is not None else daemonsets
-    began = max(kept[0].at, since or kept[0].at)
-    stays = tuple(stay for stay in _stays(kept) if stay.went is None or stay.went > began)
-    start_times = StartTimes.of(start for entry in entries for start in entry.starts)
-    return Recorded(began, kept[-1].at, stays, fixed, daemonsets, torn, start_times)
+    entries = _with_future_times_corrected(entries)
+
+    last_fixed_nodes: tuple[Node, ...] = ()
+    last_daemonsets: tuple[DaemonSet, ...] = ()
+    for entry in entries:
+        if entry.fixed is not None:
+            last_fixed_nodes = entry.fixed
+        if entry.daemonsets is not None:
+            last_daemonsets = entry.daemonsets
+
+    began = entries[0].at if since is None else max(entries[0].at, since)
+    lifetimes = tuple(life for life in _pod_lifetimes(entries) if life.went is None or life.went > began)
+    return Recorded(
+        began=began,
+        ended=entries[-1].at,
+        stays=lifetimes,
+        fixed=last_fixed_nodes,
+        daemonsets=last_daemonsets,
+        torn=unreadable_count,
+        start_times=StartTimes.of(chain.from_iterable(entry.starts for entry in all_entries)),
+    )
 
 
 def _with_future_times_corrected(entries: list[Entry]) -> list[Entry]:
-    """Return the entries, of which each that is later than the last one gets the time of the entry after it.
+    """Return the entries, where each that is dated after the last one gets the time of the entry that follows it.
 
     Such a line comes from a clock that was ahead. It cannot be dropped or moved, because later lines build on it.
     """
@@ -326,35 +393,46 @@ def _with_future_times_corrected(entries: list[Entry]) -> list[Entry]:
     return corrected
 
 
-def _stays(entries: Iterable[Entry]) -> Iterator[Stay]:
-    """Yield one ``Stay`` per recorded pod, with the times when the pod was created, got a node and ended.
-
-    A line with the full state gives all pods new numbers. Pods are then matched to their earlier entries by creation
-    time, namespace and requests. The rest of a shape can change, as when the pod gets a Service.
-    """
-    known = dict[bytes, Pod]()
-    shapes, there = list[Pod](), dict[int, Stay]()
+def _pod_lifetimes(entries: Iterable[Entry]) -> Iterator[Stay]:
+    """Yield one ``Stay`` per recorded pod, with the times when the pod was created, got a node and ended."""
+    shapes_by_json: dict[bytes, Pod] = {}
+    shapes: list[Pod] = []
+    live_pods: dict[int, Stay] = {}
     for entry in entries:
-        before = there if entry.whole else {}
+        pods_before_renumbering: dict[int, Stay] = {}
         if entry.whole:
-            shapes, there = [], {}
-        # Equal shapes share one object, even across lines, so that id() can compare them.
-        shapes += [known.setdefault(msgspec.json.encode(shape), shape) for shape in entry.shapes]
-        there |= {number: Stay(shapes[shape], came) for number, shape, came in entry.came}
-        for number, at in entry.ran:
-            there[number] = msgspec.structs.replace(there[number], ran=at)
-        still = Counter(map(_identity, there.values())) if before else Counter()
-        for stay in before.values():
-            same = _identity(stay)
-            if still[same]:
-                still[same] -= 1
-            else:
-                yield msgspec.structs.replace(stay, went=entry.at)
+            pods_before_renumbering = live_pods
+            shapes = []
+            live_pods = {}
+
+        # Equal shapes share one object, even across lines, so that the replay can compare them by id().
+        for shape in entry.shapes:
+            shapes.append(shapes_by_json.setdefault(msgspec.json.encode(shape), shape))
+        for number, shape_number, created_at in entry.came:
+            live_pods[number] = Stay(shapes[shape_number], created_at)
+        for number, started_at in entry.ran:
+            live_pods[number] = msgspec.structs.replace(live_pods[number], ran=started_at)
+
+        if pods_before_renumbering:
+            for lifetime in _missing_pods(pods_before_renumbering.values(), live_pods.values()):
+                yield msgspec.structs.replace(lifetime, went=entry.at)
         for number in entry.went:
-            if number in there:
-                yield msgspec.structs.replace(there.pop(number), went=entry.at)
-    yield from there.values()
+            if number in live_pods:
+                yield msgspec.structs.replace(live_pods.pop(number), went=entry.at)
+    yield from live_pods.values()
 
 
-def _identity(stay: Stay) -> tuple[datetime, str, Resources]:
-    return stay.came, stay.pod.meta.namespace, stay.pod.requests
+def _missing_pods(before: Iterable[Stay], after: Iterable[Stay]) -> Iterator[Stay]:
+    """Yield the pods from before a full-state line that this line does not list again, and that have thus ended."""
+    unmatched_counts = Counter(_identity(lifetime) for lifetime in after)
+    for lifetime in before:
+        identity = _identity(lifetime)
+        if unmatched_counts[identity]:
+            unmatched_counts[identity] -= 1
+        else:
+            yield lifetime
+
+
+def _identity(lifetime: Stay) -> tuple[datetime, str, Resources]:
+    """Return what identifies a pod after renumbering. The rest of its shape can change, as when it gets a Service."""
+    return lifetime.came, lifetime.pod.meta.namespace, lifetime.pod.requests

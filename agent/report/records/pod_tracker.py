@@ -1,4 +1,16 @@
-"""Follows the pods that Joinery moves: what was done to each and why, and for how long its workload was short."""
+"""Tracks the pods that Joinery evicts or otherwise moves, so that users can later find out why, and what it did.
+
+It produces two kinds of record for the history:
+
+* A ``PodChange`` says what was done to a pod, and why.
+* A ``Shortage`` says for how long the pod's workload then had fewer ready pods than before.
+
+An action is reported only once it has succeeded, and by then its pod may be gone. So every cycle saves the state of
+each pod that is being acted on, or whose node is being drained.
+
+In a *hand-over*, a pod is released from its ReplicaSet and keeps serving until its replacement is ready. It is
+*returned* to the ReplicaSet if the hand-over is canceled. Neither action stops the pod.
+"""
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
@@ -24,216 +36,313 @@ from agent.model.reasons import Reason
 
 PodAction = a.EvictPod | a.DeletePod | a.HandOverPod | a.ReturnPod
 
-VERBS: Final = {
+_RECORDED_ACTIONS: Final = {
     a.EvictPod: pod_changes.EVICTED,
     a.DeletePod: pod_changes.DELETED,
     a.HandOverPod: pod_changes.HANDED_OVER,
     a.ReturnPod: pod_changes.RETURNED,
 }
-WHOLE_FOR: Final = timedelta(seconds=15)
-"""A shortage is over when the workload has been whole for this long, so that replicas which move in turn count once."""
-LASTING: Final = timedelta(minutes=10)
-"""A shortage that lasts this long is recorded before it ends."""
+_RECOVERY_TIME: Final = timedelta(seconds=15)
+"""A shortage ends once no pod has been missing for this long, so that replicas that move in turn count as one."""
+_INTERIM_RECORD_AFTER: Final = timedelta(minutes=10)
+"""A shortage that lasts this long is also recorded before it ends."""
 MOST_UNRECORDED: Final = 20_000
+"""The most records that are queued. Beyond that, the oldest are dropped."""
 
 
-class _Followed(NamedTuple):
-    """A pod that Joinery acts on, or whose node is being drained, as it was before that."""
+class _TrackedPod(NamedTuple):
+    """The state of a pod before Joinery acted on it, or before it ended in the drain of its node."""
 
     pod: Pod
     workload: WorkloadName
-    claim: str
-    departure: Reason | None
+    claim_name: str
+    """The NodeClaim of its node; empty if the node has none."""
+    disruption_reason: Reason | None
+    """Why its node is being removed; None if it is not."""
     seen_at: datetime
     ready_before: int
-    """The ready pods of its workload, with those that only their dead node has made unready."""
-    down_since: datetime | None
-    """Since when its node has been dead."""
+    """The number of ready pods of its workload, including those that are unready only because their node is dead."""
+    node_dead_since: datetime | None
 
 
 @dataclass
-class _Short:
-    """A shortage that is not over."""
+class _OpenShortage:
+    """The measurement of a workload, from the first move of one of its pods until it has recovered."""
 
-    at: datetime
+    began_at: datetime
     ready_before: int
-    least_ready: int
+    min_ready: int
     seconds: float
-    moved_at: datetime
-    """When the workload was last short, or one of its pods was last moved."""
+    """For how long the workload has lacked ready pods so far."""
+    last_affected_at: datetime
+    """When the workload last lacked ready pods, or one of its pods was last moved."""
     is_short: bool = False
+    """Whether the workload lacked ready pods in the last cycle."""
     is_recorded: bool = False
+
+    def to_record(self, workload: WorkloadName, *, is_over: bool) -> Shortage:
+        # A shortage of under a second must not be rounded to 0, which would mean that no pod was ever missing.
+        has_lacked_pods = self.min_ready < self.ready_before
+        return Shortage(
+            at=self.began_at,
+            workload=str(workload),
+            seconds=max(round(self.seconds), has_lacked_pods),
+            least_ready=self.min_ready,
+            ready_before=self.ready_before,
+            until=self.last_affected_at.replace(microsecond=0),
+            lasts=not is_over,
+        )
 
 
 @dataclass
 class PodTracker:
-    """Turns cycles and finished actions into changes of pods. One thread updates it, and another may ``take``."""
+    """Turns cycles and finished actions into records. One thread updates it, and another may call ``take``."""
 
-    _followed: dict[str, _Followed] = field(default_factory=dict)
+    _tracked: dict[str, _TrackedPod] = field(default_factory=dict)
     """By the pod's UID."""
-    _ended: set[str] = field(default_factory=set)
-    """The UIDs of the followed pods whose end has been told."""
-    _short: dict[WorkloadName, _Short] = field(default_factory=dict)
-    _looked_at: datetime | None = None
+    _reported_uids: set[str] = field(default_factory=set)
+    """The tracked pods whose eviction, deletion or end has been reported."""
+    _open_shortages: dict[WorkloadName, _OpenShortage] = field(default_factory=dict)
+    _measured_at: datetime | None = None
     _unrecorded: deque[PodChange | Shortage] = field(default_factory=lambda: deque(maxlen=MOST_UNRECORDED))
 
     def completed(self, action: PodAction) -> PodChange | None:
-        """Return what a finished action has done to its pod; None if it has repeated an eviction."""
-        followed = self._followed.get(action.pod.uid)
-        if followed is None or (isinstance(action, a.EvictPod) and action.pod.uid in self._ended):
+        """Queue and return what a successful action did to its pod; None for an untracked pod or repeated eviction."""
+        tracked = self._tracked.get(action.pod.uid)
+        if tracked is None:
             return None
-        return self._note(followed, VERBS[type(action)], _why(action, followed.departure))
+        if isinstance(action, a.EvictPod) and action.pod.uid in self._reported_uids:
+            return None
+        reason = _combined_reason(action, tracked.disruption_reason)
+        return self._queue_change(tracked, _RECORDED_ACTIONS[type(action)], reason)
 
     def update(
-        self, snapshot: Snapshot, started: Iterable[Action], given_up: dict[ClaimName, Reason]
+        self, snapshot: Snapshot, started: Iterable[Action], deletion_reasons: dict[ClaimName, Reason]
     ) -> list[PodChange]:
-        """Follow a cycle, and return the pods that have ended in a drain without an action of this process.
+        """Process a cycle, and return the pods that have ended in a drain without an action of this process.
 
-        ``given_up`` says why this process has deleted NodeClaims, which these do not tell themselves.
+        ``deletion_reasons`` says why this process has deleted NodeClaims, because the objects themselves do not.
         """
-        acted_on = {action.pod.uid for action in started if isinstance(action, PodAction)}
-        is_leaving = any(c.is_leaving for c in snapshot.claims) or any(
-            names.REPLACE in node.meta.labels for node in snapshot.nodes
-        )
-        if not (acted_on or is_leaving or self._followed or self._short):
+        acted_on_uids = {action.pod.uid for action in started if isinstance(action, PodAction)}
+        has_work = acted_on_uids or self._tracked or self._open_shortages or _is_removing_nodes(snapshot)
+        if not has_work:
             return []
-        cluster, before = ClusterState.of(snapshot), self._followed
-        # The key of a pod's action ends with the pod's UID.
-        busy = {key.rpartition("/")[2] for key in snapshot.busy}
-        self._followed = dict(_to_follow(cluster, acted_on, given_up))
-        self._followed |= {uid: one for uid, one in before.items() if uid in busy}
-        present = {pod.meta.uid: pod for pod in snapshot.pods}
-        ended = list[PodChange]()
-        for uid, one in (self._followed | before).items():
-            pod = present.get(uid)
-            is_over = pod is None or (pod.meta.deleted_at is not None and pod.phase != "Succeeded")
-            is_untold = uid not in self._ended and uid not in busy and uid not in acted_on
-            is_over |= one.pod.node_name not in cluster.once(nodes_by_name)
-            if is_over and is_untold and one.departure is not None and not one.pod.goes_with_node:
-                ended.append(self._note(one._replace(seen_at=snapshot.now), pod_changes.ENDED, one.departure))
-        self._ended &= present.keys() | self._followed.keys()
-        self._measure(cluster)
-        return ended
+
+        cluster = ClusterState.of(snapshot)
+        # ``snapshot.busy`` has the keys of the actions in progress. The key of a pod's action ends with the pod's UID.
+        busy_uids = {key.rpartition("/")[2] for key in snapshot.busy}
+        previously_tracked = self._tracked
+        self._tracked = dict(_pods_to_track(cluster, acted_on_uids, deletion_reasons))
+        # While an action is in progress, its pod keeps the state from before the action.
+        self._tracked |= {uid: tracked for uid, tracked in previously_tracked.items() if uid in busy_uids}
+
+        pods_by_uid = {pod.meta.uid: pod for pod in snapshot.pods}
+        changes = []
+        for uid, tracked in (self._tracked | previously_tracked).items():
+            if tracked.disruption_reason is None or tracked.pod.goes_with_node:
+                continue
+            # ``completed`` reports the pods that this process acts on.
+            if uid in self._reported_uids or uid in busy_uids or uid in acted_on_uids:
+                continue
+            if _has_ended(cluster, tracked, pods_by_uid.get(uid)):
+                ended = tracked._replace(seen_at=snapshot.now)
+                changes.append(self._queue_change(ended, pod_changes.ENDED, tracked.disruption_reason))
+
+        self._reported_uids &= pods_by_uid.keys() | self._tracked.keys()
+        self._measure_shortages(cluster)
+        return changes
 
     def has_news(self) -> bool:
         """Return whether ``take`` would return anything."""
         return bool(self._unrecorded)
 
     def take(self) -> tuple[tuple[PodChange, ...], tuple[Shortage, ...]]:
-        """Return the changes and the shortages since the last call. Equal changes of several pods become one."""
-        pods, shortages = dict[PodChange, list[ChangedPod]](), list[Shortage]()
+        """Remove and return the queued changes and shortages. Changes that differ only in their pod are merged."""
+        pods_by_change: dict[PodChange, list[ChangedPod]] = {}
+        shortages = []
+        # Items are popped until none is left, because another thread may append while a loop iterates over the queue.
         with suppress(IndexError):
             while True:
-                if isinstance(one := self._unrecorded.popleft(), Shortage):
-                    shortages.append(one)
+                record = self._unrecorded.popleft()
+                if isinstance(record, Shortage):
+                    shortages.append(record)
                 else:
-                    pods.setdefault(replace(one, pods=()), []).extend(one.pods)
-        return tuple(replace(change, pods=tuple(found)) for change, found in pods.items()), tuple(shortages)
+                    pods_by_change.setdefault(replace(record, pods=()), []).extend(record.pods)
+        changes = tuple(replace(change, pods=tuple(pods)) for change, pods in pods_by_change.items())
+        return changes, tuple(shortages)
 
-    def _note(self, followed: _Followed, verb: str, why: Reason) -> PodChange:
-        """Return the change of one pod, and queue it for the record. If the pod ends, begin to measure its workload."""
-        pod, at = followed.pod, followed.seen_at
-        changed = ChangedPod(at.replace(microsecond=0), str(followed.workload), pod.key)
-        change = PodChange(verb, pod.node_name or "", why.code, why.message, followed.claim, (changed,))
+    def _queue_change(self, tracked: _TrackedPod, action_name: str, reason: Reason) -> PodChange:
+        """Queue and return the change of one pod. If it stops the pod, also begin to measure the pod's workload."""
+        pod = tracked.pod
+        changed_pod = ChangedPod(tracked.seen_at.replace(microsecond=0), str(tracked.workload), pod.key)
+        change = PodChange(
+            action_name, pod.node_name or "", reason.code, reason.message, tracked.claim_name, (changed_pod,)
+        )
         self._unrecorded.append(change)
-        if verb in {pod_changes.HANDED_OVER, pod_changes.RETURNED} or pod.meta.uid in self._ended:
-            return change
-        self._ended.add(pod.meta.uid)
-        if pod.goes_with_node or followed.workload.kind == "Pod" or not followed.ready_before:
-            return change
-        down = (at - (followed.down_since or at)).total_seconds()
-        fresh = _Short(changed.at, followed.ready_before, followed.ready_before, down, at)
-        self._short.setdefault(followed.workload, fresh).moved_at = at
+
+        stops_pod = action_name not in {pod_changes.HANDED_OVER, pod_changes.RETURNED}
+        if stops_pod and pod.meta.uid not in self._reported_uids:
+            self._reported_uids.add(pod.meta.uid)
+            self._open_shortage(tracked)
         return change
 
-    def _measure(self, cluster: ClusterState) -> None:
-        """Add the time since the last cycle to the workloads that were short, and queue the shortages that are over."""
-        now, looked_at = cluster.snapshot.now, self._looked_at
-        self._looked_at = now
-        ready, unfinished = Counter[WorkloadName](), Counter[WorkloadName]()
-        for pod, name in _with_workloads(cluster, {name.namespace for name in self._short}):
-            ready[name] += _serves(cluster, pod)
-            unfinished[name] += not pod.is_finished
-        wanted = {
-            WorkloadName(one.meta.namespace, one.meta.name, one.kind): one.replicas
-            for one in (cluster.snapshot.workloads.values() if self._short else ())
+    def _open_shortage(self, tracked: _TrackedPod) -> None:
+        """Begin to measure the workload of a pod that was stopped, or extend the measurement that is under way."""
+        # No replacement comes for a DaemonSet pod or a bare pod, and a workload without ready pods has none to lose.
+        if tracked.pod.goes_with_node or tracked.workload.kind == "Pod" or not tracked.ready_before:
+            return
+        stopped_at = tracked.seen_at
+        # On a dead node, the pod has been missing since the node died.
+        missing_since = tracked.node_dead_since or stopped_at
+        if tracked.workload not in self._open_shortages:
+            self._open_shortages[tracked.workload] = _OpenShortage(
+                began_at=stopped_at.replace(microsecond=0),
+                ready_before=tracked.ready_before,
+                min_ready=tracked.ready_before,
+                seconds=(stopped_at - missing_since).total_seconds(),
+                last_affected_at=stopped_at,
+            )
+        self._open_shortages[tracked.workload].last_affected_at = stopped_at
+
+    def _measure_shortages(self, cluster: ClusterState) -> None:
+        """Add the time since the last cycle to the workloads that lacked pods, and queue the shortages that are due."""
+        now = cluster.snapshot.now
+        last_measured_at = self._measured_at
+        self._measured_at = now
+        if not self._open_shortages:
+            return
+
+        namespaces = {workload.namespace for workload in self._open_shortages}
+        ready_counts, unfinished_counts = _count_pods(cluster, namespaces)
+        desired_replicas = {
+            WorkloadName(workload.meta.namespace, workload.meta.name, workload.kind): workload.replicas
+            for workload in cluster.snapshot.workloads.values()
         }
-        for name, short in list(self._short.items()):
-            if short.is_short and looked_at is not None:
-                short.seconds += max(0.0, (now - looked_at).total_seconds())
-                short.moved_at = now
+        for workload, shortage in list(self._open_shortages.items()):
+            if shortage.is_short and last_measured_at is not None:
+                shortage.seconds += max(0.0, (now - last_measured_at).total_seconds())
+                shortage.last_affected_at = now
+
             # A workload that its owner has scaled down lacks nothing.
-            needed = min(short.ready_before, wanted.get(name, unfinished[name]))
-            short.is_short = ready[name] < needed
-            if short.is_short:
-                short.least_ready = min(short.least_ready, ready[name])
-            is_over = not short.is_short and now - short.moved_at >= WHOLE_FOR
-            if is_over or (short.is_short and not short.is_recorded and now - short.at >= LASTING):
-                short.is_recorded = True
-                seconds = max(round(short.seconds), short.least_ready < short.ready_before)
-                until = short.moved_at.replace(microsecond=0)
-                figures = (seconds, short.least_ready, short.ready_before, until)
-                self._unrecorded.append(Shortage(short.at, str(name), *figures, lasts=not is_over))
-            if is_over:
-                del self._short[name]
+            desired = desired_replicas.get(workload, unfinished_counts[workload])
+            shortage.is_short = ready_counts[workload] < min(shortage.ready_before, desired)
+
+            if shortage.is_short:
+                shortage.min_ready = min(shortage.min_ready, ready_counts[workload])
+                if not shortage.is_recorded and now - shortage.began_at >= _INTERIM_RECORD_AFTER:
+                    shortage.is_recorded = True
+                    self._unrecorded.append(shortage.to_record(workload, is_over=False))
+            elif now - shortage.last_affected_at >= _RECOVERY_TIME:
+                self._unrecorded.append(shortage.to_record(workload, is_over=True))
+                del self._open_shortages[workload]
 
 
-def _to_follow(
-    cluster: ClusterState, acted_on: set[str], given_up: dict[ClaimName, Reason]
-) -> Iterator[tuple[str, _Followed]]:
-    """Yield the UID and the present state of each pod that is ``acted_on``, or whose node is being drained."""
-    reasons, draining = dict[str | None, Reason](), set[str | None]()
-    for departure, leaving in cluster.departures():
-        reason = departure.reason
-        if reason.code == leaving_nodes.DELETED and departure.claim is not None:
-            reason = given_up.get(departure.claim.name, reason)
-        reasons[leaving.name] = reason
-        # A node that its data keeps, or whose drain rests, is open. Its pods end for their owners' own reasons.
-        if departure.since is not None and (leaving.unschedulable or leaving.is_disrupted or departure.is_hurried):
-            draining.add(leaving.name)
-    pods = [p for p in cluster.bound if p.meta.uid in acted_on or (p.node_name in draining and not p.is_finished)]
-    dead = cluster.once(_dead_nodes)
-    ready = Counter(
-        name
-        for pod, name in _with_workloads(cluster, {pod.meta.namespace for pod in pods})
-        if _serves(cluster, pod) or (pod.node_name in dead and pod.phase == "Running")
-    )
+def _is_removing_nodes(snapshot: Snapshot) -> bool:
+    """Return whether any NodeClaim is being removed, or `joinery replace` has labeled any node for a drain."""
+    if any(claim.is_leaving for claim in snapshot.claims):
+        return True
+    return any(names.REPLACE in node.meta.labels for node in snapshot.nodes)
+
+
+def _has_ended(cluster: ClusterState, tracked: _TrackedPod, current: Pod | None) -> bool:
+    """Return whether a tracked pod, or its node, has been deleted. ``current`` is None if the pod no longer exists."""
+    if current is None or tracked.pod.node_name not in cluster.once(nodes_by_name):
+        return True
+    # A pod that has succeeded had finished its work, so the drain did not cut it short.
+    return current.meta.deleted_at is not None and current.phase != "Succeeded"
+
+
+def _pods_to_track(
+    cluster: ClusterState, acted_on_uids: set[str], deletion_reasons: dict[ClaimName, Reason]
+) -> Iterator[tuple[str, _TrackedPod]]:
+    """Yield the UID and the current state of each pod that is being acted on, or whose node is being drained."""
+    reasons_by_node: dict[str | None, Reason] = {}
+    draining_nodes: set[str | None] = set()
+    for disruption, node in cluster.departures():
+        reason = disruption.reason
+        if reason.code == leaving_nodes.DELETED and disruption.claim is not None:
+            reason = deletion_reasons.get(disruption.claim.name, reason)
+        reasons_by_node[node.name] = reason
+        # A node whose drain is paused, or blocked by its data, is uncordoned. Its pods end for their owners' reasons.
+        has_drain_begun = disruption.since is not None
+        if has_drain_begun and (node.unschedulable or node.is_disrupted or disruption.is_hurried):
+            draining_nodes.add(node.name)
+
+    pods = [
+        pod
+        for pod in cluster.bound
+        if pod.meta.uid in acted_on_uids or (pod.node_name in draining_nodes and not pod.is_finished)
+    ]
+
+    dead_nodes = cluster.once(_dead_nodes)
+    ready_counts: Counter[WorkloadName] = Counter()
+    for pod, workload in _pods_with_workloads(cluster, {pod.meta.namespace for pod in pods}):
+        was_running_on_dead_node = pod.node_name in dead_nodes and pod.phase == "Running"
+        if _is_serving(cluster, pod) or was_running_on_dead_node:
+            ready_counts[workload] += 1
+
     for pod in pods:
-        name, claim = workload_name(cluster, pod), cluster.claim_of(pod.node_name or "")
-        facts = (reasons.get(pod.node_name), cluster.snapshot.now, ready[name], dead.get(pod.node_name))
-        yield pod.meta.uid, _Followed(pod, name, claim.name if claim is not None else "", *facts)
+        workload = workload_name(cluster, pod)
+        claim = cluster.claim_of(pod.node_name or "")
+        tracked = _TrackedPod(
+            pod=pod,
+            workload=workload,
+            claim_name=claim.name if claim is not None else "",
+            disruption_reason=reasons_by_node.get(pod.node_name),
+            seen_at=cluster.snapshot.now,
+            ready_before=ready_counts[workload],
+            node_dead_since=dead_nodes.get(pod.node_name),
+        )
+        yield pod.meta.uid, tracked
 
 
 def _dead_nodes(cluster: ClusterState) -> dict[str | None, datetime | None]:
-    """Return since when each dead node is known to be so. Kubernetes notices a lost instance later than Joinery."""
-    dead: dict[str | None, datetime | None] = {}
-    for departure, node in cluster.departures():
-        machine = cluster.machine_of(departure.claim) if departure.claim is not None else None
-        if machine is not None and machine.state != "running":
-            dead[node.name] = departure.since
-    return dead | {node.name: node.ready_since for node in cluster.snapshot.nodes if node.ready != "True"}
+    """Return the nodes that are not Ready or whose instance is not running, each with the time since when, if known."""
+    dead_since: dict[str | None, datetime | None] = {}
+    # Joinery learns of a lost instance from EC2 before Kubernetes marks its node NotReady.
+    for disruption, node in cluster.departures():
+        instance = cluster.machine_of(disruption.claim) if disruption.claim is not None else None
+        if instance is not None and instance.state != "running":
+            dead_since[node.name] = disruption.since
+    return dead_since | {node.name: node.ready_since for node in cluster.snapshot.nodes if node.ready != "True"}
 
 
-def _serves(cluster: ClusterState, pod: Pod) -> bool:
-    """Return whether the pod is ready. Its status may outlast its machine by minutes."""
-    has_node = pod.node_name in cluster.once(nodes_by_name) and pod.node_name not in cluster.once(_dead_nodes)
-    return pod.ready and has_node and is_active(pod)
+def _is_serving(cluster: ClusterState, pod: Pod) -> bool:
+    """Return whether the pod is ready on a live node. A pod's status may say Ready for minutes after its node died."""
+    has_live_node = pod.node_name in cluster.once(nodes_by_name) and pod.node_name not in cluster.once(_dead_nodes)
+    return pod.ready and has_live_node and is_active(pod)
 
 
-def _with_workloads(cluster: ClusterState, namespaces: set[str]) -> Iterator[tuple[Pod, WorkloadName]]:
+def _count_pods(cluster: ClusterState, namespaces: set[str]) -> tuple[Counter[WorkloadName], Counter[WorkloadName]]:
+    """Return the numbers of ready pods and of unfinished pods, for each workload in these namespaces."""
+    ready_counts: Counter[WorkloadName] = Counter()
+    unfinished_counts: Counter[WorkloadName] = Counter()
+    for pod, workload in _pods_with_workloads(cluster, namespaces):
+        if _is_serving(cluster, pod):
+            ready_counts[workload] += 1
+        if not pod.is_finished:
+            unfinished_counts[workload] += 1
+    return ready_counts, unfinished_counts
+
+
+def _pods_with_workloads(cluster: ClusterState, namespaces: set[str]) -> Iterator[tuple[Pod, WorkloadName]]:
     """Yield the pods of these namespaces, each with its workload, which is looked up once for each owner."""
-    known = dict[str, WorkloadName]()
-    for pod in cluster.snapshot.pods if namespaces else ():
+    if not namespaces:
+        return
+    workloads_by_owner: dict[str, WorkloadName] = {}
+    for pod in cluster.snapshot.pods:
         if pod.meta.namespace in namespaces:
             owner = pod.owner_uid or pod.key
-            yield pod, known.get(owner) or known.setdefault(owner, workload_name(cluster, pod))
+            if owner not in workloads_by_owner:
+                workloads_by_owner[owner] = workload_name(cluster, pod)
+            yield pod, workloads_by_owner[owner]
 
 
-def _why(action: PodAction, departure: Reason | None) -> Reason:
-    """Return the node's reason for leaving, with the action's own unless that only says that the node is drained."""
-    if departure is None:
+def _combined_reason(action: PodAction, disruption_reason: Reason | None) -> Reason:
+    """Return why the pod's node is being removed, followed by the action's own reason if that adds anything."""
+    if disruption_reason is None:
         return action.reason
-    is_routine = isinstance(action, a.HandOverPod) or (
-        isinstance(action, a.EvictPod) and action.reason.code == "ClaimDeleted"
-    )
-    return departure if is_routine else Reason(departure.code, f"{departure.message}; {action.reason.message}")
+    is_ordinary_eviction = isinstance(action, a.EvictPod) and action.reason.code == "ClaimDeleted"
+    if is_ordinary_eviction or isinstance(action, a.HandOverPod):
+        return disruption_reason
+    return Reason(disruption_reason.code, f"{disruption_reason.message}; {action.reason.message}")

@@ -1,7 +1,15 @@
-"""Measures how long new pods wait for a node, by following the daemon's snapshots."""
+"""Measures how long new pods wait for a node, which is the delay that autoscaling adds for users.
 
-from collections.abc import Container
+Pods may be deleted long before anyone asks, so the daemon follows its snapshots and counts each wait as it ends. The
+history then takes the counts, and stores them.
+
+A pod counts as waiting only if kube-scheduler has marked it unschedulable. Every other new pod counts with a wait of 0.
+Time behind a scheduling gate is left out, and so is time during which the pod's NodePool is in its closed hours.
+"""
+
+from collections.abc import Container, Mapping
 from datetime import datetime, timedelta
+from operator import itemgetter
 from typing import Final
 
 from agent.core.disruption.effects_on_pods import workload_name
@@ -13,91 +21,130 @@ from agent.model.plan import Snapshot
 from agent.model.pod_changes import WorkloadWait
 from agent.model.pod_wait_times import NOTICED_SECONDS, Waits
 
-MOST_WORKLOADS: Final = 50
-MOST_PODS: Final = 10
-"""Of that many workloads and of that many pods of each, a line of the record has the longest waits."""
+_MAX_WORKLOADS: Final = 50
+"""A line of the history has the longest waits of at most this many workloads."""
+_MAX_PODS_PER_WORKLOAD: Final = 10
+_MAX_ONGOING_WAIT: Final = timedelta(days=1)
+"""A pod that has been pending for longer is left out of the ongoing waits. One forgotten pod would spoil the mean."""
 
 
 class WaitCounter:
     """Counts each new pod once: when it gets a node, or ends without one. Updated by one thread, read by others.
 
-    Only a pod that kube-scheduler has refused waits for a node. Time behind a scheduling gate does not count, nor the
-    time before its closed pool opens. Nor do expendable pods, for which no node is bought.
+    DaemonSet pods are not counted. Nor are expendable pods, whose priority is so low that no node is launched for them.
     """
 
     def __init__(self) -> None:
         self.ended = Waits()
         """The waits that have ended since the last ``take``."""
         self.ongoing = Waits()
-        """The waits so far of the last day's pods that are still refused. One forgotten pod would spoil the mean."""
+        """The waits so far of the pods that are still unschedulable."""
         self.opens_at: dict[str, datetime] = {}
-        """By name, for the pods without a node whose pool was seen closed: the earliest time at which it opens."""
-        self._counted: set[str] | None = None
-        """The UIDs of the pods that need no node any more. None before the first snapshot."""
-        self._since: dict[str, datetime] = {}
-        """For each pod without a node: when it was created, or last seen before its first refusal."""
-        self._refused: dict[str, tuple[str, PodKey]] = {}
-        """The workload and the key of each pod that kube-scheduler has refused, by UID."""
-        self._waited: dict[str, WorkloadWait] = {}
-        self._pods: tuple[Pod, ...] | None = None
+        """By ``namespace/name``, for each pending pod whose pool was seen closed: the earliest time that it opens."""
+        self._settled_uids: set[str] | None = None
+        """The pods that have a node or have finished. None before the first snapshot."""
+        self._waiting_since: dict[str, datetime] = {}
+        """By UID, for each pending pod: when it was created, or was last seen before it became unschedulable."""
+        self._unschedulable: dict[str, tuple[str, PodKey]] = {}
+        """By UID: the workload and the key of each pending pod that kube-scheduler has marked unschedulable."""
+        self._ended_by_workload: dict[str, WorkloadWait] = {}
+        self._last_pods: tuple[Pod, ...] | None = None
 
     def update(self, snapshot: Snapshot, closed: Container[str] = ()) -> None:
-        """Count what has happened since the last snapshot. Pods that have a node in the first one are not new.
+        """Count what has happened since the last snapshot.
 
-        ``closed`` names the pods whose pool is closed. A pool stops refusing them ``EARLY`` before it opens.
+        ``closed`` has the keys of the pods that get no node because their pool is in its closed hours.
         """
-        before, self._pods = self._pods, snapshot.pods
-        if before == snapshot.pods and not self._since:
+        previous_pods = self._last_pods
+        self._last_pods = snapshot.pods
+        if previous_pods == snapshot.pods and not self._waiting_since:
             return
-        now, cutoff = snapshot.now, snapshot.settings.expendable_pods_priority_cutoff
+
+        now = snapshot.now
+        cutoff = snapshot.settings.expendable_pods_priority_cutoff
         pods = {pod.meta.uid: pod for pod in snapshot.pods if not pod.goes_with_node and pod.priority >= cutoff}
-        unbound = {uid: pod for uid, pod in pods.items() if pod.node_name is None and not pod.is_finished}
-        counted = pods.keys() - unbound.keys()
-        if self._counted is not None:
-            over = (counted - self._counted) | (self._refused.keys() - unbound.keys())
-            seconds = {uid: self._seconds(uid, pods.get(uid), now) for uid in over}
-            self.ended += Waits.of(seconds.values())
-            for uid in (uid for uid in over if seconds[uid] > NOTICED_SECONDS):
-                self._add_to_workload(uid, round(seconds[uid]))
-        self._counted = counted
-        self._refused = {uid: names for uid, names in self._refused.items() if uid in unbound}
-        if new := {uid: pod for uid, pod in unbound.items() if pod.unschedulable and uid not in self._refused}:
+        pending = {uid: pod for uid, pod in pods.items() if pod.node_name is None and not pod.is_finished}
+
+        # The order matters: an ended wait is measured with the state that the next two steps replace.
+        self._count_ended_waits(pods, pending, now)
+        self._track_unschedulable(snapshot, pending)
+        self._track_wait_starts(pending, closed, now)
+
+        recent_uids = [uid for uid in self._unschedulable if now - self._waiting_since[uid] < _MAX_ONGOING_WAIT]
+        self.ongoing = Waits.of([self._wait_seconds(uid, None, now) for uid in recent_uids])
+
+    def _count_ended_waits(self, pods: Mapping[str, Pod], pending: Mapping[str, Pod], now: datetime) -> None:
+        """Count the pods that have got a node, finished or disappeared. ``pods`` and ``pending`` are keyed by UID."""
+        settled_uids = pods.keys() - pending.keys()
+        # Pods that already have a node in the first snapshot are not new.
+        if self._settled_uids is not None:
+            newly_settled = settled_uids - self._settled_uids
+            no_longer_waiting = self._unschedulable.keys() - pending.keys()  # includes deleted pods
+            ended_uids = newly_settled | no_longer_waiting
+            seconds_by_uid = {uid: self._wait_seconds(uid, pods.get(uid), now) for uid in ended_uids}
+            self.ended += Waits.of(seconds_by_uid.values())
+            for uid, seconds in seconds_by_uid.items():
+                if seconds > NOTICED_SECONDS:
+                    self._add_to_workload(uid, round(seconds))
+        self._settled_uids = settled_uids
+
+    def _track_unschedulable(self, snapshot: Snapshot, pending: Mapping[str, Pod]) -> None:
+        """Forget the pods that are no longer pending, and add those that have become unschedulable."""
+        self._unschedulable = {uid: names for uid, names in self._unschedulable.items() if uid in pending}
+        new_pods = {uid: pod for uid, pod in pending.items() if pod.unschedulable and uid not in self._unschedulable}
+        if new_pods:
+            # The workload is looked up now, because the pod may be gone when its wait ends.
             cluster = ClusterState.of(snapshot)
-            self._refused |= {uid: (str(workload_name(cluster, pod)), pod.key) for uid, pod in new.items()}
-        self._since = {
-            uid: self._since.get(uid, pod.meta.created_at or now) if uid in self._refused else now
-            for uid, pod in unbound.items()
-        }
-        for uid, pod in unbound.items():
+            self._unschedulable |= {uid: (str(workload_name(cluster, pod)), pod.key) for uid, pod in new_pods.items()}
+
+    def _track_wait_starts(self, pending: Mapping[str, Pod], closed: Container[str], now: datetime) -> None:
+        """Update the time from which each pending pod counts as waiting."""
+        waiting_since = {}
+        opens_at: dict[str, datetime] = {}
+        for uid, pod in pending.items():
             if pod.key in closed:
-                self._since[uid] = now + EARLY
-        self.opens_at = {
-            pod.key: self._since[uid] if pod.key in closed else self.opens_at[pod.key]
-            for uid, pod in unbound.items()
-            if pod.key in closed or pod.key in self.opens_at
-        }
-        recent = (uid for uid in self._refused if now - self._since[uid] < timedelta(days=1))
-        self.ongoing = Waits.of([self._seconds(uid, None, now) for uid in recent])
+                # A pool resumes launching ``EARLY`` before it opens, so the opening is at least that far away.
+                waiting_since[uid] = now + EARLY
+                opens_at[pod.key] = now + EARLY
+                continue
+            if uid in self._unschedulable:
+                waiting_since[uid] = self._waiting_since.get(uid, pod.meta.created_at or now)
+            else:
+                waiting_since[uid] = now  # not waiting for a node yet; it may be behind a scheduling gate
+            if pod.key in self.opens_at:
+                opens_at[pod.key] = self.opens_at[pod.key]
+        self._waiting_since = waiting_since
+        self.opens_at = opens_at
 
     def take(self) -> Waits:
-        """Return the waits that have ended since the last call."""
-        taken, self.ended = self.ended, Waits()
-        return taken
+        """Return the waits that have ended since the last call, and reset them."""
+        waits = self.ended
+        self.ended = Waits()
+        return waits
 
     def take_by_workload(self) -> tuple[WorkloadWait, ...]:
-        """Return the same waits by workload, the longest first."""
-        taken, self._waited = self._waited, {}
-        return tuple(sorted(taken.values(), key=lambda one: -max(one.seconds.values()))[:MOST_WORKLOADS])
+        """Return the noticeable waits that have ended since the last call, by workload, longest first."""
+        by_workload = self._ended_by_workload
+        self._ended_by_workload = {}
+        longest_first = sorted(by_workload.values(), key=lambda wait: -max(wait.seconds.values()))
+        return tuple(longest_first[:_MAX_WORKLOADS])
 
     def _add_to_workload(self, uid: str, seconds: int) -> None:
-        (workload, key), since = self._refused[uid], self._since[uid].replace(microsecond=0)
-        before = self._waited.get(workload, WorkloadWait(since, workload, 0, {}))
-        longest = sorted((*before.seconds.items(), (key, seconds)), key=lambda wait: -wait[1])[:MOST_PODS]
-        self._waited[workload] = WorkloadWait(min(since, before.at), workload, before.count + 1, dict(longest))
+        workload, pod_key = self._unschedulable[uid]
+        since = self._waiting_since[uid].replace(microsecond=0)
+        previous = self._ended_by_workload.get(workload, WorkloadWait(since, workload, 0, {}))
+        pod_waits = [*previous.seconds.items(), (pod_key, seconds)]
+        longest_first = sorted(pod_waits, key=itemgetter(1), reverse=True)
+        self._ended_by_workload[workload] = WorkloadWait(
+            at=min(since, previous.at),
+            workload=workload,
+            count=previous.count + 1,
+            seconds=dict(longest_first[:_MAX_PODS_PER_WORKLOAD]),
+        )
 
-    def _seconds(self, uid: str, pod: Pod | None, now: datetime) -> float:
-        """Return how long a pod has waited: until the kubelet took it, or else until now."""
-        if uid not in self._refused:
+    def _wait_seconds(self, uid: str, pod: Pod | None, now: datetime) -> float:
+        """Return how long a pod has waited: until the kubelet started it, or else, as for ``pod=None``, until now."""
+        if uid not in self._unschedulable:
             return 0
         until = pod.started_at if pod is not None and pod.started_at is not None else now
-        return (until - self._since[uid]).total_seconds()
+        return (until - self._waiting_since[uid]).total_seconds()
