@@ -1,1 +1,16 @@
-"""Works out and prints what `joinery cost` and `joinery prices` say."""
+"""Computes and formats the output of `joinery cost` and `joinery prices`.
+
+`joinery cost` shows what the cluster costs, and recommends *steps* that lower the bill. A step is an edit, such as
+allowing spot instances, together with the *fixed workers* (nodes that Joinery did not launch) that can then be removed.
+
+Start with ``advice``, which finds and prices the steps. The other modules fall into these groups:
+
+* Showing the steps: ``advice_text`` (the screen, and the ``Report`` that all formats share) and ``advice_json``. They
+  use ``guessed_data``, ``fixed_worker_comparison`` and ``waits_for_machines``.
+* Applying a step: ``step_script`` writes a shell script, with the help of ``pool_changes``, ``pools_file_edit``,
+  ``closing_hours`` and ``deploying_tools``. ``workload_edits`` writes the script of the step `workloads`.
+* Reserved Instances and Savings Plans: ``commitment_usage`` applies them as AWS does, ``effect_of_commitments`` turns a
+  saving at list prices into one on the invoice, and ``nodepools_for_commitments`` writes NodePools that use them.
+* The current and past cost: ``cost_text``. ``optimal_fleet_price`` and ``single_replica_cost`` compute how much of it
+  is avoidable on the nodes that Joinery has launched.
+"""

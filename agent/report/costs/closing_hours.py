@@ -1,4 +1,12 @@
-"""Writes the hours of the step `close` in the user's time zone, so that no NodePool closes during the working day."""
+"""Computes the annotations with which the step `close` of `joinery cost` shuts NodePools down outside working hours.
+
+A pool is *closed*, and has no nodes, during the cron windows in its annotation joinery.sh/closed. The step keeps it
+open from 08:00 to 20:00 on weekdays. Those hours must be in the user's time zone; in UTC, a pool in Seoul would be
+closed for most of the working day.
+
+A pool has one time zone for all its schedules, in another annotation, and UTC is the default. If the pool has that
+annotation, it is respected. Otherwise the step sets it, unless that would shift the pool's existing schedules.
+"""
 
 import os
 from datetime import UTC, datetime, timedelta
@@ -34,7 +42,10 @@ def zone_of_hours(pool: NodePool, user_zone: str) -> str:
 
 
 def closing_annotations(pool: NodePool, user_zone: str, now: datetime) -> dict[str, str]:
-    """Return the annotations that close the pool outside 08:00 to 20:00 on weekdays."""
+    """Return the annotations that close the pool outside 08:00 to 20:00 on weekdays.
+
+    ``user_zone`` is "" if it is not known. ``now`` decides whether daylight saving time applies in a conversion to UTC.
+    """
     monday = now - timedelta(days=now.weekday())
     closes_at = monday.replace(hour=_CLOSING_HOUR, minute=0)
     if names.TIME_ZONE in pool.meta.annotations or not user_zone:
@@ -42,18 +53,22 @@ def closing_annotations(pool: NodePool, user_zone: str, now: datetime) -> dict[s
     if not has_utc_schedules(pool):
         return {names.CLOSED: _schedules(closes_at), names.TIME_ZONE: user_zone}
     # A time zone would also shift the pool's other schedules, so the closing hours are converted to UTC instead.
-    return {names.CLOSED: _schedules(closes_at.replace(tzinfo=ZoneInfo(user_zone)).astimezone(UTC))}
+    closes_at_utc = closes_at.replace(tzinfo=ZoneInfo(user_zone)).astimezone(UTC)
+    return {names.CLOSED: _schedules(closes_at_utc)}
 
 
 def has_utc_schedules(pool: NodePool) -> bool:
-    """Return whether the pool has no time zone, but a disruption budget or headroom with a schedule."""
+    """Return whether the pool has no time zone, but a schedule for a disruption budget or headroom (spare capacity)."""
     if names.TIME_ZONE in pool.meta.annotations:
         return False
     return any(budget.schedule for budget in pool.budgets) or any(headroom.schedule for headroom in pool.headroom)
 
 
 def _schedules(closes_at: datetime) -> str:
-    """Return the value of joinery.sh/closed, given when it closes on Monday evening. In UTC, that may be a Tuesday."""
+    """Return the value of joinery.sh/closed: 12 hours on each of four weeknights, and 60 hours over the weekend.
+
+    ``closes_at`` is the closing time on Monday evening. After a conversion to UTC, it may fall on a Tuesday.
+    """
     is_monday = closes_at.weekday() == 0
     weeknights = "mon-thu" if is_monday else "tue-fri"
     weekend = "fri" if is_monday else "sat"

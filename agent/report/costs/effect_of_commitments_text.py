@@ -1,4 +1,11 @@
-"""Says what commitments and CPU credits make of a saving, for `joinery cost` and `joinery replace`."""
+"""Describes how commitments and CPU credits alter a saving, for `joinery cost` and `joinery replace`.
+
+A saving at list prices may not reach the invoice. Commitments (Reserved Instances and Savings Plans) are paid whether
+they are used or not, and T instances pay extra for CPU use above their baseline. ``effect_of_commitments`` computes
+both as an ``Effect``, and this module puts it into words.
+
+Amounts come in as nano-dollars per hour. Text shows them in dollars per month, and JSON in dollars per hour.
+"""
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
@@ -10,7 +17,7 @@ from agent.report.formatting.money_and_units import percent
 from agent.report.plans.cpu_credits import Basis, Credits
 from agent.report.status_document import HOURS_PER_MONTH
 
-_IF = {
+_ASSUMPTION_BY_BASIS = {
     Basis.MEASURED: "at the pods' present CPU use",
     Basis.REQUESTS: "if pods use the CPU that they request",
     Basis.FULL_LOAD: "at full load",
@@ -22,7 +29,7 @@ def _monthly(nano_usd: int) -> str:
 
 
 def what_is_counted(account: Account) -> str:
-    """Return a sentence on the commitments that the savings count, and those that they do not."""
+    """Return a sentence that says which commitments the savings take into account, and which they do not."""
     if account.unread:
         return f"If these machines are paid for already, your invoice falls less or even rises: {account.unread}."
     if account.commitments:
@@ -31,38 +38,50 @@ def what_is_counted(account: Account) -> str:
 
 
 def course(effect: Effect) -> str:
-    """Return what a change does, without a subject: ``saves $15 a month until 2029-06-01, then saves $540``."""
-    now = _verb(effect.saving, " a month")
+    """Return the saving over time, without a subject: ``saves $15 a month until 2029-06-01, then saves $540``."""
+    current = _saving_phrase(effect.saving, " a month")
     if not effect.later:
-        return f"{now} while your commitments run"
-    (until, then), *rest = effect.later
-    falls = [later for before, later in pairwise(effect.later) if later[1] < before[1]]
-    end = "".join(f", and from {day} {_verb(saving)}" for day, saving in rest if (day, saving) in {*falls, rest[-1]})
-    return f"{now} until {until}, then {_verb(then)}{end}"
+        return f"{current} while your commitments run"
+
+    first_day, next_saving = effect.later[0]
+    text = f"{current} until {first_day}, then {_saving_phrase(next_saving)}"
+    # Of the later changes, only the drops and the final amount are mentioned.
+    last_day, _final_saving = effect.later[-1]
+    for (_day, previous_saving), (day, saving) in pairwise(effect.later):
+        if saving < previous_saving or day == last_day:
+            text += f", and from {day} {_saving_phrase(saving)}"
+    return text
 
 
-def _verb(saving: int, period: str = "") -> str:
+def _saving_phrase(saving: int, period: str = "") -> str:
     if abs(saving) < DOLLAR_A_MONTH / 2:
         return "saves nothing"
     return f"saves {_monthly(saving)}{period}" if saving > 0 else f"raises the invoice by {_monthly(-saving)}{period}"
 
 
 def headline_end(effect: Effect) -> str:
-    """Return what follows the amount in the headline of a saving that commitments alter."""
+    """Return what follows "Save $15 a month" if commitments alter the saving: ``until 2029-06-01, then $540,``."""
     if not effect.later:
         return "while your commitments run,"
-    (until, then), *rest = effect.later
-    end = next((f" until {day}" for day, saving in rest if saving < then), "")
-    return f"until {until}, then {_monthly(then) if then > 0 else 'nothing'}{end},"
+
+    first_day, next_saving = effect.later[0]
+    next_amount = _monthly(next_saving) if next_saving > 0 else "nothing"
+    until_drop = ""
+    for day, saving in effect.later[1:]:
+        if saving < next_saving:
+            until_drop = f" until {day}"
+            break
+    return f"until {first_day}, then {next_amount}{until_drop},"
 
 
 def unused_commitments(effect: Effect) -> Iterator[str]:
-    """Yield a clause for each commitment of which the change leaves more unused."""
-    for one in effect.unused:
-        kind, amount, _ = describe(one.commitment)
+    """Yield a message fragment for each commitment that is used less after the change."""
+    for unused in effect.unused:
+        commitment = unused.commitment
+        kind, amount, _scope = describe(commitment)
         yield (
-            f"you pay for {kind} {amount} ({one.commitment.id}) until {end_date(one.commitment)}, and "
-            f"{percent(1 - one.after)} would go unused instead of {percent(1 - one.before)}"
+            f"you pay for {kind} {amount} ({commitment.id}) until {end_date(commitment)}, and "
+            f"{percent(1 - unused.after)} would go unused instead of {percent(1 - unused.before)}"
         )
 
 
@@ -72,23 +91,26 @@ def has_notable_credits(effect: Effect) -> bool:
 
 
 def credits_clause(effect: Effect) -> str:
-    """Return a clause on what CPU credits add, and on the rise of the invoice if they undo the saving."""
+    """Return a message fragment with the added cost of CPU credits, and with the net loss if it exceeds the saving."""
     added = effect.credits
-    clause = f"CPU credits of T instances cost {_amount(added)} more a month {_IF[added.basis]}"
-    if effect.saving > 0 and (rise := added.nano_usd - effect.saving) >= DOLLAR_A_MONTH:
-        clause += f", which would raise the invoice by {_monthly(rise)}"
-    return clause
+    assumption = _ASSUMPTION_BY_BASIS[added.basis]
+    text = f"CPU credits of T instances cost {_credits_amount(added)} more a month {assumption}"
+    net_loss = added.nano_usd - effect.saving
+    if effect.saving > 0 and net_loss >= DOLLAR_A_MONTH:
+        text += f", which would raise the invoice by {_monthly(net_loss)}"
+    return text
 
 
 def credits_of_steps(by_step: Mapping[str, Credits]) -> str:
-    """Return a sentence on what CPU credits take of the figures of these steps."""
-    amounts = ", ".join(f"{_amount(added)} more in step {name}" for name, added in by_step.items())
-    basis = max(added.basis for added in by_step.values())
-    return f"CPU credits of T instances cost {amounts}, {_IF[basis]}."
+    """Return a sentence with the added cost of CPU credits in each of these steps of `joinery cost`."""
+    amounts = ", ".join(f"{_credits_amount(added)} more in step {name}" for name, added in by_step.items())
+    least_certain_basis = max(added.basis for added in by_step.values())
+    return f"CPU credits of T instances cost {amounts}, {_ASSUMPTION_BY_BASIS[least_certain_basis]}."
 
 
-def _amount(added: Credits) -> str:
-    return f"{'up to ' * (added.basis is not Basis.MEASURED)}{_monthly(added.nano_usd)}"
+def _credits_amount(added: Credits) -> str:
+    qualifier = "" if added.basis is Basis.MEASURED else "up to "
+    return f"{qualifier}{_monthly(added.nano_usd)}"
 
 
 def fields(effect: Effect) -> Json:
@@ -96,7 +118,7 @@ def fields(effect: Effect) -> Json:
     return {
         "invoiceSavingPerHour": dollars(effect.saving),
         "invoiceSavingUntil": effect.until,
-        "unusedCommitments": [one.commitment.id for one in effect.unused],
+        "unusedCommitments": [unused.commitment.id for unused in effect.unused],
         "cpuCreditsPerHour": dollars(effect.credits.nano_usd),
         "cpuCreditsAreMeasured": effect.credits.basis is Basis.MEASURED,
     }

@@ -1,4 +1,14 @@
-"""Lists Reserved Instances and Savings Plans, and writes NodePools that use them up before anything else is bought."""
+"""Lists commitments (Reserved Instances and Savings Plans), and writes NodePools that use them, for `joinery prices`.
+
+Joinery chooses instances by list price, so it may launch a cheaper type while a commitment is left unused. To prevent
+that, the user can apply a *prepaid pool*, which is a copy of an existing NodePool with these changes:
+
+* Its requirements allow only the on-demand instances that the commitment covers.
+* It has the highest weight, so it is tried first.
+* Its CPU limit is what the commitment pays for, so further pods fall back to the original pool.
+
+A NodeOverlay makes the prepaid pool's instances count as almost free, so that consolidation does not replace them.
+"""
 
 import re
 from collections import defaultdict
@@ -25,20 +35,21 @@ from agent.report.plans.plan_text import money
 Commitment = ReservedInstances | SavingsPlan
 WEIGHT: Final = 100
 """The highest weight that a NodePool may have."""
-_SIZE_FLEXIBLE: Final = re.compile(r"[cmrixzd][0-9]")
-"""Families whose regional Reserved Instances cover every size, in proportion to its vCPUs."""
+_SIZE_FLEXIBLE_FAMILIES: Final = re.compile(r"[cmrixzd][0-9]")
+"""The families whose regional Reserved Instances cover every size, in proportion to its vCPUs."""
 
 
 class PaidPool(msgspec.Struct, frozen=True):
-    """The name suffix and requirements of a NodePool that launches only prepaid instances."""
+    """What distinguishes a prepaid pool from the NodePool that it is copied from."""
 
     suffix: str
-    """The end of the NodePool's name."""
+    """The end of the pool's name."""
     requirements: tuple[Requirement, ...]
+    """The requirements that are added."""
 
 
 class Coverage(msgspec.Struct, frozen=True):
-    """The number of vCPUs that one commitment (Reserved Instances or a Savings Plan) pays for in a NodePool."""
+    """The number of vCPUs that one commitment pays for in a prepaid pool."""
 
     commitment: Commitment
     pool: PaidPool
@@ -50,7 +61,8 @@ class Coverage(msgspec.Struct, frozen=True):
 def table(commitments: Iterable[Commitment]) -> str:
     """Return a text table with one row per commitment."""
     rows = [("KIND", "AMOUNT", "COVERS", "IN USE", "ENDS", "ID")]
-    rows += [(*describe(one), percent(one.used), end_date(one), one.id) for one in commitments]
+    for commitment in commitments:
+        rows.append((*describe(commitment), percent(commitment.used), end_date(commitment), commitment.id))
     return "\n".join(aligned(rows)) + "\n"
 
 
@@ -59,8 +71,8 @@ def coverage(
 ) -> Coverage:
     """Return how many vCPUs a commitment pays for in a NodePool, or why the pool cannot use the commitment.
 
-    What other instances use of it does not count. For a Savings Plan the number is an estimate, based on the median
-    rate per vCPU of the allowed instance types.
+    The part that running instances already use is subtracted. For a Savings Plan the number is an estimate, based on
+    the median rate per vCPU of the allowed instance types.
 
     Args:
         commitment: Reserved Instances or a Savings Plan.
@@ -68,85 +80,112 @@ def coverage(
         types: The region's instance types.
         rates: For a Savings Plan, its nano-dollars per hour by instance type in this region.
     """
-    paid = _paid_pool(commitment)
-    kept = tuple(r for r in pool.requirements if normalized(r.key) != names.CAPACITY_TYPE)
-    copy = msgspec.structs.replace(pool, requirements=kept + paid.requirements, limits={})
-    allowed = [entry.type for entry in list_instance_types(types, copy) if not entry.out]
-    vcpus: dict[str, float] = {kind.name: kind.capacity.cpu_milli / 1000 for kind in types}
+    paid_pool = _paid_pool(commitment)
+    allowed_types = _allowed_types(pool, paid_pool, types)
+    vcpus_by_type: dict[str, float] = {
+        instance_type.name: instance_type.capacity.cpu_milli / 1000 for instance_type in types
+    }
+    unused_share = 1 - commitment.used
+
     if isinstance(commitment, ReservedInstances) and (commitment.platform, commitment.tenancy) != (LINUX, "default"):
-        return Coverage(commitment, paid, unusable="it is not for Linux on shared hosts")
-    if not allowed:
-        return Coverage(commitment, paid, unusable=f"NodePool {pool.name} allows no instance that it covers")
-    if not (left := 1 - commitment.used):
-        return Coverage(commitment, paid, unusable="running instances use all of it")
+        return Coverage(commitment, paid_pool, unusable="it is not for Linux on shared hosts")
+    if not allowed_types:
+        return Coverage(commitment, paid_pool, unusable=f"NodePool {pool.name} allows no instance that it covers")
+    if not unused_share:
+        return Coverage(commitment, paid_pool, unusable="running instances use all of it")
+
     if isinstance(commitment, ReservedInstances):
-        return Coverage(commitment, paid, round(left * commitment.count, 6) * vcpus.get(commitment.instance_type, 0))
-    per_vcpu = [rates[kind.name] / vcpus[kind.name] for kind in allowed if kind.name in rates]
-    if not per_vcpu:
-        return Coverage(commitment, paid, unusable="it has no rates for this region")
-    return Coverage(commitment, paid, left * commitment.commitment_nano_usd / median(per_vcpu))
+        # Without rounding, a floating-point error could cost a whole vCPU when the limit is truncated.
+        unused_instances = round(unused_share * commitment.count, 6)
+        return Coverage(commitment, paid_pool, unused_instances * vcpus_by_type.get(commitment.instance_type, 0))
+
+    type_names = [instance_type.name for instance_type in allowed_types]
+    rates_per_vcpu = [rates[name] / vcpus_by_type[name] for name in type_names if name in rates]
+    if not rates_per_vcpu:
+        return Coverage(commitment, paid_pool, unusable="it has no rates for this region")
+    return Coverage(commitment, paid_pool, unused_share * commitment.commitment_nano_usd / median(rates_per_vcpu))
+
+
+def _allowed_types(pool: NodePool, paid_pool: PaidPool, types: Sequence[InstanceType]) -> list[InstanceType]:
+    """Return the instance types that the prepaid copy of this NodePool could launch."""
+    inherited = tuple(
+        requirement for requirement in pool.requirements if normalized(requirement.key) != names.CAPACITY_TYPE
+    )
+    copy = msgspec.structs.replace(pool, requirements=inherited + paid_pool.requirements, limits={})
+    return [entry.type for entry in list_instance_types(types, copy) if not entry.out]
 
 
 def manifests(source: Mapping[str, Any], coverages: Iterable[Coverage], share: float) -> Iterator[str]:
-    """Yield YAML manifests that make Joinery use up the commitments before it buys other instances.
+    """Yield the YAML manifests of the prepaid pools, each followed by its NodeOverlay.
 
-    Commitments that cover the same instances form a group. Each group gets a copy of the NodePool ``source`` and a
-    NodeOverlay. Unusable commitments are skipped. ``share`` is the fraction of each commitment that this cluster may
-    use, from 0 to 1.
+    Commitments that cover the same instances share one pool, and unusable ones are skipped. ``source`` is the manifest
+    of the NodePool to copy. ``share`` is the fraction of each commitment that this cluster may use, from 0 to 1.
     """
-    by_pool: defaultdict[PaidPool, list[Coverage]] = defaultdict(list)
-    for one in coverages:
-        if not one.unusable:
-            by_pool[one.pool].append(one)
-    for paid, covering in by_pool.items():
-        name = f"{source['metadata']['name']}-paid-{paid.suffix}".replace(".", "-")
-        lines = [
-            f"# {share:.0%} of {'the rest of ' * bool(c.commitment.used)}"
-            f"{' '.join(describe(c.commitment)[:2])} ({c.commitment.id}): "
-            f"{count(int(c.vcpus * share), 'vCPU')}. Take them off the limit on {end_date(c.commitment)}.\n"
-            for c in covering
-        ]
-        limit = sum(int(c.vcpus * share) for c in covering)
-        yield "".join(lines) + dumped(_node_pool(source, name, paid, limit))
+    coverages_by_pool: dict[PaidPool, list[Coverage]] = defaultdict(list)
+    for covered in coverages:
+        if not covered.unusable:
+            coverages_by_pool[covered.pool].append(covered)
+
+    for paid_pool, pool_coverages in coverages_by_pool.items():
+        name = f"{source['metadata']['name']}-paid-{paid_pool.suffix}".replace(".", "-")
+        comments = "".join(_limit_comment(covered, share) for covered in pool_coverages)
+        cpu_limit = sum(int(covered.vcpus * share) for covered in pool_coverages)
+        yield comments + dumped(_node_pool(source, name, paid_pool, cpu_limit))
         yield dumped(_overlay(name))
+
+
+def _limit_comment(covered: Coverage, share: float) -> str:
+    """Return a YAML comment line that says how much of the pool's CPU limit comes from this commitment, until when."""
+    commitment = covered.commitment
+    kind, amount, _scope = describe(commitment)
+    if_partly_used = "the rest of " if commitment.used else ""
+    vcpus = count(int(covered.vcpus * share), "vCPU")
+    return (
+        f"# {share:.0%} of {if_partly_used}{kind} {amount} ({commitment.id}): "
+        f"{vcpus}. Take them off the limit on {end_date(commitment)}.\n"
+    )
 
 
 def _paid_pool(commitment: Commitment) -> PaidPool:
     """Return the requirements and name suffix for a NodePool that launches only what the commitment covers."""
     if isinstance(commitment, SavingsPlan):
-        wanted = {f"{LABEL}family": commitment.family}
+        labels = {f"{LABEL}family": commitment.family}
         suffix = f"{commitment.family or 'compute'}-plan"
-    elif not commitment.zone and _SIZE_FLEXIBLE.match(commitment.instance_type):
-        suffix = commitment.instance_type.partition(".")[0]
-        wanted = {f"{LABEL}family": suffix}
+    elif not commitment.zone and _SIZE_FLEXIBLE_FAMILIES.match(commitment.instance_type):
+        family = commitment.instance_type.partition(".")[0]
+        labels = {f"{LABEL}family": family}
+        suffix = family
     else:
-        wanted = {names.INSTANCE_TYPE: commitment.instance_type, names.ZONE: commitment.zone}
-        suffix = "-".join(filter(None, (commitment.instance_type, commitment.zone.rpartition("-")[2])))
-    wanted = {names.CAPACITY_TYPE: "on-demand"} | wanted
-    return PaidPool(suffix, tuple(Requirement(key, "In", (value,)) for key, value in wanted.items() if value))
+        labels = {names.INSTANCE_TYPE: commitment.instance_type, names.ZONE: commitment.zone}
+        short_zone = commitment.zone.rpartition("-")[2]  # "1a" for us-east-1a
+        suffix = "-".join(part for part in (commitment.instance_type, short_zone) if part)
+
+    labels = {names.CAPACITY_TYPE: "on-demand"} | labels
+    # An empty value means that the commitment covers every family or every zone.
+    return PaidPool(suffix, tuple(Requirement(key, "In", (value,)) for key, value in labels.items() if value))
 
 
-def _node_pool(source: Mapping[str, Any], name: str, paid: PaidPool, vcpus: int) -> dict[str, Any]:
-    """Return a copy of the NodePool manifest ``source``, restricted to the prepaid instances.
-
-    The copy has the highest possible weight. Its only limit is ``vcpus`` CPUs.
-    """
+def _node_pool(source: Mapping[str, Any], name: str, paid_pool: PaidPool, cpu_limit: int) -> dict[str, Any]:
+    """Return the manifest of a prepaid pool, as a copy of the NodePool manifest ``source``."""
     template = source["spec"]["template"]
-    written = template["spec"].get("requirements") or ()
-    # minValues asks for variety, which one family cannot give.
-    requirements = [
-        {field: value for field, value in r.items() if field != "minValues"}
-        for r in written
-        if normalized(r["key"]) != names.CAPACITY_TYPE
-    ]
-    requirements += [{"key": r.key, "operator": r.operator, "values": list(r.values)} for r in paid.requirements]
+    requirements = []
+    for entry in template["spec"].get("requirements") or ():
+        if normalized(entry["key"]) != names.CAPACITY_TYPE:
+            # minValues asks for variety, which one family cannot give.
+            requirements.append({field: value for field, value in entry.items() if field != "minValues"})
+    for added in paid_pool.requirements:
+        requirements.append({"key": added.key, "operator": added.operator, "values": list(added.values)})
+
     spec = source["spec"] | {
         "template": template | {"spec": template["spec"] | {"requirements": requirements}},
         "weight": WEIGHT,
-        "limits": {"cpu": vcpus},
+        "limits": {"cpu": cpu_limit},
     }
-    time_zone = (source["metadata"].get("annotations") or {}).get(names.TIME_ZONE)
-    metadata = {"name": name} | ({"annotations": {names.TIME_ZONE: time_zone}} if time_zone else {})
+    metadata: dict[str, Any] = {"name": name}
+    # The copied schedules, such as those of disruption budgets, depend on the pool's time zone.
+    source_annotations = source["metadata"].get("annotations") or {}
+    if time_zone := source_annotations.get(names.TIME_ZONE):
+        metadata["annotations"] = {names.TIME_ZONE: time_zone}
     return {"apiVersion": "karpenter.sh/v1", "kind": "NodePool", "metadata": metadata, "spec": spec}
 
 
@@ -160,7 +199,7 @@ def _overlay(name: str) -> dict[str, Any]:
 
 
 def describe(commitment: Commitment) -> tuple[str, str, str]:
-    """Return the kind of a commitment, its amount, and what it covers."""
+    """Return (kind, amount, what it covers), such as ("Compute Savings Plan", "$0.500/h", "all instances")."""
     if isinstance(commitment, SavingsPlan):
         kind = "EC2 Instance Savings Plan" if commitment.family else "Compute Savings Plan"
         covers = f"{commitment.family} in {commitment.region}" if commitment.family else "all instances"
@@ -171,5 +210,5 @@ def describe(commitment: Commitment) -> tuple[str, str, str]:
 
 
 def end_date(commitment: Commitment) -> str:
-    """Return the day on which a commitment ends."""
+    """Return the day on which a commitment ends, for use in a sentence."""
     return f"{commitment.ends_at:%Y-%m-%d}" if commitment.ends_at is not None else "an unknown day"

@@ -1,4 +1,9 @@
-"""Computes what the fleet would cost if all of Joinery's nodes were launched anew at once (a fresh packing)."""
+"""Computes how much cheaper the nodes that Joinery has launched could be, for `joinery cost`.
+
+Nodes are launched as pods arrive, and consolidation may be blocked, so over time they can cost more than their pods
+need. The benchmark is a *fresh packing*: the nodes that Joinery would launch if none of its nodes existed and all their
+pods were pending at once. Fixed nodes, which Joinery did not launch, and their pods stay as they are.
+"""
 
 from typing import Final
 
@@ -13,7 +18,7 @@ from agent.model.actions import DisruptNode
 from agent.model.plan import DecisionSettings, InProcessState, Plan, Snapshot, StateConfigMap
 from agent.report.records.dry_run_totals import fixed_nodes
 
-_NO_BRAKE: Final = 1_000_000_000
+_UNLIMITED: Final = 1_000_000_000
 """More nodes than any cluster has."""
 
 
@@ -21,79 +26,109 @@ class Packing(msgspec.Struct, frozen=True):
     """A comparison of the current nodes with a fresh packing of the same pods. Prices are in nano-dollars per hour."""
 
     nodes: int
+    """The number of nodes in the fresh packing."""
     now: int
     """The price of Joinery's current nodes."""
     fresh: int
+    """The price of the fresh packing."""
     lower_bound: int
     """A proven lower bound for the price of any nodes for these pods. It may count fractions of nodes."""
     left_out: int
-    """How many pods get no node in the fresh packing. If there are any, the prices cannot be compared."""
+    """How many more pods are unschedulable in the fresh packing. If there are any, the prices cannot be compared."""
     next_saving: int = 0
-    """What the next step of consolidation saves."""
+    """What the next consolidation saves."""
     kept_by: str = ""
-    """Why the most expensive node stays, if consolidation removes none."""
+    """A message that says why the most expensive node is not consolidated. Empty if any node is."""
 
 
 def fresh_packing(snapshot: Snapshot, plan: Plan) -> Packing:
-    """Compare the cost of Joinery's current nodes with the cost of launching nodes for the same pods from scratch.
+    """Compare Joinery's current nodes with a fresh packing. ``plan`` must have been made from ``snapshot``.
 
-    If starting from scratch would be cheaper, the result also says how much the next consolidation will save, or why it
-    cannot save anything. ``plan`` must have been made from ``snapshot``.
+    If the fresh packing is cheaper, the result also says what the next consolidation saves, or why there is none.
     """
-    fresh = decide(without_launched_nodes(snapshot))
-    next_saving, kept_by = _next_consolidation_saving(snapshot) if fresh.price.after < plan.price.before else (0, "")
+    fresh_plan = decide(without_launched_nodes(snapshot))
+    next_saving = 0
+    blocker_message = ""
+    if fresh_plan.price.after < plan.price.before:
+        next_saving, blocker_message = _next_consolidation_saving(snapshot)
+
+    unschedulable_now = {failure.pod for failure in plan.refusals}
+    unschedulable_then = {failure.pod for failure in fresh_plan.refusals}
     return Packing(
-        nodes=len(fresh.launches),
+        nodes=len(fresh_plan.launches),
         now=plan.price.before,
-        fresh=fresh.price.after,
-        lower_bound=fresh.price.lower_bound or 0,
-        left_out=len({r.pod for r in fresh.refusals} - {r.pod for r in plan.refusals}),
+        fresh=fresh_plan.price.after,
+        lower_bound=fresh_plan.price.lower_bound or 0,
+        left_out=len(unschedulable_then - unschedulable_now),
         next_saving=next_saving,
-        kept_by=kept_by,
+        kept_by=blocker_message,
     )
 
 
 def _next_consolidation_saving(snapshot: Snapshot) -> tuple[int, str]:
-    """Plan the next step of consolidation, and return (saving, explanation).
+    """Plan the next consolidation, and return (saving in nano-dollars per hour, explanation).
 
-    The saving is in nano-dollars per hour. If it is 0, the explanation says why the most expensive node stays.
-    Otherwise the explanation is empty.
+    The explanation is empty unless the saving is 0.
     """
-    asked = msgspec.structs.replace(snapshot, consolidate=True, consolidated=None, provision=True, busy=())
-    plan, cluster = decide(asked), ClusterState.of(asked)
-    going = (a for a in plan.actions if isinstance(a, DisruptNode) and a.reason.code in {"Empty", "Underutilized"})
-    if saving := sum(action.savings_nano_usd for action in going):
+    # Make the decision search for a consolidation now, instead of using the daemon's last result.
+    snapshot = msgspec.structs.replace(snapshot, consolidate=True, consolidated=None, provision=True, busy=())
+    plan = decide(snapshot)
+    saving = sum(
+        action.savings_nano_usd
+        for action in plan.actions
+        if isinstance(action, DisruptNode) and action.reason.code in {"Empty", "Underutilized"}
+    )
+    if saving:
         return saving, ""
-    claims = sorted(asked.claims, key=lambda claim: (claim.is_leaving, -price_of(cluster, claim), claim.name))
-    found = explain_node(asked, plan, claims[0].name) if claims else None
-    if found is None:
-        return 0, ""
-    policy = next((c.message for c in found.causes if c.reason == "Underutilized" and not c.applies), "")
-    return 0, f"node {found.node}: {policy if policy and not any(c.applies for c in found.causes) else found.message}"
+    return 0, _explain_most_expensive_node(snapshot, plan)
+
+
+def _explain_most_expensive_node(snapshot: Snapshot, plan: Plan) -> str:
+    """Return why Joinery's most expensive node is not consolidated, or "" if it has no node."""
+    if not snapshot.claims:
+        return ""
+    cluster = ClusterState.of(snapshot)
+    claim = min(snapshot.claims, key=lambda claim: (claim.is_leaving, -price_of(cluster, claim), claim.name))
+    explanation = explain_node(snapshot, plan, claim.name)
+    if explanation is None:
+        return ""
+
+    message = explanation.message
+    # If no reason for disruption applies, it is more useful to say why consolidation in particular does not.
+    if not any(cause.applies for cause in explanation.causes):
+        for cause in explanation.causes:
+            if cause.reason == "Underutilized":
+                message = cause.message or message
+                break
+    return f"node {explanation.node}: {message}"
 
 
 def without_launched_nodes(snapshot: Snapshot) -> Snapshot:
     """Return a copy of the snapshot without any of the nodes that Joinery has launched.
 
     Their pods become pending, or are dropped if they cannot be rescheduled. The copy is set up for a what-if plan:
-    provisioning is on, disruption is off, nothing is remembered, and the daemon's launch limits are lifted.
+    provisioning is on, disruption is off, the daemon's state is empty, and its launch limits are lifted.
     """
-    fixed = fixed_nodes(snapshot)
-    gone = {node.name for node in snapshot.nodes} - {node.name for node in fixed}
+    remaining_nodes = fixed_nodes(snapshot)
+    removed_names = {node.name for node in snapshot.nodes} - {node.name for node in remaining_nodes}
     pods = []
     for pod in snapshot.pods:
-        if pod.node_name not in gone:
+        if pod.node_name not in removed_names:
             pods.append(pod)
         elif is_reschedulable(pod):
-            waiting = msgspec.structs.replace(pod, node_name=None, nominated_node=None, phase="Pending")
-            pods.append(msgspec.structs.replace(waiting, unschedulable=True))
+            pods.append(
+                msgspec.structs.replace(pod, node_name=None, nominated_node=None, phase="Pending", unschedulable=True)
+            )
+
     return msgspec.structs.replace(
         snapshot,
         pods=tuple(pods),
-        nodes=tuple(fixed),
+        nodes=tuple(remaining_nodes),
         claims=(),
         machines=(),
-        attachments=tuple(a for a in snapshot.attachments if a.node_name not in gone),
+        attachments=tuple(
+            attachment for attachment in snapshot.attachments if attachment.node_name not in removed_names
+        ),
         settings=_without_launch_limits(snapshot.settings),
         configmap=StateConfigMap(),
         memory=InProcessState(),
@@ -105,5 +140,5 @@ def without_launched_nodes(snapshot: Snapshot) -> Snapshot:
 
 def _without_launch_limits(settings: DecisionSettings) -> DecisionSettings:
     return msgspec.structs.replace(
-        settings, max_nodes=_NO_BRAKE, launches_per_minute=_NO_BRAKE, max_price_nano_usd=None, node_name="private-dns"
+        settings, max_nodes=_UNLIMITED, launches_per_minute=_UNLIMITED, max_price_nano_usd=None, node_name="private-dns"
     )

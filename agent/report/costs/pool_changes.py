@@ -1,7 +1,10 @@
-"""Works out which fields of NodePools and EC2NodeClasses a step of `joinery cost` changes.
+"""Computes which fields of NodePools and EC2NodeClasses a step of `joinery cost` changes.
 
-The cluster and the user's pools.yaml may differ, through an overlay or a colleague's change. So a step is described by
-its own fields only, and never by whole objects or whole lists.
+A step is a recommended edit, such as allowing spot instances. It must be applied both to the cluster and to the user's
+pools.yaml, and those two may differ, because of an overlay or a colleague's change. So a step is described by the
+fields that it changes, and never by whole objects or whole lists, which would overwrite such differences.
+
+The step `close` shuts pools down at night. It does so with annotations, which come from ``closing_hours``.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -20,13 +23,14 @@ ObjectKey = tuple[str, str]
 
 
 class WidenedRequirement(NamedTuple):
-    """A requirement with the operator In that gets further values."""
+    """A requirement with the operator In to which values are added."""
 
     position: int
     """Its index in the requirements of the cluster's NodePool."""
     key: str
     old_values: list[str]
     new_values: list[str]
+    """The old values, followed by the added ones."""
 
 
 class PoolChanges(NamedTuple):
@@ -35,8 +39,9 @@ class PoolChanges(NamedTuple):
     added: Mapping[ObjectKey, dict[str, Any]]
     """The manifests of new NodePools."""
     patches: Mapping[ObjectKey, Mapping[str, Any]]
-    """Merge patches."""
+    """JSON merge patches."""
     requirements: Mapping[ObjectKey, Sequence[WidenedRequirement]]
+    """The requirements of existing NodePools that get more values."""
 
     @property
     def objects(self) -> list[ObjectKey]:
@@ -45,7 +50,7 @@ class PoolChanges(NamedTuple):
 
 
 def pool_changes(report: Report, step: Step) -> PoolChanges:
-    """Return the step's changes. NodePools that neither have nodes nor get any are left as they are."""
+    """Return the step's changes. Requirements are widened only in the NodePools that have nodes or will get some."""
     patches: dict[ObjectKey, Mapping[str, Any]] = {}
     for pool in closed_pools(report, step):
         annotations = closing_annotations(pool, report.time_zone, report.snapshot.now)
@@ -70,15 +75,16 @@ def closed_pools(report: Report, step: Step) -> list[NodePool]:
     if step.name != CLOSE:
         return []
     snapshot = step.edit.snapshot
-    nodes = {*step.found.nodes, *(node.name for node in snapshot.nodes if not node.is_fixed)}
-    pods = [pod for pod in snapshot.pods if pod.node_name in nodes and is_reschedulable(pod)]
+    own_nodes = {node.name for node in snapshot.nodes if not node.is_fixed}
+    affected_nodes = {*step.found.nodes, *own_nodes}  # the fixed workers that the step removes, and Joinery's nodes
+    pods = [pod for pod in snapshot.pods if pod.node_name in affected_nodes and is_reschedulable(pod)]
     used_pools = _pools_with_nodes(report, step)
     # Any pool that could run these pods must close too, or they would move there at closing time.
     return [pool for pool in snapshot.pools if pool.name in used_pools or any(may_run_in(pod, pool) for pod in pods)]
 
 
 def lacks_time_zone(report: Report, step: Step) -> bool:
-    """Return whether the step closes a NodePool at night, but it is not known when that night is."""
+    """Return whether the step closes a NodePool at night, but neither the pool nor the user has a known time zone."""
     return any(not zone_of_hours(pool, report.time_zone) for pool in closed_pools(report, step))
 
 
@@ -96,8 +102,8 @@ def edit_to_copy(changes: PoolChanges, objects: Collection[ObjectKey]) -> str:
                 {"key": widened.key, "operator": "In", "values": widened.new_values}
                 for widened in changes.requirements[key]
             ]
-            place = f"spec.template.spec.requirements of {kind} {name}"
-            documents.append(f"# In {place}, set these values and keep the rest:\n{dumped(entries)}")
+            location = f"spec.template.spec.requirements of {kind} {name}"
+            documents.append(f"# In {location}, set these values and keep the rest:\n{dumped(entries)}")
     return "---\n".join(documents)
 
 
@@ -107,6 +113,7 @@ def _pools_with_nodes(report: Report, step: Step) -> set[str | None]:
 
 
 def _widened_requirements(pool: NodePool, edited_pool: NodePool) -> list[WidenedRequirement]:
+    """Return the requirements whose values differ. An edit must not add, remove or reorder requirements."""
     widened: list[WidenedRequirement] = []
     for position, (old, new) in enumerate(zip(pool.requirements, edited_pool.requirements, strict=True)):
         if old.values != new.values:

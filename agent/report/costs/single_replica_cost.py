@@ -1,6 +1,19 @@
-"""Says which of Joinery's nodes stay because consolidation may not move their pods, what that costs, and what helps."""
+"""Reports the nodes that consolidation cannot remove because it may not evict their pods, and what that costs.
 
-from collections.abc import Collection, Sequence
+Consolidation causes no downtime and loses no data. So one single-replica workload can keep a nearly empty node running
+for good. `joinery cost` lists such nodes, with the money that is wasted and the edits that would unblock them.
+
+The waste comes from one of two sources:
+
+* The daemon's estimate, which is an average over the last days. It is used for the pools that the daemon already warns
+  about, so that both show the same figure, and for large clusters.
+* For the other pools, the difference between two forecasts: one as things are, and one in which those pods may be
+  evicted. This sees only the present load, so at the day's peak it may find nothing.
+
+All amounts are in nano-dollars per hour.
+"""
+
+from collections.abc import Collection
 from datetime import timedelta
 from typing import Final
 
@@ -29,12 +42,12 @@ from agent.report.costs.advice_text import monthly
 from agent.report.formatting.json_output import Json, dollars
 
 MOST_NODES: Final = 100
-"""With more of Joinery's nodes than this, the two forecasts would take too long."""
-_HORIZON: Final = timedelta(days=1)
+"""If Joinery has more nodes than this, the two forecasts would take too long."""
+_FORECAST_HORIZON: Final = timedelta(days=1)
 
 
 class KeptNode(msgspec.Struct, frozen=True):
-    """A node that consolidation would remove, if it might evict these pods."""
+    """A node that consolidation would remove if it were allowed to evict ``pods``."""
 
     node: str
     pool: str
@@ -43,106 +56,136 @@ class KeptNode(msgspec.Struct, frozen=True):
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """The nodes, the most expensive first, and the nano-dollars an hour that their replacement would save."""
+    """The blocked nodes, and what they waste."""
 
     nodes: tuple[KeptNode, ...] = ()
+    """The most expensive first."""
     saving: int = 0
+    """What consolidating the nodes would save."""
     staying: Staying = Staying()
+    """The workloads that block the nodes, with advice for each."""
     is_estimate: bool = False
-    """Whether the saving is the daemon's estimate from the pods' requests, and not that of a forecast."""
+    """Whether the saving includes the daemon's estimate, and does not come only from forecasts."""
 
     @property
     def price(self) -> int:
-        """What the nodes cost together, in nano-dollars an hour."""
-        return sum(one.price_nano_usd for one in self.nodes)
+        """What the nodes cost together."""
+        return sum(node.price_nano_usd for node in self.nodes)
 
 
 def kept_by_only_replicas(snapshot: Snapshot) -> Kept:
-    """Return the nodes that are kept from consolidation. A pool of which the daemon warns has that warning's figure.
-
-    A forecast sees only this moment, and at the day's peak no saving is possible. So it answers for the other pools.
-    """
+    """Return the nodes whose consolidation is blocked by pods. The result is empty if nothing would be saved."""
     cluster = ClusterState.of(snapshot)
-    is_large = len(snapshot.claims) > MOST_NODES
-    estimated = {pool: waste for pool, waste in waste_by_pool(cluster).items() if waste.is_told or is_large}
-    nodes, saving = list[Candidate](), 0
-    for waste in estimated.values():
-        of_pool = [candidate for candidate, _ in kept_nodes(cluster, waste)]
-        nodes += of_pool
-        saving += wasted_on(of_pool, waste)
-    freed, more = ([], 0) if is_large else _forecast(cluster, {one.pool.name for one in nodes})
-    return _kept(cluster, nodes + freed, saving + more, is_estimate=bool(nodes))
+    is_large_cluster = len(snapshot.claims) > MOST_NODES
+
+    candidates: list[Candidate] = []
+    saving = 0
+    for waste in waste_by_pool(cluster).values():
+        if waste.is_told or is_large_cluster:
+            pool_candidates = [candidate for candidate, _ in kept_nodes(cluster, waste)]
+            candidates += pool_candidates
+            saving += wasted_on(pool_candidates, waste)
+    estimated_pools = {candidate.pool.name for candidate in candidates}
+
+    if not is_large_cluster:
+        forecast_candidates, forecast_saving = _forecast_saving(cluster, estimated_pools)
+        candidates += forecast_candidates
+        saving += forecast_saving
+    if not candidates or saving <= 0:
+        return Kept()
+
+    candidates_by_price = sorted(candidates, key=lambda candidate: (-candidate.price, candidate.node.name))
+    nodes = tuple(_describe_node(cluster, candidate) for candidate in candidates_by_price)
+    return Kept(nodes, saving, staying_workloads(cluster, candidates), is_estimate=bool(estimated_pools))
 
 
-def _forecast(cluster: ClusterState, left_out: Collection[str]) -> tuple[list[Candidate], int]:
-    """Return the nodes gone within a day if consolidation might interrupt and empty single replicas, and the saving.
+def _forecast_saving(cluster: ClusterState, excluded_pools: Collection[str]) -> tuple[list[Candidate], int]:
+    """Return the nodes that would be removed within a day if downtime and data loss were allowed, and the saving.
 
-    The pools that are ``left_out`` stay as they are. Consolidation would not remove a full node, so it is not returned.
+    A node that is full is not returned, because consolidation would not remove it in any case.
     """
     snapshot = cluster.snapshot
-    held, with_data = list[Candidate](), set[str]()
-    for node in running_nodes(cluster, snapshot.claims):
-        if node.pool.name not in left_out and (staying := staying_pods(cluster, node.pods, node.pool)):
-            held.append(node)
-            with_data.update(pod.key for pod, cause in staying if cause in {Cause.EMPTY_DIR, Cause.STORE})
-    if not held:
+    blocked: list[Candidate] = []
+    pods_with_data: set[str] = set()
+    for candidate in running_nodes(cluster, snapshot.claims):
+        if candidate.pool.name in excluded_pools:
+            continue
+        if blocking_pods := staying_pods(cluster, candidate.pods, candidate.pool):
+            blocked.append(candidate)
+            pods_with_data.update(pod.key for pod, cause in blocking_pods if cause in {Cause.EMPTY_DIR, Cause.STORE})
+    if not blocked:
         return [], 0
-    configmap = replace(snapshot.configmap, paused=False)
-    asked = replace(snapshot, configmap=configmap, provision=True, disrupt=True, consolidate=True, consolidated=None)
-    pools = tuple(pool if pool.name in left_out else allowing_downtime(pool) for pool in snapshot.pools)
-    pods = tuple(_opted_in(pod) if pod.key in with_data else pod for pod in snapshot.pods)
-    as_it_is = forecast(asked, horizon=_HORIZON)
-    unprotected = forecast(replace(asked, pools=pools, pods=pods), horizon=_HORIZON)
-    removed = _removed(unprotected) - _removed(as_it_is)
-    freed = [one for one in held if one.node.name in removed]
-    saving = as_it_is.price_nano_usd - unprotected.price_nano_usd
-    return (freed, saving) if freed and saving > 0 else ([], 0)
+
+    # Both forecasts consolidate, even if Joinery is paused at the moment.
+    unpaused = replace(snapshot.configmap, paused=False)
+    baseline = replace(snapshot, configmap=unpaused, provision=True, disrupt=True, consolidate=True, consolidated=None)
+    pools = tuple(pool if pool.name in excluded_pools else allowing_downtime(pool) for pool in snapshot.pools)
+    pods = tuple(_with_hand_over_allowed(pod) if pod.key in pods_with_data else pod for pod in snapshot.pods)
+    with_blockers = forecast(baseline, horizon=_FORECAST_HORIZON)
+    without_blockers = forecast(replace(baseline, pools=pools, pods=pods), horizon=_FORECAST_HORIZON)
+
+    unblocked_names = _disrupted_nodes(without_blockers) - _disrupted_nodes(with_blockers)
+    unblocked = [candidate for candidate in blocked if candidate.node.name in unblocked_names]
+    saving = with_blockers.price_nano_usd - without_blockers.price_nano_usd
+    if not unblocked or saving <= 0:
+        return [], 0
+    return unblocked, saving
 
 
-def _opted_in(pod: Pod) -> Pod:
+def _with_hand_over_allowed(pod: Pod) -> Pod:
+    """Return the pod with the annotation that lets consolidation replace it, even though it seems to have data."""
     return replace(pod, meta=replace(pod.meta, annotations=pod.meta.annotations | {names.HAND_OVER: "true"}))
 
 
-def _removed(future: Forecast) -> set[str]:
+def _disrupted_nodes(future: Forecast) -> set[str]:
     actions = (event.action for event in future.events)
     return {action.node.name for action in actions if isinstance(action, DisruptNode) and action.node is not None}
 
 
-def _kept(cluster: ClusterState, candidates: Sequence[Candidate], saving: int, *, is_estimate: bool) -> Kept:
-    """Return the nodes with all that keeps them, or no nodes if nothing would be saved."""
-    if not candidates or saving <= 0:
-        return Kept()
-    nodes = list[KeptNode]()
-    for one in sorted(candidates, key=lambda one: (-one.price, one.node.name)):
-        pods = sorted(pod.key for pod, _ in staying_pods(cluster, one.pods, one.pool))
-        nodes.append(KeptNode(one.node.name, one.pool.name, one.price, tuple(pods)))
-    return Kept(tuple(nodes), saving, staying_workloads(cluster, candidates), is_estimate)
+def _describe_node(cluster: ClusterState, candidate: Candidate) -> KeptNode:
+    pod_keys = sorted(pod.key for pod, _cause in staying_pods(cluster, candidate.pods, candidate.pool))
+    return KeptNode(candidate.node.name, candidate.pool.name, candidate.price, tuple(pod_keys))
 
 
 def lines(kept: Kept, *, is_verbose: bool = False) -> list[str]:
-    """Return what the nodes cost and waste, and their workloads by cause; empty if there are no such nodes."""
+    """Return a paragraph with the nodes' cost and waste, and advice for their workloads. Empty if there is no node."""
     if not kept.nodes:
         return []
-    price, waste = monthly(dollars(kept.price)), monthly(dollars(kept.saving))
+    price = monthly(dollars(kept.price))
+    waste = monthly(dollars(kept.saving))
     wasted = f"about {waste} is wasted on average" if kept.is_estimate else f"{waste} is wasted"
     nodes = count(len(kept.nodes), "node")
-    found = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
-    found += (f"  {clause}" for clause in kept.staying.clauses(names_all=is_verbose))
-    if kept.staying.pools:
-        found.append(f"As a last resort, {ACCEPT_DOWNTIME}: {kept.staying.downtime_command}")
-    if is_verbose or not kept.staying.by_cause:
-        found.append("The kept nodes:")
-        for one in kept.nodes:
-            pods = ", ".join(one.pods) or f"to see why: `joinery explain {shell(f'node/{one.node}')}`"
-            found.append(f"  {one.node} ({monthly(dollars(one.price_nano_usd))} a month): {pods}")
-    return found
+    paragraph = [f"Pods that consolidation may not move keep {nodes} for {price} a month; {wasted}."]
+
+    workloads = kept.staying
+    paragraph += [f"  {advice}" for advice in workloads.clauses(names_all=is_verbose)]
+    if workloads.pools:
+        paragraph.append(f"As a last resort, {ACCEPT_DOWNTIME}: {workloads.downtime_command}")
+
+    if is_verbose or not workloads.by_cause:
+        paragraph.append("The kept nodes:")
+        paragraph += [_node_line(blocked) for blocked in kept.nodes]
+    return paragraph
+
+
+def _node_line(blocked: KeptNode) -> str:
+    details = ", ".join(blocked.pods)
+    if not details:
+        argument = shell(f"node/{blocked.node}")
+        details = f"to see why: `joinery explain {argument}`"
+    return f"  {blocked.node} ({monthly(dollars(blocked.price_nano_usd))} a month): {details}"
 
 
 def document(kept: Kept) -> Json:
-    """Return the same as a field of the JSON of `joinery cost`."""
+    """Return the field that this report adds to the JSON of `joinery cost`."""
     nodes = [
-        {"node": one.node, "nodePool": one.pool, "perHour": dollars(one.price_nano_usd), "pods": one.pods}
-        for one in kept.nodes
+        {
+            "node": blocked.node,
+            "nodePool": blocked.pool,
+            "perHour": dollars(blocked.price_nano_usd),
+            "pods": blocked.pods,
+        }
+        for blocked in kept.nodes
     ]
     return {
         "keptByOnlyReplicas": {

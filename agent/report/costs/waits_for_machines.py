@@ -1,4 +1,8 @@
-"""What `joinery cost` says of the wait for a new machine: the cluster's own seconds, or else the estimate."""
+"""Tells the user of `joinery cost` how long pods wait for a new node, and how to shorten that wait.
+
+Removing idle workers saves money, but a new pod may then have to wait until an instance has booted and joined. So the
+saving is shown together with that time: as measured in this cluster if possible, and else as an estimate.
+"""
 
 from statistics import median_high
 
@@ -10,13 +14,14 @@ from agent.report.status_document import Fleet
 
 
 def price_in_time(fleet: Fleet) -> str:
-    """Return a sentence on the wait that comes with a saving.
+    """Return a sentence that says how long a pod waits for a new node.
 
-    It is empty if Joinery has launched nodes, but none of their times is known any more.
+    Returns "" if Joinery has launched nodes before, but their startup times are no longer known.
     """
-    starts = [node.startup.ready_seconds for node in fleet.nodes if node.startup is not None]
-    if known := [seconds for seconds in starts if seconds is not None]:
-        return f"A pod without room waits for a machine. Here, those have taken {duration(median_high(known))}."
+    startups = [node.startup for node in fleet.nodes if node.startup is not None]
+    seconds = [startup.ready_seconds for startup in startups if startup.ready_seconds is not None]
+    if seconds:
+        return f"A pod without room waits for a machine. Here, those have taken {duration(median_high(seconds))}."
     if fleet.waits is not None and fleet.waits.waited:
         return f"A pod without room waits for a machine. Here, that has taken {duration(fleet.waits.mean_seconds)}."
     if fleet.saved is not None:
@@ -25,12 +30,17 @@ def price_in_time(fleet: Fleet) -> str:
 
 
 def baking_proposal(snapshot: Snapshot, fleet: Fleet) -> list[str]:
-    """Return the lines that propose baked images, if pods have waited for nodes that could start from one."""
+    """Return a line that recommends baked images, or no line if they are in use or would not help.
+
+    A baked image is an AMI that Joinery builds with the packages already installed, so that nodes start sooner.
+    """
     if snapshot.settings.bake_images or fleet.waits is None or not fleet.waits.waited:
         return []
-    bakeable = {family.name for family in AMI_FAMILIES if family.package_manager != "none"}
-    if not any(one.ami_family in bakeable for one in snapshot.classes):
+    # An AMI family without a package manager installs nothing at boot.
+    bakeable_families = {family.name for family in AMI_FAMILIES if family.package_manager != "none"}
+    if not any(node_class.ami_family in bakeable_families for node_class in snapshot.classes):
         return []
+
     waited = f"{count(fleet.waits.waited, 'pod')} waited {duration(fleet.waits.total_seconds)}"
     how = "set bakeImages: true, as docs/nodes/images.md describes"
     return [f"In the last day, {waited} for nodes. Baked images shorten such waits, for some cents a month: {how}."]

@@ -1,7 +1,16 @@
-"""The step `workloads` of `joinery cost`: the edits that let consolidation hand a Deployment's only pod over."""
+"""Writes the script of `joinery cost --step workloads`, which lets consolidation move single-replica Deployments.
+
+Evicting a Deployment's only pod causes downtime, so consolidation moves it only by a *hand-over*: the replacement pod
+starts first, and the old pod is stopped once the new one is ready. Two things can prevent a hand-over, and the script
+fixes both with a patch of the pod template:
+
+* The pod has no readiness probe. The script adds a TCP probe, on a port to which a Service sends traffic.
+* The pod is more than a day old, and so may have state in its memory. The script adds the annotation that opts in.
+
+Where a patch could do harm, as in a Deployment that Helm manages, the script has only a comment with what to add.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import reduce
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -23,7 +32,8 @@ from agent.snapshot.services_and_controllers import is_metrics_port
 
 Manifest = Mapping[str, Any]
 
-# `kubectl rollout undo` could go back to an earlier release, if the patch has changed nothing.
+# The script undoes an edit with a reverse patch. If the patch has changed nothing, `kubectl rollout undo` would go back
+# to an earlier release.
 EDIT_FUNCTION: Final = """\
 # Patch a Deployment and wait for its new pod. If that does not become ready, the old pod goes on serving,
 #   and the patch is undone. The arguments are the namespace, the name, the patch and its reverse.
@@ -37,20 +47,21 @@ edit() {
   failed="$failed $1/$2"
 }"""
 REPORT_FAILURES: Final = '[ -z "$failed" ] || { echo "These edits have failed:$failed" >&2; false; }'
-_RESTARTS: Final = (
+"""The script's last line. It makes the script fail if any edit has failed."""
+_RESTART_WARNING: Final = (
     "An edit replaces a workload's pod, and so empties its memory and its files. Copy each edit into your manifests: "
     "Kubernetes refuses a later probe of another kind unless the same change removes this one."
 )
-_HAND_OVER_IS_OFF: Final = (
+_HAND_OVER_OFF_WARNING: Final = (
     "The setting handOver is off, so these edits save nothing yet. From Kubernetes 1.30 on, set handOver: true, "
     "run joinery install and restart the daemon."
 )
-_PROBES: Final = (
+_PROBES_INTRODUCTION: Final = (
     "These Deployments have no readiness probe, so each keeps whichever node it runs on. With a probe, consolidation "
     "may hand a pod over on its first day. Where you add a probe by hand, first make sure that the pod listens on its "
     "port."
 )
-_OPT_INS: Final = (
+_OPT_INS_INTRODUCTION: Final = (
     "These Deployments keep a node because their pods are more than a day old. The annotation lets consolidation "
     "replace the pods at any age. DELETE THE LINES OF ANY THAT KEEPS DATA in its memory or its files: Joinery cannot "
     "see that."
@@ -58,129 +69,157 @@ _OPT_INS: Final = (
 
 
 class Needs(NamedTuple):
-    """The workloads that need an edit."""
+    """The workloads that need an edit before they can be handed over."""
 
     probe: list[WorkloadAnswer]
+    """Those that need a readiness probe."""
     opt_in: list[WorkloadAnswer]
+    """Those that need the annotation."""
 
 
 class _Edit(NamedTuple):
-    """A change of a pod template: as a patch with its reverse, and as YAML with the place where it belongs."""
+    """A change of a pod template, in one form for kubectl and in another for a user who makes it by hand."""
 
     patch: Manifest
-    undo: Manifest
-    place: str
+    undo_patch: Manifest
+    location: str
+    """A phrase that says where ``yaml`` belongs."""
     yaml: str
 
 
 def needs_of(snapshot: Snapshot, kept_nodes: Collection[str]) -> Needs:
-    """Return the workloads that would stay even with hand-overs on, for lack of a probe or of the annotation.
+    """Return the workloads that lack a probe or the annotation, and would block consolidation even with handOver on.
 
-    The annotation gives up whatever a pod has in its memory, so it is proposed only on the ``kept_nodes``.
+    The annotation allows the loss of whatever a pod has in its memory. So it is proposed only where it saves money:
+    for the pods on ``kept_nodes``, which are the nodes that edits would unblock.
     """
-    handing_over = replace(snapshot, settings=replace(snapshot.settings, hand_over=True), may_patch_pods=True)
-    needs = Needs([], [])
-    for answer in answers(handing_over):
-        if answer.saving.cause is Cause.NO_PROBE:
-            needs.probe.append(answer)
-        elif answer.saving.cause is Cause.OLD and any(pod.node_name in kept_nodes for pod in answer.pods):
-            needs.opt_in.append(answer)
+    with_hand_overs = replace(snapshot, settings=replace(snapshot.settings, hand_over=True), may_patch_pods=True)
+    needs = Needs(probe=[], opt_in=[])
+    for assessment in answers(with_hand_overs):
+        cause = assessment.saving.cause
+        if cause is Cause.NO_PROBE:
+            needs.probe.append(assessment)
+        elif cause is Cause.OLD and any(pod.node_name in kept_nodes for pod in assessment.pods):
+            needs.opt_in.append(assessment)
     return needs
 
 
 def pointer(needs: Needs) -> str:
-    """Return the words with which `joinery cost` leads to the step; empty if no workload needs an edit."""
-    edits = {"a readiness probe": needs.probe, "an annotation": needs.opt_in}
-    wanted = " and ".join(f"{edit} for {count(len(found), 'server')}" for edit, found in edits.items() if found)
-    return f"To free nodes, add {wanted}" if wanted else ""
+    """Return the sentence with which `joinery cost` recommends this step, or "" if no workload needs an edit."""
+    workloads_by_edit = {"a readiness probe": needs.probe, "an annotation": needs.opt_in}
+    edits = [
+        f"{edit} for {count(len(workloads), 'server')}" for edit, workloads in workloads_by_edit.items() if workloads
+    ]
+    return f"To free nodes, add {' and '.join(edits)}" if edits else ""
 
 
 def script(
     snapshot: Snapshot, needs: Needs, deployments: Iterable[Manifest], services: Iterable[Manifest]
 ) -> list[str]:
-    """Return the edits as a shell script. A Deployment that must not be patched gets a comment instead."""
+    """Return the lines of the script. ``deployments`` and ``services`` are as the API server returns them."""
     cluster = ClusterState.of(snapshot)
-    deployment_by_key, service_by_key = _by_key(deployments), _by_key(services)
-    lines = _comment(_RESTARTS)
+    deployment_by_key = _by_key(deployments)
+    service_by_key = _by_key(services)
+
+    header = _comment(_RESTART_WARNING)
     if not snapshot.settings.hand_over:
-        lines += _comment(_HAND_OVER_IS_OFF)
-    edits = list[str]()
+        header += _comment(_HAND_OVER_OFF_WARNING)
+
+    body: list[str] = []
     if needs.probe:
-        edits += ["", *_comment(_PROBES)]
-        for answer in needs.probe:
-            edits += _probe_lines(cluster, answer, deployment_by_key.get(answer.workload.key, {}), service_by_key)
+        body += ["", *_comment(_PROBES_INTRODUCTION)]
+        for assessment in needs.probe:
+            deployment = deployment_by_key.get(assessment.workload.key, {})
+            body += _probe_lines(cluster, assessment, deployment, service_by_key)
     if needs.opt_in:
-        edits += ["", *_comment(_OPT_INS)]
-        for answer in needs.opt_in:
-            edits += _opt_in_lines(cluster, answer, deployment_by_key.get(answer.workload.key, {}))
-    if not any(line.startswith("edit ") for line in edits):
-        return [*lines, *edits]
-    return [*lines, "", *EDIT_FUNCTION.splitlines(), *edits, "", REPORT_FAILURES]
+        body += ["", *_comment(_OPT_INS_INTRODUCTION)]
+        for assessment in needs.opt_in:
+            deployment = deployment_by_key.get(assessment.workload.key, {})
+            body += _opt_in_lines(cluster, assessment, deployment)
+
+    has_commands = any(line.startswith("edit ") for line in body)
+    if not has_commands:
+        return [*header, *body]
+    return [*header, "", *EDIT_FUNCTION.splitlines(), *body, "", REPORT_FAILURES]
 
 
 def _by_key(manifests: Iterable[Manifest]) -> dict[str, Manifest]:
-    return {f"{one['metadata']['namespace']}/{one['metadata']['name']}": one for one in manifests}
+    """Return the manifests by ``namespace/name``."""
+    return {f"{manifest['metadata']['namespace']}/{manifest['metadata']['name']}": manifest for manifest in manifests}
 
 
-def _field(manifest: Manifest, path: str) -> Any:  # noqa: ANN401 - the path decides
-    """Return the value at a path with dots, or an empty mapping if there is none."""
-    return reduce(lambda inner, name: inner.get(name) or {}, path.split("."), manifest)
+def _field(manifest: Manifest, path: str) -> Any:  # noqa: ANN401 - the type depends on the path
+    """Return the value at a dotted path, such as "spec.ports". A missing, empty or zero value becomes ``{}``."""
+    value: Any = manifest
+    for name in path.split("."):
+        value = value.get(name) or {}
+    return value
 
 
 def _probe_lines(
-    cluster: ClusterState, answer: WorkloadAnswer, deployment: Manifest, services: Mapping[str, Manifest]
+    cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest, services: Mapping[str, Manifest]
 ) -> list[str]:
-    """Return the command that gives a workload its probe, or a comment on why there is none."""
-    workload, pod = answer.workload, answer.pods[0]
+    """Return the command that adds a readiness probe to a workload, or a comment that says why there is none."""
+    workload = assessment.workload
+    pod = assessment.pods[0]
     # A pod may have injected containers, which a patch of the template must not name.
     containers = _field(deployment, "spec.template.spec.containers")
     if any(container.get("readinessProbe") for container in containers):
         return _comment(f"{workload.key} has a probe in its template already, but has not rolled that out.")
     if not pod.lacks_probe:
-        # A mesh's proxy may accept connections on every port: https://github.com/linkerd/linkerd2/issues/7777
+        # The pod has a probe, but only in an injected sidecar. A service mesh's proxy may accept connections on every
+        # port, so a TCP probe would prove nothing: https://github.com/linkerd/linkerd2/issues/7777
         return _comment(f"{workload.key} needs an HTTP probe of your own: a TCP probe may reach only its sidecar.")
-    ports = list[Manifest]()
+
+    service_ports: list[Manifest] = []
     for service in services_with_users(cluster, pod):
-        ports += _field(services.get(f"{workload.namespace}/{service.meta.name}", {}), "spec.ports")
-    listener = next(_listeners(containers, ports), None)
+        service_manifest = services.get(f"{workload.namespace}/{service.meta.name}", {})
+        service_ports += _field(service_manifest, "spec.ports")
+    listener = next(_listeners(containers, service_ports), None)
     if listener is None:
         return _comment(f"{workload.key} needs a probe of your own: no Service names a TCP port on which it serves.")
-    name, port = listener
+
+    container_name, port = listener
     edit = _Edit(
-        {"spec": {"containers": [{"name": name, "readinessProbe": {"tcpSocket": {"port": port}}}]}},
-        {"spec": {"containers": [{"name": name, "readinessProbe": None}]}},
-        f"its container {name}",
-        f"readinessProbe: {{tcpSocket: {{port: {port}}}}}",
+        patch={"spec": {"containers": [{"name": container_name, "readinessProbe": {"tcpSocket": {"port": port}}}]}},
+        undo_patch={"spec": {"containers": [{"name": container_name, "readinessProbe": None}]}},
+        location=f"its container {container_name}",
+        yaml=f"readinessProbe: {{tcpSocket: {{port: {port}}}}}",
     )
-    return _edit_lines(cluster, answer, deployment, edit)
+    return _edit_lines(cluster, assessment, deployment, edit)
 
 
-def _opt_in_lines(cluster: ClusterState, answer: WorkloadAnswer, deployment: Manifest) -> list[str]:
-    """Return the command that annotates a workload, or a comment on why there is none."""
-    before = _field(deployment, "spec.template.metadata.annotations").get(names.HAND_OVER)
-    if before == "true":
-        return _comment(f"{answer.workload.key} has the annotation already, but has not rolled that out.")
+def _opt_in_lines(cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest) -> list[str]:
+    """Return the command that annotates a workload, or a comment that says why there is none."""
+    old_value = _field(deployment, "spec.template.metadata.annotations").get(names.HAND_OVER)
+    if old_value == "true":
+        return _comment(f"{assessment.workload.key} has the annotation already, but has not rolled that out.")
     edit = _Edit(
-        {"metadata": {"annotations": {names.HAND_OVER: "true"}}},
-        {"metadata": {"annotations": {names.HAND_OVER: before}}},
-        "the annotations of its pod template",
-        f'{names.HAND_OVER}: "true"',
+        patch={"metadata": {"annotations": {names.HAND_OVER: "true"}}},
+        undo_patch={"metadata": {"annotations": {names.HAND_OVER: old_value}}},
+        location="the annotations of its pod template",
+        yaml=f'{names.HAND_OVER}: "true"',
     )
-    return _edit_lines(cluster, answer, deployment, edit)
+    return _edit_lines(cluster, assessment, deployment, edit)
 
 
 def _listeners(containers: Sequence[Manifest], service_ports: Iterable[Manifest]) -> Iterator[tuple[str, int]]:
-    """Yield the container and the port number behind each TCP port for users, the declared ones first."""
-    targets = list[int | str]()
+    """Yield (container name, port number) for each TCP port of the Services, except metrics ports.
+
+    Ports that a container declares come first.
+    """
+    targets: list[int | str] = []
     for port in filter(_is_tcp, service_ports):
         target = port.get("targetPort") or port["port"]
         if not is_metrics_port(port.get("name") or str(target), port["port"]):
             targets.append(target)
+
     for target in targets:
         for container in containers:
             for declared in filter(_is_tcp, container.get("ports") or ()):
                 if target in {declared.get("name"), declared["containerPort"]}:
                     yield container["name"], declared["containerPort"]
+
     # A port need not be declared. Containers share their pod's address, so the probe of any of them reaches it.
     for target in targets:
         if isinstance(target, int) and containers:
@@ -191,25 +230,50 @@ def _is_tcp(port: Manifest) -> bool:
     return port.get("protocol") in {None, "TCP"}
 
 
-def _edit_lines(cluster: ClusterState, answer: WorkloadAnswer, deployment: Manifest, edit: _Edit) -> list[str]:
+def _edit_lines(cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest, edit: _Edit) -> list[str]:
     """Return the command that makes the edit, or a comment with what to add by hand if a patch could do harm."""
-    workload = answer.workload
+    workload = assessment.workload
     if not deployment:
         return _comment(f"{workload.key} was not found among the Deployments.")
-    top = topmost_owner(answer.pods[0], cluster.snapshot.workloads)
-    # A tool would take a patch back, or fail once its source gets another kind of probe, which has only one handler.
-    owner = "an operator" if top is not None and top.owner_uid else deployed_by(deployment["metadata"])
-    # A percentage is rounded down, so only 100% of one replica is a pod:
-    # https://kubernetes.io/docs/concepts/workloads/controllers/deployment/#max-unavailable
-    allowed = _field(deployment, "spec.strategy.rollingUpdate.maxUnavailable")
-    has_outage = allowed == "100%" if isinstance(allowed, str) else bool(allowed)
-    if not owner and not has_outage:
-        patches = (msgspec.json.encode({"spec": {"template": one}}).decode() for one in (edit.patch, edit.undo))
+
+    # A tool would revert the patch. It could also fail once its source gets a probe of another kind, because a probe
+    # may have only one handler.
+    manager = _managed_by(cluster, assessment, deployment)
+    has_downtime = _rollout_stops_pod_first(deployment)
+    if not manager and not has_downtime:
+        patches = (_deployment_patch(edit.patch), _deployment_patch(edit.undo_patch))
         return [Command(("edit", workload.namespace, workload.name, *patches)).line]
-    why = [f"belongs to {owner}"] * bool(owner) + ["stops its only pod first in a rollout"] * has_outage
-    first = "set maxUnavailable to 0 and " * has_outage
-    lead = f"{workload.key} {' and '.join(why)}. In its source, {first}add to {edit.place}:"
-    return [*_comment(lead), f"#     {edit.yaml}"]
+
+    reasons = []
+    if manager:
+        reasons.append(f"belongs to {manager}")
+    if has_downtime:
+        reasons.append("stops its only pod first in a rollout")
+    first_action = "set maxUnavailable to 0 and " if has_downtime else ""
+    instruction = f"{workload.key} {' and '.join(reasons)}. In its source, {first_action}add to {edit.location}:"
+    return [*_comment(instruction), f"#     {edit.yaml}"]
+
+
+def _managed_by(cluster: ClusterState, assessment: WorkloadAnswer, deployment: Manifest) -> str:
+    """Return what manages the Deployment, such as "an operator" or "Helm", or "" if nothing does."""
+    workload = topmost_owner(assessment.pods[0], cluster.snapshot.workloads)
+    if workload is not None and workload.owner_uid:
+        return "an operator"
+    return deployed_by(deployment["metadata"])
+
+
+def _rollout_stops_pod_first(deployment: Manifest) -> bool:
+    """Return whether a rolling update may stop the Deployment's only pod before its replacement is ready."""
+    max_unavailable = _field(deployment, "spec.strategy.rollingUpdate.maxUnavailable")
+    if isinstance(max_unavailable, str):
+        # A percentage is rounded down, so with one replica only 100% amounts to a pod:
+        # https://kubernetes.io/docs/concepts/workloads/controllers/deployment/#max-unavailable
+        return max_unavailable == "100%"
+    return bool(max_unavailable)
+
+
+def _deployment_patch(template_patch: Manifest) -> str:
+    return msgspec.json.encode({"spec": {"template": template_patch}}).decode()
 
 
 def _comment(text: str) -> list[str]:
