@@ -1,8 +1,11 @@
-"""Formats how an edit of the manifests changes the forecast, as text and as JSON."""
+"""Formats what edited manifests would change in a running cluster, for `joinery plan`, as text and as JSON.
+
+One plan shows only the next step, but an edit may replace nodes over days, as disruption budgets allow. So the command
+simulates the coming days twice: ``before`` is the forecast without the edits, and ``after`` is the one with them. This
+module shows their ``Difference``, in the same rows as ``plan_text``.
+"""
 
 from collections.abc import Iterable, Sequence
-from datetime import datetime
-from itertools import groupby
 from typing import Final
 
 from agent.core.forecast.future_cycles import HORIZON, Difference, Event, Forecast
@@ -14,6 +17,7 @@ from agent.report.formatting.json_output import Json, dollars
 from agent.report.plans.plan_text import Row, disruption_row, kept_row, launch_row, money, refusal_rows, table
 
 DAYS: Final = HORIZON.days
+"""How many days a forecast covers."""
 
 
 def render(
@@ -21,43 +25,49 @@ def render(
 ) -> str:
     """Return the effect of edited manifests as text.
 
-    It lists the launches and disruptions that the edits add or prevent, grouped by time. Blocked disruptions, refused
-    pods and a summary follow. ``before`` is the forecast without the edits, and ``after`` is the forecast with them.
-    ``unknown`` is what the edits select in EC2.
+    The launches and disruptions that the edits add or prevent come first, grouped by time. Blocked disruptions,
+    unschedulable pods and a summary follow. ``unknown`` names the kinds of EC2 resources, such as subnets, that the
+    edits select but that were not looked up.
     """
-    rows = [_event_row(event) for event in difference.added]
-    dropped = [_event_row(event) for event in difference.dropped]
-    kept = [kept_row(blocked, "") for blocked in difference.blocked]
-    texts = table([*rows, *dropped, *kept, *refusal_rows(difference.refusals)], colour=colour)
-    lines = _with_time_headings(difference.added, texts[: len(rows)])
-    if dropped:
-        lines += [
-            "Without the edits, and not with them:",
-            *_with_time_headings(difference.dropped, texts[len(rows) :][: len(dropped)]),
-        ]
-    if len(texts) > len(rows) + len(dropped):
-        lines += ["In the end:", *texts[len(rows) + len(dropped) :]]
+    added_rows = [_event_row(event) for event in difference.added]
+    prevented_rows = [_event_row(event) for event in difference.dropped]
+    final_rows = [kept_row(blocked, "") for blocked in difference.blocked] + refusal_rows(difference.refusals)
+
+    # All rows are formatted as one table and then split again, so that the columns line up across the sections.
+    table_lines = table([*added_rows, *prevented_rows, *final_rows], colour=colour)
+    prevented_start = len(added_rows)
+    final_start = prevented_start + len(prevented_rows)
+
+    lines = _with_time_headings(difference.added, table_lines[:prevented_start])
+    if prevented_rows:
+        lines.append("Without the edits, and not with them:")
+        lines += _with_time_headings(difference.dropped, table_lines[prevented_start:final_start])
+    if final_rows:
+        lines += ["In the end:", *table_lines[final_start:]]
+
+    # If something was not looked up, an empty difference does not prove that the edits change nothing.
     if not unknown or not difference.is_empty:
         lines.append(_summary(before, after, difference))
     if unknown:
+        what = "what else" if lines else "what"
         lines.append(
-            f"Cannot tell {'what else' if lines else 'what'} the edits change: their {' and '.join(unknown)} were not "
+            f"Cannot tell {what} the edits change: their {' and '.join(unknown)} were not "
             "looked up. Every node that no longer matches them will be replaced."
         )
     return "\n".join(lines) + "\n"
 
 
 def document(before: Forecast, after: Forecast, difference: Difference) -> Json:
-    """Return the effect of edited manifests as fields for a plan's JSON.
-
-    ``before`` is the forecast without the edits, and ``after`` is the forecast with them.
-    """
+    """Return the effect of edited manifests as fields for a plan's JSON."""
     return {
         "added": [_event_json(event) for event in difference.added],
         "dropped": [_event_json(event) for event in difference.dropped],
         "podsMoved": {"without": len(before.moved), "with": len(after.moved)},
-        "blocked": [{"node": b.node, "reason": b.reason, "message": b.message} for b in difference.blocked],
-        "unschedulable": sorted(refusal.pod for refusal in difference.refusals),
+        "blocked": [
+            {"node": blocked.node, "reason": blocked.reason, "message": blocked.message}
+            for blocked in difference.blocked
+        ],
+        "unschedulable": sorted(failure.pod for failure in difference.refusals),
         "pricePerHour": {"without": dollars(before.price_nano_usd), "with": dollars(after.price_nano_usd)},
         "rests": after.rests,
     }
@@ -68,33 +78,30 @@ def _event_row(event: Event) -> Row:
     action = event.action
     if isinstance(action, Launch):
         return launch_row(action, event.placeholders)
-    kind = event.claim.meta.labels.get(names.INSTANCE_TYPE, "") if event.claim is not None else ""
-    sign, word, what, _, pool, why = disruption_row(action, kind)
-    return (sign, word, what, money(-event.price_nano_usd), pool, why)
+    instance_type = event.claim.meta.labels.get(names.INSTANCE_TYPE, "") if event.claim is not None else ""
+    # A plan's row shows the net saving of a disruption. A forecast shows the price of the removed node instead.
+    return disruption_row(action, instance_type)._replace(price=money(-event.price_nano_usd))
 
 
 def _with_time_headings(events: Iterable[Event], lines: list[str]) -> list[str]:
-    """Return ``lines`` with time headings inserted.
-
-    ``lines`` has one line per event. Events that happen at the same time share a heading.
-    """
-    timed = []
-    for at, group in groupby(zip(events, lines, strict=True), key=lambda pair: pair[0].at):
-        timed += [f"{_time(at)}:", *(line for _, line in group)]
-    return timed
-
-
-def _time(at: datetime) -> str:
-    return f"{at:%a %Y-%m-%d %H:%M} UTC"
+    """Return ``lines``, which has one line per event, with a heading wherever the time changes."""
+    result = []
+    previous_time = None
+    for event, line in zip(events, lines, strict=True):
+        if event.at != previous_time:
+            result.append(f"{event.at:%a %Y-%m-%d %H:%M} UTC:")
+            previous_time = event.at
+        result.append(line)
+    return result
 
 
 def _event_json(event: Event) -> Json:
     action = event.action
-    about: Json = {"at": rfc3339(event.at), "reason": action.reason.code, "message": action.reason.message}
+    common: Json = {"at": rfc3339(event.at), "reason": action.reason.code, "message": action.reason.message}
     if isinstance(action, DisruptNode):
         node = action.node.name if action.node is not None else None
-        return about | {"action": "disrupt", "node": node, "nodeClaim": action.claim.name, "nodePool": action.pool}
-    return about | {
+        return common | {"action": "disrupt", "node": node, "nodeClaim": action.claim.name, "nodePool": action.pool}
+    return common | {
         "action": "launch",
         "nodePool": action.draft.pool,
         "instanceType": action.instance_type,
@@ -107,17 +114,26 @@ def _event_json(event: Event) -> Json:
 
 def _summary(before: Forecast, after: Forecast, difference: Difference) -> str:
     """Return the closing line, which sums up the effect of the edits: launches, disruptions, moved pods and cost."""
-    now, then = before.price_nano_usd, after.price_nano_usd
-    if difference.is_empty and after.moved <= before.moved:
-        return f"The edits change nothing within {DAYS} days: {money(then)} with and without them."
-    bought = sum(isinstance(event.action, Launch) for event in difference.added)
-    end = "in the end" if after.rests else "after the last decision that was looked at, and it goes on changing"
-    staying = {blocked.node for blocked in difference.blocked}
-    left_over = f"Nodes that should go and stay: {len(staying)}. " if staying else ""
+    price_without = before.price_nano_usd
+    price_with = after.price_nano_usd
+    moves_no_other_pods = after.moved <= before.moved  # these are sets
+    if difference.is_empty and moves_no_other_pods:
+        return f"The edits change nothing within {DAYS} days: {money(price_with)} with and without them."
+
+    launch_count = sum(isinstance(event.action, Launch) for event in difference.added)
+    disruption_count = len(difference.added) - launch_count
+    blocked_nodes = {blocked.node for blocked in difference.blocked}
+    problems = ""
+    if blocked_nodes:
+        problems += f"Nodes that should go and stay: {len(blocked_nodes)}. "
     if difference.refusals:
-        left_over += f"Pods that get no node: {len(difference.refusals)}. "
+        problems += f"Pods that get no node: {len(difference.refusals)}. "
+
+    # ``rests`` is false if the simulation was cut off while the cluster was still changing.
+    when = "in the end" if after.rests else "after the last decision that was looked at, and it goes on changing"
+    price_change = money(price_with - price_without, sign=True)
     return (
-        f"The edits launch {count(bought, 'node')} and disrupt {len(difference.added) - bought}. "
-        f"Pods that move: {len(after.moved)} with them, {len(before.moved)} without. {left_over}"
-        f"{money(then)} {end}, {money(now)} without them ({money(then - now, sign=True)})."
+        f"The edits launch {count(launch_count, 'node')} and disrupt {disruption_count}. "
+        f"Pods that move: {len(after.moved)} with them, {len(before.moved)} without. {problems}"
+        f"{money(price_with)} {when}, {money(price_without)} without them ({price_change})."
     )

@@ -1,4 +1,9 @@
-"""Describes builders and the images in use for the plan and the status."""
+"""Describes image baking for `joinery plan` and `joinery status`.
+
+A *baked image* is an AMI that Joinery builds for an EC2NodeClass with the packages already installed, so that nodes
+start sooner than from the base image. A *builder* is the temporary instance from which that AMI is made. It never joins
+the cluster, but it costs money, so it is listed with the launches and the nodes.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -8,7 +13,7 @@ from agent.core.state.cluster import ClusterState
 from agent.model.actions import LaunchBuilder
 from agent.model.baking import PLAIN, bake_records
 from agent.model.plan import Plan, Snapshot
-from agent.report import status_document as f
+from agent.report import status_document
 from agent.report.formatting.json_output import Json, dollars
 
 PHASE: Final = "Baking"
@@ -21,49 +26,60 @@ def builder_launches(plan: Plan) -> tuple[LaunchBuilder, ...]:
 
 
 def describe_builder(launch: LaunchBuilder) -> str:
-    """Describe the builder that a launch is expected to give: its cheapest offering."""
-    return f"on-demand {launch.candidates[0].instance_type} {launch.candidates[0].zone}"
+    """Describe the instance that the launch is expected to get, which is its cheapest offering."""
+    offering = launch.candidates[0]
+    return f"on-demand {offering.instance_type} {offering.zone}"
 
 
 def builder_json(launch: LaunchBuilder) -> Json:
     """Return a launch of a builder as an entry of the plan's ``builders``."""
+    distinct_types = list(dict.fromkeys(offering.instance_type for offering in launch.candidates))
     return {
         "nodeClass": launch.name,
         "architecture": launch.architecture,
-        "instanceTypes": list(dict.fromkeys(one.instance_type for one in launch.candidates)),
+        "instanceTypes": distinct_types,
         "maxPrice": dollars(launch.price_nano_usd),
         "containerImages": launch.containers,
         "message": launch.reason.message,
     }
 
 
-def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) -> Iterator[f.FleetNode]:
-    """Yield an entry for the list of nodes for each live builder, so that its cost is counted.
+def builder_nodes(cluster: ClusterState, price_of: Callable[[str, str], int]) -> Iterator[status_document.FleetNode]:
+    """Yield an entry in the status's list of nodes for each builder, so that its cost is counted.
 
-    ``price_of`` returns the hourly price of an instance type in a zone. A builder that has stopped costs only its disk.
+    ``price_of`` returns the nano-dollars per hour of an instance type in a zone, or 0 if that is not known.
     """
-    for machine in cluster.machine.values():
-        if machine.bake and machine.alive:
-            is_stopped = machine.state in {"stopping", "stopped"}
-            price = price_of(machine.instance_type, machine.zone)
-            yield f.FleetNode(
-                name=machine.id,
-                phase=PHASE,
-                since=machine.launched_at,
-                reason=describe_builder_instance(machine),
-                node_pool=f.BUILDERS,
-                instance_type=machine.instance_type,
-                capacity_type=machine.capacity_type,
-                zone=machine.zone,
-                price_per_hour=0.0 if is_stopped else dollars(price) if price else None,
-                idle_per_hour=0.0 if is_stopped else dollars(price),
-                created_at=machine.launched_at,
-            )
+    for instance in cluster.machine.values():
+        if not instance.bake or not instance.alive:
+            continue
+
+        price_nano_usd = price_of(instance.instance_type, instance.zone)
+        price_per_hour: float | None
+        if instance.state in {"stopping", "stopped"}:
+            price_per_hour = 0.0  # a stopped instance costs only its disk
+        else:
+            price_per_hour = dollars(price_nano_usd) if price_nano_usd else None
+
+        yield status_document.FleetNode(
+            name=instance.id,
+            phase=PHASE,
+            since=instance.launched_at,
+            reason=describe_builder_instance(instance),
+            node_pool=status_document.BUILDERS,
+            instance_type=instance.instance_type,
+            capacity_type=instance.capacity_type,
+            zone=instance.zone,
+            price_per_hour=price_per_hour,
+            idle_per_hour=price_per_hour or 0.0,  # a builder runs no pods, so all of its price is idle
+            created_at=instance.launched_at,
+        )
 
 
-def class_images(snapshot: Snapshot) -> Iterator[f.ClassImage]:
-    """Yield the image in use for each class and architecture whose first bake has begun."""
-    for node_class in sorted(snapshot.classes, key=lambda one: one.name):
+def class_images(snapshot: Snapshot) -> Iterator[status_document.ClassImage]:
+    """Yield the image in use, with startup times, for each EC2NodeClass and architecture whose first bake has begun."""
+    for node_class in sorted(snapshot.classes, key=lambda node_class: node_class.name):
         for architecture, record in sorted(bake_records(node_class.meta.annotations).items()):
-            baked, plain = record.seconds(record.proven or record.image), record.seconds(PLAIN)
-            yield f.ClassImage(node_class.name, architecture, record.proven, baked, plain)
+            # ``proven`` is the baked image that has passed its test. Without one, the last baked image's time is shown.
+            baked_seconds = record.seconds(record.proven or record.image)
+            base_seconds = record.seconds(PLAIN)
+            yield status_document.ClassImage(node_class.name, architecture, record.proven, baked_seconds, base_seconds)

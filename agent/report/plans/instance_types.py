@@ -1,4 +1,11 @@
-"""Lists instance types with their allocatable resources, prices and zones, and why some cannot be launched."""
+"""Lists instance types for `joinery types`, with their allocatable resources, prices and zones.
+
+Users want to know why a NodePool never launches some type. So ``list_instance_types`` keeps the types that a pool or
+its EC2NodeClass rules out, and gives each the first reason that applies. The list can be formatted as a table
+(``text``), as JSON (``document``), or as a file for `joinery plan --catalog` (``catalog``).
+
+An *offering* is an instance type in one zone with one capacity type, as in Karpenter.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -25,14 +32,21 @@ Order = Literal["name", "cpu", "memory", "pods", "on-demand", "spot"]
 
 
 class ListedType(msgspec.Struct, frozen=True):
-    """An instance type in the list. The field ``out`` says why the type cannot be launched; it is empty otherwise."""
+    """An instance type in the list."""
 
     type: InstanceType
     out: str = ""
+    """Why the type cannot be launched. Empty if it can be."""
 
     def price(self, capacity_type: str) -> int | None:
         """Return the cheapest zone's price in nano-dollars per hour, or None if this capacity type is not offered."""
-        return min((o.price_nano_usd for o in self.type.offerings if o.capacity_type == capacity_type), default=None)
+        prices = (
+            offering.price_nano_usd for offering in self.type.offerings if offering.capacity_type == capacity_type
+        )
+        return min(prices, default=None)
+
+
+# Which types can be launched
 
 
 def list_instance_types(
@@ -51,99 +65,124 @@ def list_instance_types(
         node_class: The class whose images and subnets are checked.
         unable: Names of the types that lack a feature the class requires.
     """
-    mentioned = frozenset(normalized(r.key) for kind in types for r in kind.requirements)
+    type_label_keys: set[str] = set()
+    for instance_type in types:
+        type_label_keys.update(normalized(requirement.key) for requirement in instance_type.requirements)
+
     entries = []
-    for kind in types:
-        out = _why_not_launchable(kind, mentioned, pool, node_class)
-        if node_class is not None and kind.name in unable:
-            out = f"it cannot do what EC2NodeClass {node_class.name} asks for (connectionTracking or cpuOptions)"
-        if not out and pool is not None:
-            usable = _allowed_offerings(_requirements_by_key(pool), _reachable_offerings(kind, node_class))
-            entries.append(ListedType(msgspec.structs.replace(kind, offerings=usable)))
+    for instance_type in types:
+        reason = _why_not_launchable(instance_type, type_label_keys, pool, node_class)
+        if node_class is not None and instance_type.name in unable:
+            reason = f"it cannot do what EC2NodeClass {node_class.name} asks for (connectionTracking or cpuOptions)"
+
+        if not reason and pool is not None:
+            offerings = _allowed_offerings(_requirements_by_key(pool), _reachable_offerings(instance_type, node_class))
+            entries.append(ListedType(msgspec.structs.replace(instance_type, offerings=offerings)))
         else:
-            entries.append(ListedType(kind, out))
+            entries.append(ListedType(instance_type, reason))
     return tuple(entries)
 
 
 def _why_not_launchable(
-    kind: InstanceType, mentioned: Collection[str], pool: NodePool | None, node_class: NodeClass | None
+    instance_type: InstanceType, type_label_keys: Collection[str], pool: NodePool | None, node_class: NodeClass | None
 ) -> str:
     """Return the first reason why the instance type cannot be launched, or "" if it can be.
 
-    ``mentioned`` holds every label key that any instance type has.
+    ``type_label_keys`` has every label key that any instance type has.
     """
-    if kind.allocatable.overdrawn:
+    if instance_type.allocatable.overdrawn:
         return "the kubelet would reserve more than it has"
-    offerings = _reachable_offerings(kind, node_class)
+
+    offerings = _reachable_offerings(instance_type, node_class)
     if node_class is not None:
-        offered = type_labels(kind.requirements).get(names.ARCH)
-        architectures = sorted({image.architecture for image in node_class.images})
-        if architectures and not any(offered.allows(a) for a in architectures):
-            return f"EC2NodeClass {node_class.name} has images for {', '.join(architectures)} only"
-        if not offerings and _reachable_offerings(kind, None):
+        type_architecture = type_labels(instance_type.requirements).get(names.ARCH)
+        image_architectures = sorted({image.architecture for image in node_class.images})
+        has_image = any(type_architecture.allows(architecture) for architecture in image_architectures)
+        if image_architectures and not has_image:
+            return f"EC2NodeClass {node_class.name} has images for {', '.join(image_architectures)} only"
+        if not offerings and _reachable_offerings(instance_type, node_class=None):
             return f"EC2NodeClass {node_class.name} has no subnet in a zone that offers it"
     if not offerings:
         return "it has no price in any zone"
-    return _why_pool_refuses(pool, kind, offerings, mentioned) if pool is not None else ""
+
+    if pool is None:
+        return ""
+    return _why_pool_excludes(pool, instance_type, offerings, type_label_keys)
 
 
-def _why_pool_refuses(
-    pool: NodePool, kind: InstanceType, offerings: Sequence[Offering], mentioned: Collection[str]
+def _why_pool_excludes(
+    pool: NodePool, instance_type: InstanceType, offerings: Sequence[Offering], type_label_keys: Collection[str]
 ) -> str:
-    """Return why the pool rules out the instance type, or "" if the type is allowed.
-
-    Checks labels, offerings, limits and minimum size, in that order. ``mentioned`` holds every label key that any
-    instance type has. Requirements on other keys are skipped, because the pool sets those labels itself.
-    """
-    described, wanted = type_labels(kind.requirements), _requirements_by_key(pool)
-    for key, entries in wanted.items():
-        values = Requirements.of(entries).get(key)
-        if key in OF_OFFERINGS or key not in mentioned:  # the pool itself sets labels that no type has
+    """Return why the pool rules out the instance type, or "" if the type is allowed."""
+    labels = type_labels(instance_type.requirements)
+    requirements_by_key = _requirements_by_key(pool)
+    for key, requirements in requirements_by_key.items():
+        allowed_values = Requirements.of(requirements).get(key)
+        # The labels of offerings, such as the zone, are checked below. Labels that no type has are set by the pool.
+        if key in OF_OFFERINGS or key not in type_label_keys:
             continue
-        if key not in described.by_key and not values.absent:
-            return f"the pool requires {_requirements_text(entries)}, but it has no such label"
-        if not described.get(key).intersects(values):
-            has = ", ".join(sorted(described.get(key).distinct()))
-            return f"the pool requires {_requirements_text(entries)}, but it is {has}"
-    if not _allowed_offerings(wanted, offerings):
-        required = _requirements_text(e for k in OF_OFFERINGS for e in wanted.get(k, ()))
+        may_be_absent = allowed_values.absent
+        if key not in labels.by_key and not may_be_absent:
+            return f"the pool requires {_requirements_text(requirements)}, but it has no such label"
+        if not labels.get(key).intersects(allowed_values):
+            actual_values = ", ".join(sorted(labels.get(key).distinct()))
+            return f"the pool requires {_requirements_text(requirements)}, but it is {actual_values}"
+
+    if not _allowed_offerings(requirements_by_key, offerings):
+        required = _requirements_text(_offering_requirements(requirements_by_key))
         return f"it is not offered as the pool requires: {required}"
-    for name, limit in pool.limits.items():
-        if kind.capacity.amount(name) > limit:
-            return f"one node of it would exceed spec.limits.{name} of the pool"
-    if too_small(pool, kind):
-        return f"it has less than {LEAST_MEMORY_MIB >> 10} GiB, and NodePool {pool.name} does not ask for such a size"
+    for resource, limit in pool.limits.items():
+        if instance_type.capacity.amount(resource) > limit:
+            return f"one node of it would exceed spec.limits.{resource} of the pool"
+    if too_small(pool, instance_type):
+        min_gib = LEAST_MEMORY_MIB // 1024
+        return f"it has less than {min_gib} GiB, and NodePool {pool.name} does not ask for such a size"
     return ""
 
 
-def _reachable_offerings(kind: InstanceType, node_class: NodeClass | None) -> tuple[Offering, ...]:
+def _reachable_offerings(instance_type: InstanceType, node_class: NodeClass | None) -> tuple[Offering, ...]:
     """Return the type's available offerings in the zones where the node class has a subnet.
 
     Without a node class, or if the class has no subnets, all zones count.
     """
     zones = {subnet.zone for subnet in node_class.subnets} if node_class is not None else ()
-    return tuple(o for o in kind.offerings if o.available and (not zones or o.zone in zones))
+    available = (offering for offering in instance_type.offerings if offering.available)
+    return tuple(offering for offering in available if not zones or offering.zone in zones)
 
 
 def _requirements_by_key(pool: NodePool) -> Mapping[str, Sequence[Requirement]]:
     """Return the pool's requirements, grouped by label key. Each pool label counts as an ``In`` requirement."""
-    wanted = defaultdict[str, list[Requirement]](list)
-    for entry in (*pool.requirements, *(Requirement(key, "In", (value,)) for key, value in pool.labels.items())):
-        wanted[normalized(entry.key)].append(entry)
-    return wanted
+    label_requirements = [Requirement(key, "In", (value,)) for key, value in pool.labels.items()]
+    requirements_by_key: dict[str, list[Requirement]] = defaultdict(list)
+    for requirement in (*pool.requirements, *label_requirements):
+        requirements_by_key[normalized(requirement.key)].append(requirement)
+    return requirements_by_key
+
+
+def _offering_requirements(requirements_by_key: Mapping[str, Sequence[Requirement]]) -> list[Requirement]:
+    """Return the requirements that apply to offerings, such as those on the zone and the capacity type."""
+    requirements: list[Requirement] = []
+    for key in OF_OFFERINGS:
+        requirements += requirements_by_key.get(key, ())
+    return requirements
 
 
 def _allowed_offerings(
-    wanted: Mapping[str, Sequence[Requirement]], offerings: Iterable[Offering]
+    requirements_by_key: Mapping[str, Sequence[Requirement]], offerings: Iterable[Offering]
 ) -> tuple[Offering, ...]:
-    """Return the offerings whose zone and capacity type meet the ``wanted`` requirements."""
-    requirements = Requirements.of(entry for key in OF_OFFERINGS for entry in wanted.get(key, ()))
+    requirements = Requirements.of(_offering_requirements(requirements_by_key))
     return tuple(offering for offering in offerings if is_allowed(requirements, offering))
 
 
-def _requirements_text(entries: Iterable[Requirement]) -> str:
-    """Format requirements for people: ``karpenter.sh/capacity-type In spot, on-demand``."""
-    return " and ".join(f"{e.key} {e.operator} {', '.join(e.values)}".rstrip() for e in entries)
+def _requirements_text(requirements: Iterable[Requirement]) -> str:
+    """Format requirements for a message: ``karpenter.sh/capacity-type In spot, on-demand``."""
+    phrases = []
+    for requirement in requirements:
+        phrases.append(f"{requirement.key} {requirement.operator} {', '.join(requirement.values)}".rstrip())
+    return " and ".join(phrases)
+
+
+# The table
 
 
 def sort_types(types: Iterable[ListedType], by: Order) -> list[ListedType]:
@@ -161,45 +200,46 @@ def sort_types(types: Iterable[ListedType], by: Order) -> list[ListedType]:
 
 def text(types: Sequence[ListedType], *, wide: bool = False) -> str:
     """Return a table of instance types, with allocatable resources and the hourly price in the cheapest zone."""
-    head = ["NAME", "ARCH", "CPU", "MEMORY", "PODS", "ON-DEMAND", "SPOT", "ZONES"]
-    head += ["DEVICES", "LOCAL-DISK", "NETWORK"] if wide else []
-    head.append("OUT BECAUSE" if any(listed.out for listed in types) else "")
-    rows = [[*_row(listed), *(_wide_cells(listed.type) if wide else ()), listed.out] for listed in types]
-    return "".join(f"{line}\n" for line in aligned([head, *rows]))
+    headings = ["NAME", "ARCH", "CPU", "MEMORY", "PODS", "ON-DEMAND", "SPOT", "ZONES"]
+    if wide:
+        headings += ["DEVICES", "LOCAL-DISK", "NETWORK"]
+    headings.append("OUT BECAUSE" if any(entry.out for entry in types) else "")
+
+    rows = [headings]
+    for entry in types:
+        wide_cells = _wide_cells(entry.type) if wide else []
+        rows.append([*_cells(entry), *wide_cells, entry.out])
+    return "".join(f"{line}\n" for line in aligned(rows))
 
 
-def _row(entry: ListedType) -> list[str]:
+def _cells(entry: ListedType) -> list[str]:
     """Return a type's table cells: name, architecture, CPU, memory, pods, on-demand and spot price, zones."""
-    free, labels = entry.type.allocatable, type_labels(entry.type.requirements)
-    amounts = [format_rounded(name, free.amount(name)) for name in (CPU, MEMORY, PODS)]
-    prices = [_money(entry.price(capacity_type)) for capacity_type in ("on-demand", "spot")]
-    zones = sorted({offering.zone for offering in entry.type.offerings})
-    return [
-        entry.type.name,
-        ",".join(sorted(labels.get(names.ARCH).distinct())),
-        *amounts,
-        *prices,
-        ",".join(zones),
-    ]
+    instance_type = entry.type
+    architectures = sorted(type_labels(instance_type.requirements).get(names.ARCH).distinct())
+    amounts = [format_rounded(resource, instance_type.allocatable.amount(resource)) for resource in (CPU, MEMORY, PODS)]
+    prices = [_price_cell(entry.price(capacity_type)) for capacity_type in ("on-demand", "spot")]
+    zones = sorted({offering.zone for offering in instance_type.offerings})
+    return [instance_type.name, ",".join(architectures), *amounts, *prices, ",".join(zones)]
 
 
-def _wide_cells(kind: InstanceType) -> list[str]:
+def _wide_cells(instance_type: InstanceType) -> list[str]:
     """Return the extra cells of the wide table: devices, local disk and network bandwidth."""
-    labels = type_labels(kind.requirements)
-    devices = ",".join(f"{name}={count}" for name, count in kind.capacity.extended)
-    disk, network = (labels.get(f"karpenter.k8s.aws/instance-{name}").single for name in _MEASURED)
+    labels = type_labels(instance_type.requirements)
+    devices = ",".join(f"{name}={count}" for name, count in instance_type.capacity.extended)
+    disk = labels.get("karpenter.k8s.aws/instance-local-nvme").single
+    network = labels.get("karpenter.k8s.aws/instance-network-bandwidth").single
     return [devices or "-", f"{disk}GB" if disk else "-", f"{network}Mbit/s" if network else "-"]
 
 
-_MEASURED: Final = ("local-nvme", "network-bandwidth")
+def _price_cell(nano_usd: int | None) -> str:
+    return "-" if nano_usd is None else f"{dollars(nano_usd):.4f}"
 
 
-def _money(nano: int | None) -> str:
-    return "-" if nano is None else f"{dollars(nano):.4f}"
+# JSON
 
 
 def document(types: Iterable[ListedType], currency: str) -> Json:
-    """Return the list as JSON: each type's catalogue entry, its allocatable resources, and why it is ruled out."""
+    """Return the list as JSON: each type's catalog entry, its allocatable resources, and why it is ruled out."""
     items = [
         {
             **_type_json(entry.type),
@@ -216,18 +256,18 @@ def catalog(types: Iterable[InstanceType]) -> bytes:
 
     The format is JSON, which is also valid YAML, with one line per type.
     """
-    lines = ",\n".join(msgspec.json.encode(_type_json(kind)).decode() for kind in types)
+    lines = ",\n".join(msgspec.json.encode(_type_json(instance_type)).decode() for instance_type in types)
     head = f'{{"apiVersion": "{API_VERSION}", "kind": "InstanceTypeCatalog", "instanceTypes": ['
     return f"{head}\n{lines}\n]}}\n".encode()
 
 
-def _type_json(kind: InstanceType) -> Json:
+def _type_json(instance_type: InstanceType) -> Json:
     return {
-        "name": kind.name,
-        "capacity": format_resources(kind.capacity),
-        "overhead": format_resources(kind.overhead),
-        "requirements": [_requirement_json(r) for r in kind.requirements],
-        "offerings": [_offering_json(o) for o in kind.offerings],
+        "name": instance_type.name,
+        "capacity": format_resources(instance_type.capacity),
+        "overhead": format_resources(instance_type.overhead),
+        "requirements": [_requirement_json(requirement) for requirement in instance_type.requirements],
+        "offerings": [_offering_json(offering) for offering in instance_type.offerings],
     }
 
 
@@ -236,14 +276,14 @@ def _requirement_json(requirement: Requirement) -> Json:
 
 
 def _offering_json(offering: Offering) -> Json:
-    written: Json = {
+    body: Json = {
         "zone": offering.zone,
         "capacityType": offering.capacity_type,
         "price": dollars(offering.price_nano_usd),
         "available": offering.available,
     }
     if offering.requirements:
-        written["requirements"] = [_requirement_json(r) for r in offering.requirements]
+        body["requirements"] = [_requirement_json(requirement) for requirement in offering.requirements]
     if offering.reservation_capacity is not None:
-        written["reservationCapacity"] = offering.reservation_capacity
-    return written
+        body["reservationCapacity"] = offering.reservation_capacity
+    return body

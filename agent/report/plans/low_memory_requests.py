@@ -1,4 +1,8 @@
-"""Prints the workloads that use more memory than they request, for `joinery workloads`."""
+"""Formats the part of `joinery workloads` that lists the workloads which use more memory than they request.
+
+kube-scheduler places pods by their requests, so such pods can overfill a node. Each row shows one pod's peak use, its
+request, and the recommended request. ``core.forecast.low_memory_requests`` computes these.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -10,33 +14,38 @@ from agent.report.formatting.json_output import Json
 from agent.report.plans.workloads_summary import Section, named_rows, to_do, why
 
 _HEADINGS: Final = ("USES", "REQUESTS", "SHOULD REQUEST")
-_WHY: Final = "the scheduler places pods by their requests, so these can overfill a node and be evicted"
-_DO: Final = "raise resources.requests.memory until a pod's containers together request the last figure"
+_EXPLANATION: Final = "the scheduler places pods by their requests, so these can overfill a node and be evicted"
+_ADVICE: Final = "raise resources.requests.memory until a pod's containers together request the last figure"
 
 
-def section(found: Sequence[LowRequest], width: int) -> Section:
-    """Return the part of the screen with a row for each workload. ``found`` must not be empty."""
-    names = ["", *(f"{one.workload.namespace}/{one.workload.name}" for one in found)]
-    cells = [(f"{one.used_mib}Mi", _requested(one), f"{one.advised_mib}Mi") for one in found]
-    rows = named_rows(list(zip(names, aligned([_HEADINGS, *cells]), strict=True)), width)
-    heading = f"Uses more memory than it requests ({len(found)})"
-    return Section(heading, [*rows, *why([_WHY], width), *to_do([_DO], width)])
+def section(low_requests: Sequence[LowRequest], width: int) -> Section:
+    """Return the section of the screen, with a row for each workload. ``low_requests`` must not be empty."""
+    names = [""]  # the row of headings has no name
+    cells = []
+    for request in low_requests:
+        names.append(f"{request.workload.namespace}/{request.workload.name}")
+        cells.append((f"{request.used_mib}Mi", _request_cell(request), f"{request.advised_mib}Mi"))
+
+    figures = aligned([_HEADINGS, *cells])
+    rows = named_rows(list(zip(names, figures, strict=True)), width)
+    heading = f"Uses more memory than it requests ({len(low_requests)})"
+    return Section(heading, [*rows, *why([_EXPLANATION], width), *to_do([_ADVICE], width)])
 
 
-def _requested(one: LowRequest) -> str:
-    if not one.is_request_known:
-        return "less"
-    return f"{one.requested_bytes // MIB}Mi" if one.requested_bytes else "none"
+def _request_cell(request: LowRequest) -> str:
+    if not request.is_request_known:
+        return "less"  # the workload has no pod at the moment, but an earlier one requested less than it used
+    return f"{request.requested_bytes // MIB}Mi" if request.requested_bytes else "none"
 
 
-def document(one: LowRequest) -> Json:
+def document(request: LowRequest) -> Json:
     """Return one workload's use and requests as JSON."""
-    workload = one.workload
+    workload = request.workload
     return {
         "namespace": workload.namespace,
         "name": workload.name,
         "kind": "Pod" if workload.kind == "pod" else workload.kind,
-        "usedBytes": one.used_mib * MIB,
-        "requestedBytes": one.requested_bytes if one.is_request_known else None,
-        "advisedRequest": f"{one.advised_mib}Mi",
+        "usedBytes": request.used_mib * MIB,
+        "requestedBytes": request.requested_bytes if request.is_request_known else None,
+        "advisedRequest": f"{request.advised_mib}Mi",
     }

@@ -1,7 +1,9 @@
-"""Formats a plan as JSON: ``apiVersion: joinery.sh/v1alpha1``, ``kind: Plan``.
+"""Formats a plan as JSON for `joinery plan -o json`: ``apiVersion: joinery.sh/v1alpha1``, ``kind: Plan``.
+
+A plan is the result of one decision: the nodes to launch and to disrupt, and where each pending pod is placed.
 
 The fields are a contract (docs/reference/json.md): they may be added, but never renamed or dropped. Prices are numbers
-in dollars per hour, and resource amounts are strings. The names of new claims are not included.
+in dollars per hour, and resource amounts are strings. A new node has no name here; others refer to its launch's ``id``.
 """
 
 from agent.model import names
@@ -22,22 +24,24 @@ def encode(plan: Plan) -> bytes:
 
 
 def document(plan: Plan) -> Json:
-    """Return the plan as a dictionary ready for JSON: actions, placements, refusals, blocked nodes and prices."""
-    launches = plan.launches
-    first = max((launch.id for launch in launches), default=-1) + 1
-    return {
+    """Return the plan as a dictionary that is ready to be encoded as JSON."""
+    body: Json = {
         "apiVersion": API_VERSION,
         "kind": "Plan",
         "now": rfc3339(plan.now),
-        "actions": [
-            *(_launch_json(launch) for launch in launches),
-            *(_disruption_json(first + n, action) for n, action in enumerate(disruptions(plan))),
-        ],
-        **({"builders": builders} if (builders := [builder_json(b) for b in builder_launches(plan)]) else {}),
-        "placements": {p.pod: _destination_json(p) for p in plan.placements},
-        "unschedulable": [_refusal_json(refusal) for refusal in sorted(plan.refusals, key=lambda r: r.pod)],
+        "actions": _actions_json(plan),
+    }
+    # A builder is a temporary instance from which Joinery makes an AMI. Most plans have none, and lack the key.
+    if builders := builder_launches(plan):
+        body["builders"] = [builder_json(builder) for builder in builders]
+
+    failures = sorted(plan.refusals, key=lambda failure: failure.pod)
+    return body | {
+        "placements": {placement.pod: _target_json(placement) for placement in plan.placements},
+        "unschedulable": [_unschedulable_json(failure) for failure in failures],
         "blocked": [
-            {"node": b.node, "reason": b.reason, "blocker": b.blocker, "message": b.message} for b in plan.blocked
+            {"node": blocked.node, "reason": blocked.reason, "blocker": blocked.blocker, "message": blocked.message}
+            for blocked in plan.blocked
         ],
         "pricePerHour": {
             "before": dollars(plan.price.before),
@@ -52,8 +56,18 @@ def disruptions(plan: Plan) -> tuple[DisruptNode, ...]:
     return tuple(action for action in plan.actions if isinstance(action, DisruptNode))
 
 
+def _actions_json(plan: Plan) -> list[Json]:
+    """Return the launches, and then the disruptions. Only launches have an ID, so the disruptions continue theirs."""
+    launches = plan.launches
+    actions = [_launch_json(launch) for launch in launches]
+    first_free_id = max((launch.id for launch in launches), default=-1) + 1
+    for action_id, disruption in enumerate(disruptions(plan), start=first_free_id):
+        actions.append(_disruption_json(action_id, disruption))
+    return actions
+
+
 def _launch_json(launch: Launch) -> Json:
-    draft = launch.draft
+    draft = launch.draft  # the NodeClaim that would be created
     labels = draft.labels | {names.NODEPOOL: str(draft.pool), names.NODECLASS: str(draft.node_class)}
     return {
         "action": "launch",
@@ -65,7 +79,7 @@ def _launch_json(launch: Launch) -> Json:
         "capacityType": launch.capacity_type,
         "price": dollars(launch.price_nano_usd),
         "instanceTypes": launch.instance_types,
-        "requirements": [_requirement_json(r) for r in draft.requirements],
+        "requirements": [_requirement_json(requirement) for requirement in draft.requirements],
         "labels": dict(sorted(labels.items())),
         "annotations": dict(sorted(draft.annotations.items())),
         "taints": _taints_json(draft.taints),
@@ -77,10 +91,10 @@ def _launch_json(launch: Launch) -> Json:
     }
 
 
-def _disruption_json(number: int, action: DisruptNode) -> Json:
+def _disruption_json(action_id: int, action: DisruptNode) -> Json:
     return {
         "action": "disrupt",
-        "id": number,
+        "id": action_id,
         "nodes": [action.node.name] if action.node is not None else [],
         "nodeClaims": [action.claim.name],
         "reason": action.reason.code,
@@ -101,17 +115,18 @@ def _requirement_json(requirement: Requirement) -> Json:
 
 
 def _taints_json(taints: tuple[Taint, ...]) -> list[Json]:
-    return [{"key": t.key, "value": t.value, "effect": t.effect} for t in taints]
+    return [{"key": taint.key, "value": taint.value, "effect": taint.effect} for taint in taints]
 
 
-def _destination_json(placement: Placement) -> Json:
+def _target_json(placement: Placement) -> Json:
+    """Return where a pod is placed: on a launch of this plan, on a node, or on a NodeClaim that has no node yet."""
     if placement.launch is not None:
         return {"launch": placement.launch}
-    return {"node": placement.node} if placement.node is not None else {"nodeClaim": placement.claim}
+    if placement.node is not None:
+        return {"node": placement.node}
+    return {"nodeClaim": placement.claim}
 
 
-def _refusal_json(refusal: Refusal) -> Json:
-    return {
-        "pod": refusal.pod,
-        "reasons": [{"nodePool": pool, "message": r.message, "code": r.code} for pool, r in refusal.reasons],
-    }
+def _unschedulable_json(failure: Refusal) -> Json:
+    reasons = [{"nodePool": pool, "message": reason.message, "code": reason.code} for pool, reason in failure.reasons]
+    return {"pod": failure.pod, "reasons": reasons}

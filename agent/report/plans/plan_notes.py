@@ -1,5 +1,13 @@
-"""The notes printed with a plan: where its prices come from, and what limits it."""
+"""Produces the notes that `joinery plan` prints with a plan.
 
+A plan's table says what Joinery would launch, but not what may make that misleading: pods without memory requests,
+prices that are only estimates, T instances that cost more under load, or limits that would slow the daemon down. Each
+such caveat becomes one note, which is a message without a capital letter or a period.
+
+``notes`` is the entry point. ``prices`` adds notes for a plan that uses Joinery's bundled prices.
+"""
+
+import math
 from collections.abc import Iterable, Iterator
 
 from agent.aws.catalog_for_manifests import ShippedTypes
@@ -18,77 +26,112 @@ from agent.model.plan import DecisionSettings, Plan, Snapshot
 from agent.model.reasons import count
 from agent.report.plans.plan_text import money
 
-_BRAKES = {"LaunchRate": "launchesPerMinute", "MaxNodes": "maxNodes", "MaxPricePerHour": "maxPricePerHour"}
-"""The setting behind each refusal code that comes from one of the daemon's own limits."""
+_SETTING_BY_REASON_CODE = {
+    "LaunchRate": "launchesPerMinute",
+    "MaxNodes": "maxNodes",
+    "MaxPricePerHour": "maxPricePerHour",
+}
+"""The reason codes of pods that are unschedulable because of a limit of the daemon, and the setting for that limit."""
 
 
 def prices(shipped: ShippedTypes, pools: Iterable[NodePool]) -> Iterator[str]:
-    """Yield notes on where a plan's instance types, prices and zones come from.
-
-    The notes are for a plan that uses the data shipped with Joinery, because no catalogue was given.
-    """
+    """Yield notes on the instance types, prices and zones of a plan that uses the data bundled with Joinery."""
     table = shipped.table
-    exact = "exact for on-demand" if table.exact else "not exact"
+    accuracy = "exact for on-demand" if table.exact else "not exact"
     yield (
-        f"using the instance types and prices that come with Joinery ({table.source}; {table.date}; {exact}), with "
+        f"using the instance types and prices that come with Joinery ({table.source}; {table.date}; {accuracy}), with "
         "spot at the on-demand price, its maximum; to use others: --catalog"
     )
     if shipped.assumed:
         yield f"no zones are named, so {', '.join(shipped.zones)} are assumed"
-    elif any({names.ZONE, names.ZONE_ID}.isdisjoint(normalized(r.key) for r in pool.requirements) for pool in pools):
+    elif not all(_names_zones(pool) for pool in pools):
         yield f"for pools that name no zones, those named elsewhere are used: {', '.join(shipped.zones)}"
 
 
-def notes(snapshot: Snapshot, plan: Plan, brakes: DecisionSettings) -> Iterator[str]:
-    """Yield the notes to print with a plan, such as faults in manifests, limits on launches, and price caveats.
+def _names_zones(pool: NodePool) -> bool:
+    return any(normalized(requirement.key) in {names.ZONE, names.ZONE_ID} for requirement in pool.requirements)
 
-    Args:
-        snapshot: The state that the plan was made from.
-        plan: The plan.
-        brakes: The limits that the daemon would apply. The snapshot's own limits may be looser.
+
+def notes(snapshot: Snapshot, plan: Plan, daemon_limits: DecisionSettings) -> Iterator[str]:
+    """Yield the notes to print with a plan.
+
+    ``snapshot`` is the state that the plan was made from. Its settings may be looser than ``daemon_limits``, which are
+    those that the daemon would apply.
     """
     if paused(snapshot):
         yield "Joinery is paused: none of this happens until joinery resume"
-    for wrong in plan.bugs:
-        yield f"{wrong.part}: {wrong.message}, which is a bug in Joinery; this part is left out of the plan"
+    for bug in plan.bugs:
+        yield f"{bug.part}: {bug.message}, which is a bug in Joinery; this part is left out of the plan"
+    yield from _object_notes(snapshot, plan)
+    yield from _pod_memory_notes(snapshot, plan)
+    yield from _reserved_memory_notes(snapshot, plan)
+    yield from _static_pool_notes(snapshot, plan)
+    yield from _blocking_setting_notes(plan)
+    if _skips_cheaper_small_type(snapshot, plan.launches):
+        yield (
+            f"cheaper machines with less than {LEAST_MEMORY_MIB // 1024} GiB are not used, because the kubelet and "
+            f"DaemonSets need room too; to allow them, add a requirement on {names.INSTANCE_MEMORY} to the NodePool"
+        )
+    yield from burstable_notes(snapshot, plan.launches)
+    yield from _daemon_limit_notes(snapshot, len(plan.launches), daemon_limits)
+
+
+def _object_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
+    """Yield the plan's warnings about single objects, and the errors in NodeOverlays and CapacityBuffers."""
     for notice in plan.notices:
         if notice.reason.code in {"MarkIgnored", "ExpiresSoon", "UndeclaredTaint"}:
-            name = "/".join(filter(None, (notice.namespace, notice.name)))
+            name = "/".join(part for part in (notice.namespace, notice.name) if part)
             yield f"{notice.kind.lower()} {name}: {notice.reason.message}"
     for overlay in snapshot.overlays:
-        for fault in overlay.faults:
-            yield f"NodeOverlay {overlay.meta.name}: {fault}"
+        for error in overlay.faults:
+            yield f"NodeOverlay {overlay.meta.name}: {error}"
     for buffer in snapshot.buffers:
         if buffer.fault is not None:
             name = f"{buffer.meta.namespace}/{buffer.meta.name}"
             yield f"CapacityBuffer {name} keeps no room: {buffer.fault.message}"
-    placed = {placement.pod for placement in plan.placements} - plan.placeholders.keys()
-    counted = [pod for pod in with_used_memory(snapshot).pods if pod.key in placed]
-    if raised := sorted((pod for pod in counted if pod.excess_bytes), key=lambda pod: (-pod.excess_bytes, pod.key)):
-        others = f"; measured use also counts for {count(len(raised) - 1, 'other pod')}" if len(raised) > 1 else ""
-        yield f"pod {raised[0].key}: {use_and_request(raised[0])}{others}"
-    if unsized := without_memory_request(counted):
-        yield f"{request_no_memory([pod.key for pod in unsized])}, so their nodes may be far too small"
-    if above := limit_above_machine(snapshot.pods, machine_memory(snapshot, plan.placements, plan.launches)):
-        yield f"{above}; nodes are chosen by requests, so raise its request or lower its limit"
-    used = {launch.draft.node_class for launch in plan.launches} | {claim.node_class for claim in snapshot.claims}
-    if bare := [one.name for one in snapshot.classes if one.name in used and one.kubelet.lacks_reserve]:
+
+
+def _pod_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
+    """Yield notes on pods whose memory requests do not reflect what they use, or may use."""
+    placed_keys = {placement.pod for placement in plan.placements} - plan.placeholders.keys()
+    placed_pods = [pod for pod in with_used_memory(snapshot).pods if pod.key in placed_keys]
+
+    # Joinery plans with a pod's measured use if that exceeds its request. The difference is ``excess_bytes``.
+    above_request = [pod for pod in placed_pods if pod.excess_bytes]
+    if above_request:
+        worst_pod = min(above_request, key=lambda pod: (-pod.excess_bytes, pod.key))
+        other_count = len(above_request) - 1
+        others = f"; measured use also counts for {count(other_count, 'other pod')}" if other_count else ""
+        yield f"pod {worst_pod.key}: {use_and_request(worst_pod)}{others}"
+
+    if without_request := without_memory_request(placed_pods):
+        yield f"{request_no_memory([pod.key for pod in without_request])}, so their nodes may be far too small"
+
+    node_memory = machine_memory(snapshot, plan.placements, plan.launches)
+    if message := limit_above_machine(snapshot.pods, node_memory):
+        yield f"{message}; nodes are chosen by requests, so raise its request or lower its limit"
+
+
+def _reserved_memory_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
+    """Yield one note if any EC2NodeClass in use reserves no memory for the system."""
+    in_use = {launch.draft.node_class for launch in plan.launches} | {claim.node_class for claim in snapshot.claims}
+    classes = (node_class for node_class in snapshot.classes if node_class.name in in_use)
+    class_names = [node_class.name for node_class in classes if node_class.kubelet.lacks_reserve]
+    if class_names:
         yield (
-            f"EC2NodeClass {', '.join(bare)} reserves no memory for the system, so a full node may hang; add "
+            f"EC2NodeClass {', '.join(class_names)} reserves no memory for the system, so a full node may hang; add "
             f"spec.kubelet.systemReserved: {{memory: {SYSTEM_MEMORY_MIB}Mi}}, which replaces its nodes"
         )
-    yield from _static_pool_notes(snapshot, plan)
-    held = {code for r in plan.refusals for _, reason in r.reasons if (code := reason.code) in _BRAKES}
-    for code in sorted(held):
-        setting = _BRAKES[code]
+
+
+def _blocking_setting_notes(plan: Plan) -> Iterator[str]:
+    """Yield a note for each setting of the daemon that leaves pods unschedulable in this plan."""
+    codes: set[str] = set()
+    for failure in plan.refusals:
+        codes.update(reason.code for _pool, reason in failure.reasons)
+    for code in sorted(codes & _SETTING_BY_REASON_CODE.keys()):
+        setting = _SETTING_BY_REASON_CODE[code]
         yield f"the setting {setting} holds launches back; to plan with another value: --set {setting}=VALUE"
-    if _skips_cheaper_small_type(snapshot, plan.launches):
-        yield (
-            f"cheaper machines with less than {LEAST_MEMORY_MIB >> 10} GiB are not used, because the kubelet and "
-            f"DaemonSets need room too; to allow them, add a requirement on {names.INSTANCE_MEMORY} to the NodePool"
-        )
-    yield from burstable_notes(snapshot, plan.launches)
-    yield from _daemon_limit_notes(snapshot, len(plan.launches), brakes)
 
 
 def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[str]:
@@ -96,34 +139,41 @@ def burstable_notes(snapshot: Snapshot, launches: Iterable[Launch]) -> Iterator[
 
     The note gives the type's CPU baseline, and says whether using more is throttled or costs extra.
     """
-    for launch in {(x.instance_type, x.capacity_type): x for x in launches}.values():
-        family, _, size = launch.instance_type.partition(".")
-        if has_unknown_credits(launch.instance_type):
-            yield f"{launch.instance_type} is burstable: Joinery knows neither its baseline nor the price of more CPU"
-        baseline = t2_baseline(launch.instance_type) or BASELINES.get(size)
-        types = snapshot.instance_types.get(launch.draft.node_class, ())
-        kind = next((kind for kind in types if kind.name == launch.instance_type), None)
-        if baseline is None or kind is None or family not in {"t2", *SURPLUS_NANO_USD}:
+    launch_by_type = {(launch.instance_type, launch.capacity_type): launch for launch in launches}
+    for launch in launch_by_type.values():
+        name = launch.instance_type
+        family, _, size = name.partition(".")
+        if has_unknown_credits(name):
+            yield f"{name} is burstable: Joinery knows neither its baseline nor the price of more CPU"
+
+        baseline_percent = t2_baseline(name) or BASELINES.get(size)
+        class_types = snapshot.instance_types.get(launch.draft.node_class, ())
+        instance_type = next((candidate for candidate in class_types if candidate.name == name), None)
+        if baseline_percent is None or instance_type is None:
             continue
+
+        # By default a t2 is throttled when its credits are spent, while the later families pay for more.
         if family == "t2":
-            yield f"{kind.name} is burstable: once its credits are spent, it gives only {baseline:g}% of its CPUs"
-            continue
-        surplus = round(kind.capacity.cpu_milli / 1000 * (1 - baseline / 100) * SURPLUS_NANO_USD[family])
-        yield (
-            f"{launch.capacity_type} {kind.name} is burstable: {money(launch.price_nano_usd)} holds up to "
-            f"{baseline:g}% average use of its CPUs; at full load it costs {money(launch.price_nano_usd + surplus)}"
-        )
+            yield f"{name} is burstable: once its credits are spent, it gives only {baseline_percent:g}% of its CPUs"
+        elif family in SURPLUS_NANO_USD:
+            vcpus_above_baseline = instance_type.capacity.cpu_milli / 1000 * (1 - baseline_percent / 100)
+            full_load_price = launch.price_nano_usd + round(vcpus_above_baseline * SURPLUS_NANO_USD[family])
+            yield (
+                f"{launch.capacity_type} {name} is burstable: {money(launch.price_nano_usd)} holds up to "
+                f"{baseline_percent:g}% average use of its CPUs; at full load it costs {money(full_load_price)}"
+            )
 
 
 def _skips_cheaper_small_type(snapshot: Snapshot, launches: Iterable[Launch]) -> bool:
-    """Return whether some launch could have used a cheaper instance type, but for the default minimum of memory."""
-    small = {pool.name: _types_too_small(snapshot, pool) for pool in snapshot.pools}
-    return any(
-        launch.draft.requests.fits_in(kind.allocatable)
-        and any(offering.price_nano_usd < launch.price_nano_usd for offering in kind.offerings)
-        for launch in launches
-        for kind in small[launch.draft.pool]
-    )
+    """Return whether the default minimum of memory keeps some launch from using a cheaper instance type."""
+    small_types_by_pool = {pool.name: _types_too_small(snapshot, pool) for pool in snapshot.pools}
+    for launch in launches:
+        for small_type in small_types_by_pool[launch.draft.pool]:
+            if not launch.draft.requests.fits_in(small_type.allocatable):
+                continue
+            if any(offering.price_nano_usd < launch.price_nano_usd for offering in small_type.offerings):
+                return True
+    return False
 
 
 def _types_too_small(snapshot: Snapshot, pool: NodePool) -> list[InstanceType]:
@@ -131,13 +181,14 @@ def _types_too_small(snapshot: Snapshot, pool: NodePool) -> list[InstanceType]:
 
     The minimum is ``LEAST_MEMORY_MIB``. It does not apply if the pool has a requirement on type, size or memory.
     """
-    wanted = Requirements.of(pool.requirements)
-    return [
-        kind
-        for kind in snapshot.instance_types.get(pool.node_class, ())
-        if too_small(pool, kind)
-        and all(labels.intersects(wanted.get(key)) for key, labels in type_labels(kind.requirements))
-    ]
+    requirements = Requirements.of(pool.requirements)
+    small_types = []
+    for instance_type in snapshot.instance_types.get(pool.node_class, ()):
+        if not too_small(pool, instance_type):
+            continue
+        if all(values.intersects(requirements.get(key)) for key, values in type_labels(instance_type.requirements)):
+            small_types.append(instance_type)
+    return small_types
 
 
 def _static_pool_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
@@ -145,23 +196,22 @@ def _static_pool_notes(snapshot: Snapshot, plan: Plan) -> Iterator[str]:
 
     Other pools report such reasons on their pending pods, but a static pool may have no pending pods.
     """
-    static = {pool.name for pool in snapshot.pools if pool.replicas is not None}
+    static_pools = {pool.name for pool in snapshot.pools if pool.replicas is not None}
     for notice in plan.notices:
-        if notice.kind == "NodePool" and notice.name in static:
-            about, sentence = f"NodePool {notice.name}", notice.reason.message
-            yield sentence if about in sentence else f"{about} gets fewer nodes than it keeps: {sentence}"
+        if notice.kind == "NodePool" and notice.name in static_pools:
+            subject = f"NodePool {notice.name}"
+            message = notice.reason.message
+            yield message if subject in message else f"{subject} gets fewer nodes than it keeps: {message}"
 
 
-def _daemon_limit_notes(snapshot: Snapshot, launches: int, brakes: DecisionSettings) -> Iterator[str]:
-    """Yield a note if the plan exceeds the daemon's launchesPerMinute, and another if it exceeds maxNodes.
-
-    ``launches`` is the number of nodes that the plan launches.
-    """
-    if launches > brakes.launches_per_minute:
+def _daemon_limit_notes(snapshot: Snapshot, launch_count: int, limits: DecisionSettings) -> Iterator[str]:
+    """Yield a note if the plan exceeds the daemon's launchesPerMinute, and another if it exceeds maxNodes."""
+    if launch_count > limits.launches_per_minute:
+        minutes = math.ceil(launch_count / limits.launches_per_minute)
         yield (
-            f"the daemon launches at most {brakes.launches_per_minute} nodes a minute (launchesPerMinute), so this "
-            f"plan would take {-(-launches // brakes.launches_per_minute)} minutes"
+            f"the daemon launches at most {limits.launches_per_minute} nodes a minute (launchesPerMinute), so this "
+            f"plan would take {minutes} minutes"
         )
-    nodes = len(snapshot.claims) + launches
-    if nodes > brakes.max_nodes:
-        yield f"the daemon stops at {brakes.max_nodes} nodes (maxNodes), but this plan needs {nodes}"
+    node_count = len(snapshot.claims) + launch_count
+    if node_count > limits.max_nodes:
+        yield f"the daemon stops at {limits.max_nodes} nodes (maxNodes), but this plan needs {node_count}"

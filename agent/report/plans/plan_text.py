@@ -1,12 +1,24 @@
-"""Formats a plan as text: a row with a reason for each launch, disruption, kept node and refusal, then a summary.
+"""Formats a plan as the table that `joinery plan` prints.
 
-If the pods' preferences make the plan noticeably more expensive, a last line gives the extra cost. That cost is found
-by planning a second time with preferences ignored.
+A plan is the result of one decision on a snapshot of the cluster. Each row shows one part of it, with its reason, and
+begins with a sign:
+
+    +  a launch
+    -  a disruption, or the deletion of a NodeClaim
+    =  the use of existing capacity
+    !  something that is blocked or waits
+    x  a pod or a ProvisioningRequest that gets no node
+
+A summary follows. If the pods' scheduling preferences make the plan noticeably more expensive, a last line gives the
+extra cost.
+
+A *placeholder* is a pod that exists only in the plan. It reserves capacity for a NodePool, a CapacityBuffer or a
+ProvisioningRequest.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -27,14 +39,10 @@ from agent.report.formatting.money_and_units import first_and_count
 from agent.report.plans.image_baking import builder_launches, describe_builder
 from agent.report.plans.plan_json import disruptions
 
-_COLOURS: Final = {"+": "\033[32m", "-": "\033[31m", "!": "\033[33m", "x": "\033[31m", "=": ""}
-_PLAIN: Final = "\033[0m"
-_DECIMALS: Final = 9
+_ANSI_COLOR_BY_SIGN: Final = {"+": "\033[32m", "-": "\033[31m", "!": "\033[33m", "x": "\033[31m", "=": ""}
+_ANSI_RESET: Final = "\033[0m"
+_MAX_DECIMALS: Final = 9
 """The decimals needed for one nano-dollar, the smallest price."""
-
-Row = tuple[str, str, str, str, str, str]
-"""The cells of a row: sign, verb, object, price, pool, reason."""
-_REASON: Final = 5
 _REQUEST_VERBS: Final = {
     "Waiting": ("!", "wait"),
     "Refused": ("x", "refuse"),
@@ -46,10 +54,20 @@ _REQUEST_VERBS: Final = {
 }
 """The sign and verb of a ProvisioningRequest's row, by its state."""
 NAMED: Final = 10
-"""Well-packed nodes get a row each up to this number, and share one row above it."""
-
+"""Nodes that are already as cheap as possible get a row each up to this number, and share one row above it."""
 LEAST_PERMILLE = 50
 """The extra cost of preferences is reported only above this many thousandths of the cost without them."""
+
+
+class Row(NamedTuple):
+    """The cells of one row of the table."""
+
+    sign: str
+    verb: str
+    subject: str
+    price: str = ""
+    pool: str = ""
+    reason: str = ""
 
 
 def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
@@ -57,22 +75,22 @@ def render(snapshot: Snapshot, plan: Plan, *, colour: bool = False) -> str:
 
     If pending pods have preferences, this plans a second time to report what the preferences cost.
     """
-    kinds = {claim.name: claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims}
-    rows = [launch_row(launch, plan.placeholders) for launch in plan.launches]
-    rows += [disruption_row(action, kinds.get(ClaimName(action.claim.name), "")) for action in disruptions(plan)]
-    given_up = (action for action in plan.actions if isinstance(action, DeleteClaim))
-    rows += [("-", "delete", f"NodeClaim {a.claim.name}", "", "", a.reason.message) for a in given_up]
-    rows += [
-        ("+", "builder", describe_builder(b), money(b.price_nano_usd), "", f"at most that price; {b.reason.message}")
-        for b in builder_launches(plan)
+    rows = [
+        *(launch_row(launch, plan.placeholders) for launch in plan.launches),
+        *_removal_rows(snapshot, plan),
+        *_builder_rows(plan),
+        *_separation_rows(snapshot, plan),
+        *_placement_rows(plan),
+        *_blocked_rows(snapshot, plan),
+        # The placeholders of a ProvisioningRequest are covered by that request's row.
+        *refusal_rows(failure for failure in plan.refusals if not request_of(failure.pod)),
+        *_request_rows(snapshot, plan),
     ]
-    rows += _placement_rows(snapshot, plan)
-    rows += _kept_rows(snapshot, plan)
-    rows += refusal_rows(refusal for refusal in plan.refusals if not request_of(refusal.pod))
-    rows += _request_rows(snapshot, plan)
-    more = cost_of_preferences(snapshot, plan)
-    preferences = [f"keeping preferences costs {money(more)} more than ignoring them"] if more is not None else []
-    return "\n".join([*table(rows, colour=colour), _summary(plan), *preferences]) + "\n"
+    lines = [*table(rows, colour=colour), _summary(plan)]
+    extra_cost = cost_of_preferences(snapshot, plan)
+    if extra_cost is not None:
+        lines.append(f"keeping preferences costs {money(extra_cost)} more than ignoring them")
+    return "\n".join(lines) + "\n"
 
 
 def money(nano_usd: int, *, sign: bool = False) -> str:
@@ -83,187 +101,261 @@ def money(nano_usd: int, *, sign: bool = False) -> str:
     """
     amount = dollars(abs(nano_usd))
     decimals = 3
-    while amount and amount < 10.0 ** (1 - decimals) and decimals < _DECIMALS:
+    while amount and amount < 10.0 ** (1 - decimals) and decimals < _MAX_DECIMALS:
         decimals += 1
-    before = "-" if nano_usd < 0 else "+" if sign else ""
-    return f"{before}${amount:.{decimals}f}/h"
+
+    prefix = ""
+    if nano_usd < 0:
+        prefix = "-"
+    elif sign:
+        prefix = "+"
+    return f"{prefix}${amount:.{decimals}f}/h"
 
 
 def describe_launch(launch: Launch) -> str:
     """Describe a launch in one phrase: its offering, pool and price, and the number of fallback types."""
-    also = f", or {others}" if (others := _fallback_types_text(launch)) else ""
-    offering = f"{launch.capacity_type} {launch.instance_type} {launch.zone}"
-    return f"{offering} of NodePool {launch.draft.pool} ({money(launch.price_nano_usd)}){also}"
+    fallbacks = _fallback_types_text(launch)
+    or_fallbacks = f", or {fallbacks}" if fallbacks else ""
+    return f"{_offering_text(launch)} of NodePool {launch.draft.pool} ({money(launch.price_nano_usd)}){or_fallbacks}"
+
+
+def _offering_text(launch: Launch) -> str:
+    return f"{launch.capacity_type} {launch.instance_type} {launch.zone}"
 
 
 def _fallback_types_text(launch: Launch) -> str:
     """Return a phrase for the types that EC2 may launch instead of the expected one; empty if there are none."""
-    others = len(launch.instance_types) - 1
-    return "one other type" if others == 1 else f"one of {others} other types" if others else ""
+    other_count = len(launch.instance_types) - 1
+    if not other_count:
+        return ""
+    return "one other type" if other_count == 1 else f"one of {other_count} other types"
 
 
 def purpose(pods: Collection[PodKey], placeholders: Mapping[PodKey, Placeholder], noun: str = "pending pod") -> str:
-    """Return a phrase that counts the real pods and names the first, and then those for whom room is kept."""
-    real = [key for key in pods if key not in placeholders]
-    askers = sorted({str(placeholders[key]) for key in pods if key in placeholders})
-    return " and ".join([f"{count(len(real), noun)}: {first_and_count(real)}", *askers] if real else askers)
+    """Return a phrase for what capacity is used for: the number of real pods, and the owners of any placeholders."""
+    real_pods = [key for key in pods if key not in placeholders]
+    parts = sorted({str(placeholders[key]) for key in pods if key in placeholders})
+    if real_pods:
+        parts.insert(0, f"{count(len(real_pods), noun)}: {first_and_count(real_pods)}")
+    return " and ".join(parts)
 
 
 def launch_row(launch: Launch, placeholders: Mapping[PodKey, Placeholder]) -> Row:
     """Return the table row for a launch: its offering, price and pool, and why it is launched."""
-    what = f"{launch.capacity_type} {launch.instance_type} {launch.zone}"
-    # A static pool launches nodes without pods, and the pods of a node that is being replaced are not pending.
-    pods = (
-        purpose(launch.pods, placeholders)
-        if launch.pods and names.BOOKED_FOR not in launch.draft.annotations
-        else launch.reason.message
-    )
-    if launch.reason.code not in {"Provisioned", "Static"} and launch.pods:
-        pods = f"{launch.reason.message}, for {purpose(launch.pods, placeholders, 'pod')}"
-    why = f"{pods}; or {others}" if (others := _fallback_types_text(launch)) else pods
-    return ("+", "launch", what, money(launch.price_nano_usd), f"pool {launch.draft.pool}", why)
+    reason = _launch_reason(launch, placeholders)
+    if fallbacks := _fallback_types_text(launch):
+        reason = f"{reason}; or {fallbacks}"
+    return Row("+", "launch", _offering_text(launch), money(launch.price_nano_usd), f"pool {launch.draft.pool}", reason)
 
 
-def disruption_row(action: DisruptNode, kind: str) -> Row:
-    """Return the table row for a disruption. ``kind`` is the node's instance type, or empty if that is unknown."""
+def _launch_reason(launch: Launch, placeholders: Mapping[PodKey, Placeholder]) -> str:
+    # A static pool launches nodes without pods.
+    if not launch.pods:
+        return launch.reason.message
+    # With any other code, the launch replaces a node, so its pods are not pending.
+    if launch.reason.code not in {"Provisioned", "Static"}:
+        return f"{launch.reason.message}, for {purpose(launch.pods, placeholders, 'pod')}"
+    is_for_provisioning_request = names.BOOKED_FOR in launch.draft.annotations
+    if is_for_provisioning_request:
+        return launch.reason.message
+    return purpose(launch.pods, placeholders)
+
+
+def _removal_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
+    """Return a row for each node that is disrupted, and then for each NodeClaim that is deleted."""
+    type_by_claim = {claim.name: claim.meta.labels.get(names.INSTANCE_TYPE, "") for claim in snapshot.claims}
+    rows = [disruption_row(action, type_by_claim.get(ClaimName(action.claim.name), "")) for action in disruptions(plan)]
+    for action in plan.actions:
+        if isinstance(action, DeleteClaim):
+            rows.append(Row("-", "delete", f"NodeClaim {action.claim.name}", reason=action.reason.message))
+    return rows
+
+
+def disruption_row(action: DisruptNode, instance_type: str) -> Row:
+    """Return the table row for a disruption. ``instance_type`` is empty if it is not known."""
     name = action.node.name if action.node is not None else action.claim.name
-    what = f"{name} ({kind})" if kind else name
-    return ("-", "disrupt", what, money(-action.savings_nano_usd), f"pool {action.pool}", action.reason.message)
+    subject = f"{name} ({instance_type})" if instance_type else name
+    return Row("-", "disrupt", subject, money(-action.savings_nano_usd), f"pool {action.pool}", action.reason.message)
 
 
-def _placement_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
-    """Return a row for each existing node or NodeClaim that the plan places pods on, and for a separated replica."""
-    separated = separated_pods(ClusterState.of(snapshot), plan.placements) if plan.placements else []
-    moves: list[Row] = [
-        ("=", "move", f"pod {pod.key}", "", "", f"all replicas of its Deployment run on node {pod.node_name}")
-        for pod in separated
+def _builder_rows(plan: Plan) -> list[Row]:
+    """Return a row for each builder, which is a temporary instance from which Joinery makes an AMI."""
+    rows = []
+    for builder in builder_launches(plan):
+        reason = f"at most that price; {builder.reason.message}"
+        rows.append(Row("+", "builder", describe_builder(builder), money(builder.price_nano_usd), reason=reason))
+    return rows
+
+
+def _separation_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
+    """Return a row for each pod that is rescheduled to separate it from the other replicas of its Deployment."""
+    if not plan.placements:
+        return []
+    return [
+        Row("=", "move", f"pod {pod.key}", reason=f"all replicas of its Deployment run on node {pod.node_name}")
+        for pod in separated_pods(ClusterState.of(snapshot), plan.placements)
     ]
-    onto: defaultdict[str, list[PodKey]] = defaultdict(list)
+
+
+def _placement_rows(plan: Plan) -> list[Row]:
+    """Return a row for each existing node or NodeClaim on which the plan places pods."""
+    pods_by_target: dict[str, list[PodKey]] = defaultdict(list)
     for placement in plan.placements:
         if placement.node is not None:
-            onto[f"node {placement.node}"].append(placement.pod)
+            pods_by_target[f"node {placement.node}"].append(placement.pod)
         elif placement.claim is not None:
-            onto[f"NodeClaim {placement.claim}"].append(placement.pod)
-    return moves + [
-        ("=", "use", where, "", "", f"has room for {purpose(pods, plan.placeholders, 'pod')}")
-        for where, pods in sorted(onto.items())
+            pods_by_target[f"NodeClaim {placement.claim}"].append(placement.pod)
+    return [
+        Row("=", "use", target, reason=f"has room for {purpose(pods, plan.placeholders, 'pod')}")
+        for target, pods in sorted(pods_by_target.items())
     ]
-
-
-def _pods_text(pods: Iterable[PodKey]) -> str:
-    """Return the first pod and the number of others. Placeholders are named by their ProvisioningRequest."""
-    return first_and_count({f"ProvisioningRequest {key}" if (key := request_of(pod)) else pod for pod in pods})
 
 
 def _request_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
-    """Return a row for each ProvisioningRequest that is not over, or that this plan ends."""
-    every = request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals) if snapshot.requests else ()
-    return [
-        (*_REQUEST_VERBS[one.state], f"ProvisioningRequest {one.request.key}", "", "", one.reason.message)
-        for one in every
-        if one.is_decided or not one.is_over
-    ]
+    """Return a row for each ProvisioningRequest, except those that had finished before this plan."""
+    if not snapshot.requests:
+        return []
+    rows = []
+    for progress in request_progress(ClusterState.of(snapshot), plan.placements, plan.refusals):
+        if progress.is_decided or not progress.is_over:
+            sign, verb = _REQUEST_VERBS[progress.state]
+            rows.append(Row(sign, verb, f"ProvisioningRequest {progress.request.key}", reason=progress.reason.message))
+    return rows
 
 
-def _kept_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
+def _blocked_rows(snapshot: Snapshot, plan: Plan) -> list[Row]:
     """Return a row for each node whose disruption is blocked.
 
     Nodes that simply cannot be consolidated any cheaper share one row if there are more than ``NAMED`` of them.
     """
-    packed = {blocked.node for blocked in plan.memory.unconsolidatable}
-    if len(packed) <= NAMED:
-        packed = set()
-    pools = {name: str(c.pool or "") for c in snapshot.claims for name in (c.node_name, c.name)}
+    unconsolidatable = {blocked.node for blocked in plan.memory.unconsolidatable}
+    summarized_nodes = unconsolidatable if len(unconsolidatable) > NAMED else set()
+
+    pool_by_name: dict[str | None, str] = {}
+    for claim in snapshot.claims:
+        for name in (claim.node_name, claim.name):
+            pool_by_name[name] = str(claim.pool or "")
+
     rows = [
-        kept_row(blocked, pools.get(ClaimName(blocked.node), ""))
+        kept_row(blocked, pool_by_name.get(blocked.node, ""))
         for blocked in plan.blocked
-        if blocked.node not in packed
+        if blocked.node not in summarized_nodes
     ]
-    if packed:
-        why = "no cheaper place for their pods is worth a move; for one of them: `joinery explain node/NAME`"
-        rows.append(("!", "keep", f"{len(packed)} nodes", "", "", why))
+    if summarized_nodes:
+        reason = "no cheaper place for their pods is worth a move; for one of them: `joinery explain node/NAME`"
+        rows.append(Row("!", "keep", f"{len(summarized_nodes)} nodes", reason=reason))
     return rows
 
 
 def kept_row(blocked: Blocked, pool: str) -> Row:
     """Return the table row for a node whose disruption is blocked."""
-    return ("!", "keep", blocked.node, "", f"pool {pool}" if pool else "", why_kept(blocked.reason, blocked.message))
+    return Row("!", "keep", blocked.node, pool=_pool_cell(pool), reason=why_kept(blocked.reason, blocked.message))
 
 
-def refusal_rows(refusals: Iterable[Refusal]) -> list[Row]:
-    """Return the rows for refused pods. Pods with the same reasons form a group, which gets one row per pool."""
-    alike: defaultdict[tuple[tuple[str, str], ...], list[PodKey]] = defaultdict(list)
-    for refusal in refusals:
-        alike[tuple((pool, reason.message) for pool, reason in refusal.reasons)].append(refusal.pod)
-    return [
-        ("x", "refuse", _pods_text(pods), "", f"pool {pool}" if pool else "", sentence)
-        for reasons, pods in alike.items()
-        for pool, sentence in reasons
-    ]
+def refusal_rows(failures: Iterable[Refusal]) -> list[Row]:
+    """Return the rows for unschedulable pods. Pods with the same reasons form a group, which gets one row per pool."""
+    pods_by_reasons: dict[tuple[tuple[str, str], ...], list[PodKey]] = defaultdict(list)
+    for failure in failures:
+        reasons = tuple((pool, reason.message) for pool, reason in failure.reasons)
+        pods_by_reasons[reasons].append(failure.pod)
+
+    rows = []
+    for pools_and_messages, pods in pods_by_reasons.items():
+        for pool, message in pools_and_messages:
+            rows.append(Row("x", "refuse", _pods_text(pods), pool=_pool_cell(pool), reason=message))
+    return rows
+
+
+def _pool_cell(pool: str) -> str:
+    return f"pool {pool}" if pool else ""
+
+
+def _pods_text(pods: Iterable[PodKey]) -> str:
+    """Return the first pod and the number of others. Placeholders are named by their ProvisioningRequest."""
+    pod_names = set()
+    for pod in pods:
+        request = request_of(pod)
+        pod_names.add(f"ProvisioningRequest {request}" if request else pod)
+    return first_and_count(pod_names)
 
 
 def table(rows: Sequence[Row], *, colour: bool) -> list[str]:
     """Return the rows as lines with aligned columns. The reason, which may be long, comes last and is never cut."""
-    widths = [max((len(row[column]) for row in rows), default=0) for column in range(_REASON)]
+    padded_columns = range(len(Row._fields) - 1)  # all but the reason
+    widths = [max((len(row[column]) for row in rows), default=0) for column in padded_columns]
     lines = []
     for row in rows:
-        cells = [cell.ljust(width) for cell, width in zip(row[:-1], widths, strict=True) if width]
-        head = f"  {cells[0]} {'  '.join(cells[1:])}"
-        line = f"{head}  {row[-1]}".rstrip()
-        lines.append(f"{_COLOURS[row[0]]}{line}{_PLAIN}" if colour and _COLOURS[row[0]] else line)
+        # A column that is empty in every row is left out.
+        sign, *cells = (cell.ljust(width) for cell, width in zip(row[:-1], widths, strict=True) if width)
+        line = f"  {sign} {'  '.join(cells)}  {row.reason}".rstrip()
+        color_code = _ANSI_COLOR_BY_SIGN[row.sign] if colour else ""
+        lines.append(f"{color_code}{line}{_ANSI_RESET}" if color_code else line)
     return lines
 
 
 def _summary(plan: Plan) -> str:
     """Return the plan's closing line: the counts of its decisions, and the hourly cost before and after."""
-    placed = sum(p.launch is None and p.pod not in plan.placeholders for p in plan.placements)
+    on_existing_nodes = sum(
+        placement.launch is None and placement.pod not in plan.placeholders for placement in plan.placements
+    )
+    verb = "fits" if on_existing_nodes == 1 else "fit"
     counts = [
         f"{len(plan.launches)} to launch",
         f"{len(disruptions(plan))} to disrupt",
         f"{len({blocked.node for blocked in plan.blocked})} kept",
-        f"{count(placed, 'pod')} {'fits' if placed == 1 else 'fit'} on existing nodes",
+        f"{count(on_existing_nodes, 'pod')} {verb} on existing nodes",
         f"{count(len(plan.refusals), 'pod')} refused",
     ]
-    before, after = plan.price.before, plan.price.after
+    before = plan.price.before
+    after = plan.price.after
     change = money(after - before, sign=True)
-    cost = f"Joinery's nodes cost {money(before)} now, {money(after)} afterwards ({change}){_lower_bound_clause(plan)}"
+    cost = f"Joinery's nodes cost {money(before)} now, {money(after)} afterwards ({change}){_lower_bound_text(plan)}"
     return f"Plan: {', '.join(counts)}. {cost}."
 
 
-def _lower_bound_clause(plan: Plan) -> str:
-    """Return a clause for the summary that says how far the planned price is above its proven lower bound.
-
-    Returns an empty string if the plan has no launches or no bound. It does so too if the bound is below half the
-    price. Such a bound is misleading: it treats capacity reservations as unlimited, so even a small reservation brings
-    it near zero.
-    """
-    least = plan.price.lower_bound
-    if not plan.launches or not least or plan.price.after > 2 * least:
+def _lower_bound_text(plan: Plan) -> str:
+    """Return the part of the summary that says how far the planned price is above its proven lower bound, or ""."""
+    lower_bound = plan.price.lower_bound
+    if not plan.launches or not lower_bound:
         return ""
-    proven = ": no cheaper nodes would do" if plan.price.after == least else ""
-    return f", {100 * (plan.price.after / least - 1):.1f}% above the lower bound of {money(least)}{proven}"
+    # A bound below half the price is misleading. It treats capacity reservations as unlimited, so even a small
+    # reservation brings it near zero.
+    if plan.price.after > 2 * lower_bound:
+        return ""
+    excess_percent = 100 * (plan.price.after / lower_bound - 1)
+    if_optimal = ": no cheaper nodes would do" if plan.price.after == lower_bound else ""
+    return f", {excess_percent:.1f}% above the lower bound of {money(lower_bound)}{if_optimal}"
 
 
 def cost_of_preferences(snapshot: Snapshot, plan: Plan) -> int | None:
     """Return the extra cost of respecting the pods' scheduling preferences, in nano-dollars per hour.
 
     Plans a second time with preferences ignored, and compares the prices of the launches. Returns None if no
-    preferences apply or the extra cost is small. Also returns None if the two plans refuse different pods.
+    preferences apply or the extra cost is small.
     """
-    if snapshot.settings.preference_policy != "Respect" or not any(map(_has_preferences, pending(snapshot))):
+    if snapshot.settings.preference_policy != "Respect":
         return None
+    if not any(_has_preferences(pod) for pod in pending(snapshot)):
+        return None
+
     settings = msgspec.structs.replace(snapshot.settings, preference_policy="Ignore")
-    other = decide(msgspec.structs.replace(snapshot, settings=settings))
-    if {r.pod for r in other.refusals} != {r.pod for r in plan.refusals}:
-        return None
-    kept, ignored = _price_of_launches(plan), _price_of_launches(other)
-    more = kept - ignored
-    return more if more > 0 and more * 1000 > ignored * LEAST_PERMILLE else None
+    plan_without_preferences = decide(msgspec.structs.replace(snapshot, settings=settings))
+    if _unschedulable_pods(plan_without_preferences) != _unschedulable_pods(plan):
+        return None  # the plans serve different pods, so their prices cannot be compared
+
+    price_without_preferences = _price_of_launches(plan_without_preferences)
+    extra_cost = _price_of_launches(plan) - price_without_preferences
+    is_notable = extra_cost > 0 and extra_cost * 1000 > price_without_preferences * LEAST_PERMILLE
+    return extra_cost if is_notable else None
 
 
 def _has_preferences(pod: Pod) -> bool:
     preferred = pod.preferred_terms or pod.preferred_affinity or pod.preferred_anti_affinity
     return bool(preferred) or not all(spread.hard for spread in pod.spread)
+
+
+def _unschedulable_pods(plan: Plan) -> set[PodKey]:
+    return {failure.pod for failure in plan.refusals}
 
 
 def _price_of_launches(plan: Plan) -> int:
