@@ -21,8 +21,8 @@ from agent.model.names import UNREGISTERED_TAINT
 IMAGE: Final = "public.ecr.aws/bottlerocket/bottlerocket-bootstrap:v0.4.0"
 """Bottlerocket's own bootstrap image. It runs the script given as its user data, and includes the AWS CLI."""
 _MAX_PODS: Final = 110
-"""Kubelet's default, which planning assumes. Bottlerocket's default is the limit of the AWS VPC CNI."""
-_DNS_NUMBER: Final = 10
+"""The kubelet's default, which scheduling assumes. Bottlerocket's default is the limit of the AWS VPC CNI."""
+_DNS_ADDRESS_INDEX: Final = 10
 """kubeadm gives the cluster's DNS the tenth address of the service network."""
 _CLUSTER_KUBELET_FIELDS: Final = (
     "maxPods",
@@ -33,7 +33,7 @@ _CLUSTER_KUBELET_FIELDS: Final = (
     "evictionHard",
 )
 """The kubelet fields that other nodes get from kubeadm join, and that pods or the planned node size depend on."""
-_LOCAL_DISKS: Final = {
+_INSTANCE_STORE_COMMAND: Final = {
     "commands": [
         ["apiclient", "ephemeral-storage", "init"],
         [
@@ -50,7 +50,8 @@ _LOCAL_DISKS: Final = {
     "essential": True,
 }
 """A bootstrap command that combines the instance store disks. It does nothing if there are none."""
-_AS_TEXT: Final = frozenset({"imageGCHighThresholdPercent", "imageGCLowThresholdPercent"})
+_STRING_FIELDS: Final = frozenset({"imageGCHighThresholdPercent", "imageGCLowThresholdPercent"})
+"""Kubelet fields that are numbers in a KubeletConfiguration, but are written as strings for Bottlerocket."""
 
 
 def user_data(
@@ -63,23 +64,23 @@ def user_data(
     proxies: Mapping[str, str],
     mirrors: Mapping[str, str],
 ) -> str:
-    """Return a Bottlerocket machine's userData as TOML.
+    """Return a Bottlerocket instance's userData as TOML.
 
     It has three layers, each overriding the one before: defaults, the user's settings, and Joinery's own settings.
 
     Args:
-        spec: The node class. Its ``spec.kubelet`` is converted to settings.
-        facts: What the machine needs to join the cluster. It must include the CA.
-        user_settings: The user's own settings.
+        spec: The EC2NodeClass. Its ``spec.kubelet`` is converted to settings.
+        facts: What the instance needs to join the cluster. It must include the CA.
+        user_settings: The parsed TOML of the EC2NodeClass's ``userData``.
         script: The script that the bootstrap container runs.
-        node_name: instance-id or private-dns. The latter needs ec2:DescribeInstances in the machine's role.
-        proxies: The proxy environment variables.
+        node_name: instance-id or private-dns. The latter needs ec2:DescribeInstances in the instance's role.
+        proxies: The proxy environment variables, in lower case. If not empty, they include ``no_proxy``.
         mirrors: Mirror URLs, by image registry.
 
     Raises:
-        TemplateFault: the class sets a kubelet field that Bottlerocket does not have.
+        TemplateFault: the EC2NodeClass sets a kubelet field that Bottlerocket does not have.
     """
-    settings: dict[str, Any] = {
+    joinery_settings: dict[str, Any] = {
         "kubernetes": _kubelet_settings(spec.kubelet) | _join_settings(facts, node_name),
         "bootstrap-containers": {
             CONTAINER: {
@@ -91,15 +92,18 @@ def user_data(
         },
     }
     if spec.instance_store_policy is not None:
-        settings["bootstrap-commands"] = {"joinery-disks": _LOCAL_DISKS}
+        joinery_settings["bootstrap-commands"] = {"joinery-disks": _INSTANCE_STORE_COMMAND}
     if proxies:
         proxy = proxies.get("https_proxy") or proxies["http_proxy"]
-        settings["network"] = {"https-proxy": proxy, "no-proxy": proxies["no_proxy"].split(",")}
+        joinery_settings["network"] = {"https-proxy": proxy, "no-proxy": proxies["no_proxy"].split(",")}
     if mirrors:
         registries = [{"registry": name, "endpoint": [mirror]} for name, mirror in mirrors.items()]
-        settings["container-registry"] = {"mirrors": registries}
-    defaults = {"settings": {"kubernetes": _default_settings(facts)}}
-    return toml(_merged(_merged(defaults, user_settings), {"settings": settings}))
+        joinery_settings["container-registry"] = {"mirrors": registries}
+
+    document = {"settings": {"kubernetes": _default_settings(facts)}}
+    document = _deep_merge(document, user_settings)
+    document = _deep_merge(document, {"settings": joinery_settings})
+    return toml(document)
 
 
 def _default_settings(facts: JoinFacts) -> dict[str, Any]:
@@ -107,30 +111,34 @@ def _default_settings(facts: JoinFacts) -> dict[str, Any]:
 
     The user's settings and ``spec.kubelet`` override them.
     """
-    # Without the first two, Bottlerocket applies its own rules and the node would be smaller than planned.
-    fields: dict[str, Any] = {
+    # Without max-pods and kube-reserved, Bottlerocket applies its own rules and the node would be smaller than planned.
+    defaults: dict[str, Any] = {
         "max-pods": _MAX_PODS,
         "kube-reserved": {"cpu": "0m", "memory": "0Mi", "ephemeral-storage": "0Gi"},
         "server-tls-bootstrap": False,
     }
     if facts.service_subnet:
-        network = ipaddress.ip_network(facts.service_subnet.partition(",")[0])
-        fields["cluster-dns-ip"] = str(network[_DNS_NUMBER])
-    return _merged(
-        fields, _kubelet_settings({n: facts.kubelet[n] for n in _CLUSTER_KUBELET_FIELDS if facts.kubelet.get(n)})
-    )
+        primary_subnet = facts.service_subnet.partition(",")[0]  # a dual-stack cluster has two
+        defaults["cluster-dns-ip"] = str(ipaddress.ip_network(primary_subnet)[_DNS_ADDRESS_INDEX])
+
+    cluster_fields = {name: facts.kubelet[name] for name in _CLUSTER_KUBELET_FIELDS if facts.kubelet.get(name)}
+    return _deep_merge(defaults, _kubelet_settings(cluster_fields))
 
 
 def _kubelet_settings(configuration: Mapping[str, Any]) -> dict[str, Any]:
     """Convert KubeletConfiguration fields to Bottlerocket settings. Raises ``TemplateFault`` for unsupported ones."""
-    if strange := [name for name in configuration if name not in KUBELET_SETTINGS]:
-        raise TemplateFault(f"spec.kubelet.{strange[0]}: Bottlerocket has no setting for it")
-    written = kubelet_configuration(configuration).items()
-    return {KUBELET_SETTINGS[name]: str(value) if name in _AS_TEXT else value for name, value in written}
+    for name in configuration:
+        if name not in KUBELET_SETTINGS:
+            raise TemplateFault(f"spec.kubelet.{name}: Bottlerocket has no setting for it")
+
+    settings = {}
+    for name, value in kubelet_configuration(configuration).items():
+        settings[KUBELET_SETTINGS[name]] = str(value) if name in _STRING_FIELDS else value
+    return settings
 
 
 def _join_settings(facts: JoinFacts, node_name: str) -> dict[str, Any]:
-    """Return the Kubernetes settings that join the machine to this cluster. They override the user's settings."""
+    """Return the Kubernetes settings that join the instance to this cluster. They override the user's settings."""
     return {
         "api-server": f"https://{facts.endpoint}",
         "cluster-certificate": base64.b64encode(facts.certificate_authority.encode()).decode(),
@@ -138,14 +146,18 @@ def _join_settings(facts: JoinFacts, node_name: str) -> dict[str, Any]:
         "authentication-mode": "tls",
         "cloud-provider": facts.cloud_provider,
         "hostname-override-source": "private-dns-name" if node_name == "private-dns" else "instance-id",
+        # Keeps pods off the node until Joinery has given it the labels and taints of its NodePool.
         "node-taints": {UNREGISTERED_TAINT: [":NoExecute"]},
     }
 
 
-def _merged(into: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a deep merge of two mappings, in which the values of ``over`` win."""
-    out = dict(into)
-    for key, value in over.items():
-        old = out.get(key)
-        out[key] = _merged(old, value) if isinstance(old, Mapping) and isinstance(value, Mapping) else value
-    return out
+def _deep_merge(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``base`` with ``overrides`` applied. Nested mappings are merged, and any other value is replaced."""
+    merged = dict(base)
+    for key, value in overrides.items():
+        base_value = merged.get(key)
+        if isinstance(base_value, Mapping) and isinstance(value, Mapping):
+            merged[key] = _deep_merge(base_value, value)
+        else:
+            merged[key] = value
+    return merged

@@ -1,4 +1,9 @@
-"""The credential provider by which a kubelet pulls images from ECR with its node's role: its source and settings."""
+"""Decides whether new nodes need the ECR credential provider, and says where to get it and how to configure it.
+
+A kubelet can pull from a private ECR registry with its instance's IAM role only through the plugin
+ecr-credential-provider, which kubeadm does not install. So the boot script downloads it if the EC2NodeClass asks for
+it, or, where the class does not say, if the cluster has been seen to use images from ECR.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -15,7 +20,7 @@ from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.model.kubernetes import Condition, DaemonSet, Pod
 
 USED: Final = "ClusterUsesECR"
-"""The condition of the classes that records that the cluster uses ECR. It stays when the pods are gone."""
+"""The condition on EC2NodeClasses that records that the cluster uses ECR. It remains after the pods are deleted."""
 PROGRAM: Final = "ecr-credential-provider"
 SOURCE: Final = "https://artifacts.k8s.io"
 PATH: Final = "binaries/cloud-provider-aws/v1.37.0/linux"
@@ -24,8 +29,11 @@ SHA256: Final = {
     "amd64": "842e0fd8159f5ed8df2f38e6521e1e4f0a1ee80cf1e1ac119bbf20bf9c20681c",
     "arm64": "dd4748d167b0167cd4a66779dbbe4964e17a29a076aaa3d2b63cfc36ae84b52c",
 }
-"""Of that release (github.com/kubernetes/k8s.io, artifacts/manifests/k8s-staging-provider-aws)."""
-_SUFFIXES: Final = (
+"""That release's checksums, by architecture.
+
+From github.com/kubernetes/k8s.io, artifacts/manifests/k8s-staging-provider-aws.
+"""
+_PARTITION_DOMAINS: Final = (
     "amazonaws.com",
     "amazonaws.com.cn",
     "amazonaws.eu",
@@ -34,7 +42,22 @@ _SUFFIXES: Final = (
     "cloud.adc-e.uk",
     "csp.hci.ic.gov",
 )
-"""Domains of AWS's partitions."""
+"""The DNS suffixes of AWS's partitions."""
+
+
+def _registry_patterns() -> list[str]:
+    """Return patterns for the ECR registries of every partition, also with FIPS and IPv6.
+
+    See docs.aws.amazon.com/AmazonECR, ecr-requests.
+    """
+    patterns = []
+    for domain in _PARTITION_DOMAINS:
+        for service in ("ecr", "ecr-fips"):
+            patterns.append(f"*.dkr.{service}.*.{domain}")
+    dual_stack_patterns = ["*.dkr-ecr.*.on.aws", "*.dkr-ecr-fips.*.on.aws", "*.dkr-ecr.*.on.amazonwebservices.com.cn"]
+    return patterns + dual_stack_patterns
+
+
 CONFIGURATION: Final = {
     "apiVersion": "kubelet.config.k8s.io/v1",
     "kind": "CredentialProviderConfig",
@@ -42,33 +65,38 @@ CONFIGURATION: Final = {
         {
             "name": PROGRAM,
             "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
-            "matchImages": [
-                *(f"*.dkr.{registry}.*.{suffix}" for suffix in _SUFFIXES for registry in ("ecr", "ecr-fips")),
-                "*.dkr-ecr.*.on.aws",
-                "*.dkr-ecr-fips.*.on.aws",
-                "*.dkr-ecr.*.on.amazonwebservices.com.cn",
-            ],
+            "matchImages": _registry_patterns(),
             "defaultCacheDuration": "12h",
         }
     ],
 }
-"""Kubelet's credential provider configuration for ECR.
-
-It matches the registries of every partition, also with FIPS and IPv6 (docs.aws.amazon.com/AmazonECR, ecr-requests).
-"""
+"""The kubelet's credential provider configuration for ECR."""
 
 
 def usage(classes: Iterable[ParsedNodeClass], pods: Iterable[Pod], daemonsets: Iterable[DaemonSet]) -> Condition | None:
-    """Return the condition that the cluster uses ECR, as a class has recorded it or a pod shows it; else None."""
-    if recorded := next((c for one in classes for c in one.conditions if (c.type, c.status) == (USED, "True")), None):
-        return recorded
-    users = (f"DaemonSet {d.meta.namespace}/{d.meta.name}" for d in daemonsets if d.template.pulls_from_ecr)
-    user = next(users, "") or next((f"pod {pod.key}" for pod in pods if pod.pulls_from_ecr), "")
-    return Condition(USED, "True", USED, f"{user} was seen with an image from ECR") if user else None
+    """Return the condition ``USED`` if the cluster uses ECR, or None if nothing shows that it does.
+
+    A condition that an EC2NodeClass already has is returned unchanged. A new one names the first workload found.
+    """
+    for node_class in classes:
+        for condition in node_class.conditions:
+            if condition.type == USED and condition.status == "True":
+                return condition
+    for daemonset in daemonsets:
+        if daemonset.template.pulls_from_ecr:
+            return _new_condition(f"DaemonSet {daemonset.meta.namespace}/{daemonset.meta.name}")
+    for pod in pods:
+        if pod.pulls_from_ecr:
+            return _new_condition(f"pod {pod.key}")
+    return None
+
+
+def _new_condition(workload: str) -> Condition:
+    return Condition(type=USED, status="True", reason=USED, message=f"{workload} was seen with an image from ECR")
 
 
 def read_usage(api: KubeApi) -> Condition | None:
-    """Return the condition that the cluster uses ECR, or None if it does not. Lists all pods; raises ``KubeError``."""
+    """Return the result of ``usage`` for the live cluster. Lists all pods; raises ``KubeError``."""
     return usage(
         map(parse_node_class, items(api, api_paths.node_classes())),
         map(wire.pod, raw_items(api, api_paths.pods())),
@@ -77,22 +105,26 @@ def read_usage(api: KubeApi) -> Condition | None:
 
 
 def with_usage(facts: JoinFacts, used: Condition | None) -> JoinFacts:
-    """Return the facts with ``uses_ecr`` set if there is that condition."""
+    """Return the facts with ``uses_ecr`` set, unless ``used``, the result of ``usage``, is None."""
     return facts if used is None else msgspec.structs.replace(facts, uses_ecr=True)
 
 
 def is_installed(spec: EC2NodeClassSpec, facts: JoinFacts) -> bool:
-    """Return whether the class's script installs the provider: as the class says, or else if the cluster uses ECR."""
-    return facts.uses_ecr if spec.ecr_credential_provider is None else spec.ecr_credential_provider
+    """Return whether the boot script of this EC2NodeClass installs the provider."""
+    if spec.ecr_credential_provider is not None:
+        return spec.ecr_credential_provider
+    return facts.uses_ecr
 
 
 def download(package_mirror: str, *, required: bool) -> dict[str, object]:
-    """Return the template's values for downloading the provider. Unless it is ``required``, a failure is only reported.
+    """Return the template variable ``ecr_download``, which makes a script download the provider.
 
-    A mirror is trusted for the checksum, as it is for the key of Kubernetes' packages.
+    ``package_mirror`` is a base URL, or "" for the official source. If the download fails, the script fails too if the
+    provider is ``required``. Otherwise it only reports the failure.
     """
     return {
         "folder": f"{package_mirror or SOURCE}/{PATH}",
+        # A mirror is trusted to supply the checksum, as it is trusted for the signing key of Kubernetes' packages.
         "sha256": None if package_mirror else SHA256,
         "required": required,
     }

@@ -1,24 +1,24 @@
-"""The errors of joining machines. Each message is one sentence; a Kubernetes or AWS error is kept as the cause."""
+"""The errors of ``agent.join``. Their messages are shown to users. A Kubernetes or AWS error is kept as the cause."""
 # ruff: noqa: N818 - the names are clearer without an Error suffix
 
 
 class JoinError(Exception):
-    """An operation on tokens, join facts or userData failed. The message tells the user what to do."""
+    """An operation on bootstrap tokens, join facts or userData failed. The message tells the user what to do."""
 
 
 class LockHeld(JoinError):
-    """Another process, named in ``holder``, is changing the tokens right now."""
+    """Another process holds the Lease that guards changes to bootstrap tokens. ``holder`` is its name, or ""."""
 
     def __init__(self, holder: str, waited_seconds: float) -> None:
-        who = holder or "another process"
+        holder_name = holder or "another process"
         super().__init__(
-            f"{who} is changing the tokens and did not finish within {waited_seconds:.0f} s; try again later"
+            f"{holder_name} is changing the tokens and did not finish within {waited_seconds:.0f} s; try again later"
         )
         self.holder = holder
 
 
 class LockLost(JoinError):
-    """The token lock expired during a change. The next rotation or repair continues from there."""
+    """The Lease for bootstrap tokens expired during a change. The next rotation or repair finishes the work."""
 
 
 class TokenMalformed(JoinError):
@@ -26,7 +26,7 @@ class TokenMalformed(JoinError):
 
 
 class TokenRejected(JoinError):
-    """A new token was created, but the cluster does not accept it. The old one stays published."""
+    """A new token was created, but the cluster does not accept it. Parameter Store still has the old one."""
 
 
 class PublishFailed(JoinError):
@@ -38,7 +38,7 @@ class NotOurToken(JoinError):
 
 
 class FactsUnavailable(JoinError):
-    """The facts that a machine needs to join are missing or invalid."""
+    """The join facts, such as the API server's endpoint and CA, are missing or invalid."""
 
 
 class TemplateFault(JoinError):

@@ -1,8 +1,10 @@
 """Renders the Jinja templates for userData, with every value quoted for the shell.
 
-Templates are searched in the configured folder, then inside the installed package, then next to it (in a checkout).
-Every value that a template prints is shell-quoted according to its type. The exceptions are the filters ``verbatim``
-and ``json``, which are for quoted here-documents.
+The templates become bash scripts that run as root, and some of their values come from manifests. So each
+``{{ value }}`` is shell-quoted automatically: ``echo {{ name }}`` gives ``echo 'a b'``. The filters ``verbatim`` and
+``json`` print without quotes, for use inside quoted here-documents.
+
+A user can override any template with a file of the same name in the directory of the setting ``userdataTemplates``.
 """
 
 import functools
@@ -18,11 +20,11 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from agent.join.errors import TemplateFault
 
-_FOLDER: Final = "userdata_templates"
+_TEMPLATE_DIRECTORY: Final = "userdata_templates"
 
 
 class Verbatim(str):
-    """Text that is printed without quotes."""
+    """Text that a template prints without shell quoting."""
 
     __slots__ = ()
 
@@ -31,21 +33,22 @@ def render_template(folder: Path | None, names: tuple[str, ...], values: Mapping
     """Render the first of the named templates that exists.
 
     Args:
-        folder: The configured folder, whose templates take precedence over the built-in ones.
+        folder: The user's directory, whose templates take precedence over the built-in ones. None if unset.
         names: Template names in order of preference.
         values: The template's variables.
 
     Raises:
-        TemplateFault: the folder or template does not exist, or the template uses an undefined name.
+        TemplateFault: the directory or template does not exist, or the template uses an undefined name.
     """
     try:
-        return _environment(tuple(str(path) for path in _folders(folder))).select_template(names).render(values)
+        search_path = tuple(str(directory) for directory in _template_directories(folder))
+        return _environment(search_path).select_template(names).render(values)
     except (TemplateError, TypeError, ValueError) as e:
         raise TemplateFault(f"the userData template {names[0]} cannot be rendered: {_message_with_line(e)}") from e
 
 
 def render_user_template(text: str, values: Mapping[str, object]) -> str:
-    """Render a node class's own userData as a Jinja template, in a sandbox that can access only ``values``.
+    """Render an EC2NodeClass's userData as a Jinja template, in a sandbox that can access only ``values``.
 
     The sandbox is needed because the class's author may have fewer permissions than the daemon.
 
@@ -53,7 +56,7 @@ def render_user_template(text: str, values: Mapping[str, object]) -> str:
         TemplateFault: it cannot be rendered.
     """
     environment = ImmutableSandboxedEnvironment(
-        undefined=StrictUndefined, finalize=_shell_quoted, keep_trailing_newline=True
+        undefined=StrictUndefined, finalize=_shell_quote, keep_trailing_newline=True
     )
     environment.filters["verbatim"] = Verbatim
     try:
@@ -63,16 +66,16 @@ def render_user_template(text: str, values: Mapping[str, object]) -> str:
 
 
 @functools.lru_cache(maxsize=4)
-def _environment(folders: tuple[str, ...]) -> Environment:
-    """Return a Jinja environment that loads templates from these folders and shell-quotes their values.
+def _environment(search_path: tuple[str, ...]) -> Environment:
+    """Return a Jinja environment that loads templates from these directories and shell-quotes their values.
 
     It is cached, because compiling templates takes far longer than rendering them. Changed files are still reloaded.
     """
     environment = Environment(
-        loader=ChoiceLoader([FileSystemLoader(folder) for folder in folders]),
-        autoescape=False,  # noqa: S701 - shell, not HTML: finalize quotes
+        loader=ChoiceLoader([FileSystemLoader(directory) for directory in search_path]),
+        autoescape=False,  # noqa: S701 - the output is shell, not HTML, and ``finalize`` quotes it
         undefined=StrictUndefined,
-        finalize=_shell_quoted,
+        finalize=_shell_quote,
         trim_blocks=True,
         lstrip_blocks=True,
         keep_trailing_newline=True,
@@ -82,22 +85,23 @@ def _environment(folders: tuple[str, ...]) -> Environment:
     return environment
 
 
-def _folders(configured: Path | None) -> list[Path]:
-    """Return the existing template folders in search order.
+def _template_directories(configured: Path | None) -> list[Path]:
+    """Return the existing template directories in search order.
 
-    Raises ``TemplateFault`` if the configured folder is missing, or if there is no folder at all.
+    Raises ``TemplateFault`` if the configured directory is missing, or if there is no directory at all.
     """
     if configured is not None and not configured.is_dir():
         raise TemplateFault(f"the folder of userData templates {configured} does not exist")
-    inside = Path(str(resources.files("agent"))) / _FOLDER
-    beside = Path(__file__).resolve().parents[2] / _FOLDER
-    folders = [folder for folder in (configured, inside, beside) if folder is not None and folder.is_dir()]
-    if not folders:
+    in_installed_package = Path(str(resources.files("agent"))) / _TEMPLATE_DIRECTORY
+    in_git_checkout = Path(__file__).resolve().parents[2] / _TEMPLATE_DIRECTORY
+    candidates = (configured, in_installed_package, in_git_checkout)
+    directories = [path for path in candidates if path is not None and path.is_dir()]
+    if not directories:
         raise TemplateFault("the package was installed without its userData templates; install it again")
-    return folders
+    return directories
 
 
-def _shell_quoted(value: object) -> str:
+def _shell_quote(value: object) -> str:
     """Format a string, bool or int as one shell word. Raises ``TypeError`` for other types.
 
     ``Verbatim`` text is returned without quotes.
@@ -106,12 +110,12 @@ def _shell_quoted(value: object) -> str:
         return value
     if isinstance(value, str):
         return shlex.quote(value)
-    if isinstance(value, bool):
+    if isinstance(value, bool):  # before int, because a bool is an int
         return "true" if value else "false"
     if isinstance(value, int):
         return str(value)
     if isinstance(value, StrictUndefined):
-        return str(value)  # raises, and names the variable
+        return str(value)  # raises an UndefinedError that names the variable
     raise TypeError(f"a {type(value).__name__} cannot be printed into a script; use the filter json")
 
 

@@ -1,4 +1,8 @@
-"""Finds EC2NodeClasses that lack an image or valid userData, judging by the manifest alone."""
+"""Finds EC2NodeClasses that could never launch a node, from their manifests alone.
+
+A manifest can match the schema and still have no usable AMI, or userData that is invalid or exceeds EC2's size limit.
+To report that without a cluster or AWS, this module renders each class's userData for a made-up cluster.
+"""
 
 import hashlib
 from base64 import encodebytes
@@ -9,12 +13,13 @@ from agent.join.cluster_info import JoinFacts
 from agent.join.errors import TemplateFault
 from agent.join.userdata import RenderOptions, render
 from agent.manifests import Document, parse_node_class
+from agent.manifests.kinds.ec2nodeclass import EC2NodeClassSpec
 from agent.manifests.userdata_checks.ami_families import default_alias, published, unsupported
 from agent.manifests.validation.error_messages import Fault
 
 _NOISE: Final = hashlib.shake_256().digest(780)
-"""As many bytes as kubeadm's CA certificate has."""
-_FACTS: Final = JoinFacts(
+"""Fixed pseudo-random bytes, as many as kubeadm's CA certificate has."""
+_PLACEHOLDER_FACTS: Final = JoinFacts(
     cluster="cluster",
     region="us-east-1",
     endpoint="control-plane.example:6443",
@@ -26,14 +31,14 @@ _FACTS: Final = JoinFacts(
     pod_subnet="10.244.0.0/16",
     cluster_uid=_NOISE[32:50].hex(),
 )
-"""Placeholder details of a cluster. userData's size is limited, so they are as long and as random as real ones."""
+"""The made-up cluster. userData is limited in size after compression, so its values are realistic and random."""
 
 
 def node_class_faults(documents: Iterable[Document], *, attested: bool = False) -> Iterator[Fault]:
-    """Yield a fault for each EC2NodeClass that has no usable image, or whose userData cannot be rendered.
+    """Yield one error for each EC2NodeClass that has no usable AMI, or whose userData cannot be rendered.
 
-    Classes that fail to parse are skipped, because their faults are reported elsewhere. With ``attested``, the proof
-    of a machine's identity takes about 1,200 bytes of userData's limit.
+    ``attested`` stands for the setting ``admission: attested``, with which an instance must prove its identity to join.
+    The code for that proof takes about 1,200 bytes of userData's size limit.
     """
     for document in documents:
         if document.kind != "EC2NodeClass" or document.model is None:
@@ -41,19 +46,25 @@ def node_class_faults(documents: Iterable[Document], *, attested: bool = False) 
         node_class = parse_node_class(document.obj)
         spec = node_class.spec
         if spec is None or node_class.faults:
-            continue  # already reported
-        alias = next((term.alias for term in spec.ami_selector_terms if term.alias), "")
-        if why := unsupported(spec.family):
-            path = "spec.amiFamily"
-        elif alias and published(alias) is None:
-            path, why = "spec.amiSelectorTerms", f"the image alias {alias} is not known"
-        elif not spec.ami_selector_terms and not default_alias(spec.family):
-            path, why = "spec.amiSelectorTerms", f"is required: amiFamily {spec.family} has no default image"
-        else:
-            try:
-                render(spec, _FACTS, node_class.meta.annotations, RenderOptions(attested=attested))
-            except TemplateFault as error:
-                path, why = "", str(error)
-            else:
-                continue
-        yield Fault(document.source, document.kind, document.name, path, why)
+            continue  # the validation of manifests has already reported these errors
+
+        if image_error := _image_error(spec):
+            field_path, message = image_error
+            yield Fault(document.source, document.kind, document.name, field_path, message)
+            continue
+        try:
+            render(spec, _PLACEHOLDER_FACTS, node_class.meta.annotations, RenderOptions(attested=attested))
+        except TemplateFault as error:
+            yield Fault(document.source, document.kind, document.name, "", str(error))
+
+
+def _image_error(spec: EC2NodeClassSpec) -> tuple[str, str] | None:
+    """Return (field path, message) if no AMI can be selected for the class, otherwise None."""
+    if message := unsupported(spec.family):
+        return "spec.amiFamily", message
+    alias = next((term.alias for term in spec.ami_selector_terms if term.alias), "")
+    if alias and published(alias) is None:
+        return "spec.amiSelectorTerms", f"the image alias {alias} is not known"
+    if not spec.ami_selector_terms and not default_alias(spec.family):
+        return "spec.amiSelectorTerms", f"is required: amiFamily {spec.family} has no default image"
+    return None

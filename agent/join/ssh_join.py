@@ -1,7 +1,10 @@
-"""Joins an existing machine to the cluster over SSH, with a single-use token.
+"""The steps of `joinery join`, which joins an existing host to the cluster over SSH.
 
-The token is in kubeadm's default group, whose certificate requests kube-controller-manager approves, because Joinery's
-own admission covers only EC2 instances. It is deleted when the command ends, and expires after 15 minutes at most.
+The command inspects the host, creates a bootstrap token for it, runs the join script, and waits for the node.
+
+Joinery approves certificate requests only from EC2 instances of its own cluster, and this host may be anywhere. So the
+token is in kubeadm's default group, whose requests kube-controller-manager approves without checks. To limit that risk,
+the token is deleted when the command ends, and expires after 15 minutes in any case.
 """
 # ruff: noqa: N818 - the names are clearer without an Error suffix
 
@@ -24,55 +27,66 @@ from agent.kube.errors import KubeError, NotFound
 from agent.ssh.connection import Machine
 from agent.ssh.errors import SshError
 
-LIFE: Final = timedelta(minutes=15)
-PUSHED: Final = "/run/joinery/pushed"
-SCRIPT: Final = "/run/joinery/join.sh"
-READY_SECONDS: Final = 180.0
-PAUSE_SECONDS: Final = 2.0
+_TOKEN_LIFETIME: Final = timedelta(minutes=15)
+_TOKEN_PATH: Final = "/run/joinery/pushed"  # noqa: S105 - a path, not a secret
+"""The file on the host from which the join script reads the token."""
+_SCRIPT_PATH: Final = "/run/joinery/join.sh"
+_READY_TIMEOUT_SECONDS: Final = 180.0
+_POLL_SECONDS: Final = 2.0
 _INSPECT_SCRIPT: Final = """\
 echo "joinery: host $(hostname)"
 [ ! -e /etc/kubernetes/kubelet.conf ] || echo 'joinery: joined'
 sed -n 's/^ *certificate-authority-data: /joinery: authority /p' /etc/kubernetes/kubelet.conf 2>/dev/null || true
 [ ! -e /etc/kubernetes/manifests/kube-apiserver.yaml ] || echo 'joinery: control-plane'
 """
-"""Prints the machine's state. Its lines have a prefix, because a login shell may print lines of its own."""
+"""Prints the host's state as lines ``joinery: KEY [VALUE]``. The prefix sets them apart from a login shell's output."""
 
 
 class HalfJoined(JoinError):
-    """The machine has already joined a cluster. The message has the details and how to proceed."""
+    """The host has already joined a cluster. The message has the details and how to proceed."""
 
 
 class NotJoined(JoinError):
-    """The join script failed on the machine. The message names the phase."""
+    """The join script failed on the host. The message names the phase."""
 
 
 class MachineState(msgspec.Struct, frozen=True):
-    """A machine's host name, and whether it already belongs to a cluster."""
+    """A host's name, and whether it already belongs to a cluster."""
 
     hostname: str
+    """In lower case, as the kubelet names its node."""
     joined: bool
     """Whether it has a kubelet.conf, which means that it is or was a node of some cluster."""
     control_plane: bool
+    """Whether it has the static pod manifest of an API server."""
     authority: str = ""
-    """The CA of the cluster that it joined, PEM in base64."""
+    """The CA of the cluster that it joined, as base64-encoded PEM. "" if that is not known."""
 
     def is_of(self, facts: JoinFacts) -> bool:
-        """Return whether the machine has joined the cluster that ``facts`` describes. Compares the CAs' public keys."""
+        """Return whether the host has joined the cluster that ``facts`` describes. Compares the CAs' public keys."""
         try:
-            return not set(ca_hashes(self.authority)).isdisjoint(facts.ca_cert_hashes)
+            host_ca_hashes = ca_hashes(self.authority)
         except FactsUnavailable:
             return False
+        return any(ca_hash in facts.ca_cert_hashes for ca_hash in host_ca_hashes)
 
 
 def inspect_machine(machine: Machine) -> MachineState:
-    """Read a machine's host name and join state over SSH, without changing anything. Raises ``SshError``."""
-    done = machine.as_root("sh", "-c", _INSPECT_SCRIPT)
-    marked = [x.removeprefix("joinery: ") for x in done.output.splitlines() if x.startswith("joinery: ")]
-    values = {key: value.strip() for key, _, value in (x.partition(" ") for x in marked)}
+    """Read a host's name and join state over SSH, without changing anything. Raises ``SshError``."""
+    result = machine.as_root("sh", "-c", _INSPECT_SCRIPT)
+    values = {}
+    for line in result.output.splitlines():
+        if line.startswith("joinery: "):
+            key, _, value = line.removeprefix("joinery: ").partition(" ")
+            values[key] = value.strip()
+
     if not values.get("host"):
-        raise SshError(f"{machine.address} cannot be inspected: {done.output.strip()[-200:]}")
+        raise SshError(f"{machine.address} cannot be inspected: {result.output.strip()[-200:]}")
     return MachineState(
-        values["host"].lower(), "joined" in values, "control-plane" in values, values.get("authority", "")
+        hostname=values["host"].lower(),
+        joined="joined" in values,
+        control_plane="control-plane" in values,
+        authority=values.get("authority", ""),
     )
 
 
@@ -86,14 +100,15 @@ def is_ready(api: KubeApi, name: str) -> bool | None:
 
 @contextmanager
 def single_use_token(api: KubeApi, random: Random, now: datetime) -> Iterator[BootstrapToken]:
-    """Create a bootstrap token for one machine, and delete it when the block ends, even on an error.
+    """Create a bootstrap token for one host, and delete it when the block ends, even on an error.
 
     Raises ``JoinError`` if it cannot be deleted.
     """
     token = BootstrapToken.generate(random)
-    manifest = kubeadm_secret(token, now + LIFE, "For one machine, by joinery join.")
+    manifest = kubeadm_secret(token, now + _TOKEN_LIFETIME, "For one machine, by joinery join.")
     path = api_paths.secrets(NAMESPACE, secret_name(token.id))
     try:
+        # Inside the ``try``, because the Secret may exist even if the response is lost.
         api.create(api_paths.secrets(NAMESPACE), manifest)
         yield token
     finally:
@@ -102,14 +117,15 @@ def single_use_token(api: KubeApi, random: Random, now: datetime) -> Iterator[Bo
         except NotFound:
             pass
         except KubeError as error:
+            minutes = _TOKEN_LIFETIME.seconds // 60
             raise JoinError(
-                f"the token {token.id} could not be deleted ({error}); it expires within {LIFE.seconds // 60} minutes. "
+                f"the token {token.id} could not be deleted ({error}); it expires within {minutes} minutes. "
                 f"To delete it now: kubeadm token delete {token.id}"
             ) from error
 
 
 def run_join_script(machine: Machine, script: str, token: BootstrapToken, on_line: Callable[[str], object]) -> None:
-    """Copy the token and the join script to the machine and run the script, passing each output line to ``on_line``.
+    """Copy the token and the join script to the host and run the script, passing each output line to ``on_line``.
 
     Both files are removed afterwards.
 
@@ -118,35 +134,41 @@ def run_join_script(machine: Machine, script: str, token: BootstrapToken, on_lin
         SshError: the SSH connection failed.
     """
     try:
-        machine.push(PUSHED, token.text + "\n")
-        machine.push(SCRIPT, script)
-        done = machine.as_root("bash", SCRIPT, told=on_line)
+        machine.push(_TOKEN_PATH, token.text + "\n")
+        machine.push(_SCRIPT_PATH, script)
+        result = machine.as_root("bash", _SCRIPT_PATH, told=on_line)
     finally:
         _delete_pushed_files(machine)
-    if done.status != 0:
-        last = next((x for x in reversed(done.output.splitlines()) if "phase=failed" in x), done.output.strip()[-300:])
-        raise NotJoined(
-            f"{machine.address}: {last.removeprefix('joinery: ')}; its log is /var/log/joinery/bootstrap.log"
-        )
+    if result.status != 0:
+        reason = _failure_line(result.output).removeprefix("joinery: ")
+        raise NotJoined(f"{machine.address}: {reason}; its log is /var/log/joinery/bootstrap.log")
+
+
+def _failure_line(output: str) -> str:
+    """Return the line in which the join script reports its failure, or else the end of its output."""
+    for line in reversed(output.splitlines()):
+        if "phase=failed" in line:
+            return line
+    return output.strip()[-300:]
 
 
 def _delete_pushed_files(machine: Machine) -> None:
-    """Delete the token and the script from the machine. SSH errors are ignored; the script also cleans up on exit."""
+    """Delete the token and the script from the host. SSH errors are ignored; the script also cleans up on exit."""
     try:
-        machine.as_root("rm", "-f", PUSHED, SCRIPT)
+        machine.as_root("rm", "-f", _TOKEN_PATH, _SCRIPT_PATH)
     except SshError:
         return
 
 
 def wait_ready(api: KubeApi, name: str, sleep: Callable[[float], None] = time.sleep) -> bool:
-    """Wait up to ``READY_SECONDS`` for the node to become Ready, and return whether it did.
+    """Wait up to ``_READY_TIMEOUT_SECONDS`` for the node to become Ready, and return whether it did.
 
     A node becomes Ready only if the cluster has a pod network.
     """
-    waited = 0.0
+    waited_seconds = 0.0
     while not is_ready(api, name):
-        if waited >= READY_SECONDS:
+        if waited_seconds >= _READY_TIMEOUT_SECONDS:
             return False
-        sleep(PAUSE_SECONDS)
-        waited += PAUSE_SECONDS
+        sleep(_POLL_SECONDS)
+        waited_seconds += _POLL_SECONDS
     return True

@@ -1,4 +1,7 @@
-"""Reads and writes bootstrap token Secrets, and tests whether the API server accepts a token."""
+"""The Kubernetes API calls for bootstrap tokens: reads and writes their Secrets, and tests whether a token works.
+
+``tokens`` defines the format of the Secrets, and ``token_rotation`` decides when to make these calls.
+"""
 
 from datetime import datetime
 
@@ -24,22 +27,24 @@ from agent.kube.service_account_token import whoami
 from agent.model.names import BOOTSTRAP_GROUP, KUBEADM_GROUP
 
 
-class _RequestSpec(msgspec.Struct):
+class _CsrSpec(msgspec.Struct):
     username: str = ""
     signer_name: str = msgspec.field(default="", name="signerName")
 
 
-class _RequestStatus(msgspec.Struct, frozen=True):
+class _CsrStatus(msgspec.Struct, frozen=True):
     conditions: list[msgspec.Raw] | None = None
 
 
-class _Request(msgspec.Struct):
-    spec: _RequestSpec
-    status: _RequestStatus = _RequestStatus()
+class _Csr(msgspec.Struct):
+    """The fields of a CertificateSigningRequest that show who sent it, and whether it is approved or denied."""
+
+    spec: _CsrSpec
+    status: _CsrStatus = _CsrStatus()
 
 
-class _Requests(msgspec.Struct):
-    items: list[_Request] | None = None
+class _CsrList(msgspec.Struct):
+    items: list[_Csr] | None = None
 
 
 class TokenApi:
@@ -50,7 +55,8 @@ class TokenApi:
 
     def ours(self) -> tuple[TokenSecret, ...]:
         """Return all tokens that have Joinery's label, newest first."""
-        return parse_secrets(self._api.get(api_paths.secrets(NAMESPACE), {"labelSelector": f"{MANAGED_BY}={OWNER}"}))
+        selector = {"labelSelector": f"{MANAGED_BY}={OWNER}"}
+        return parse_secrets(self._api.get(api_paths.secrets(NAMESPACE), selector))
 
     def get(self, token_id: str) -> TokenSecret | None:
         """Return the token with this ID, whoever created it, or None if there is none."""
@@ -60,7 +66,10 @@ class TokenApi:
             return None
 
     def create(self, token: BootstrapToken, expires_at: datetime, replaces: str) -> None:
-        """Create the token's Secret. The API server accepts the token as soon as its watch has seen the Secret."""
+        """Create the token's Secret. ``replaces`` is the ID of the previous token, or "".
+
+        The API server accepts the token only once its own watch has seen the Secret.
+        """
         self._api.create(api_paths.secrets(NAMESPACE), secret_manifest(token, expires_at, replaces))
 
     def shorten(self, secret: TokenSecret, expires_at: datetime) -> None:
@@ -83,10 +92,14 @@ class TokenApi:
             return
 
     def awaited(self, token_id: str) -> bool:
-        """Return whether a kubelet's certificate request made with this token is still undecided."""
-        requests = msgspec.json.decode(self._api.get(api_paths.csrs()), type=_Requests).items or ()
-        wanted = _RequestSpec(f"system:bootstrap:{token_id}", KUBELET_SIGNER)
-        return any(r.spec == wanted and not r.status.conditions for r in requests)
+        """Return whether a kubelet's certificate request that was made with this token is still pending."""
+        csrs = msgspec.json.decode(self._api.get(api_paths.csrs()), type=_CsrList).items or ()
+        for csr in csrs:
+            is_from_token = csr.spec.username == f"system:bootstrap:{token_id}"
+            is_pending = not csr.status.conditions
+            if is_from_token and csr.spec.signer_name == KUBELET_SIGNER and is_pending:
+                return True
+        return False
 
     def rejection(self, token: BootstrapToken) -> str:
         """Return why a node could not join with ``token``, or an empty string if it could.
@@ -95,12 +108,14 @@ class TokenApi:
         kube-public/cluster-info is signed with it, which kubeadm's discovery needs.
         """
         try:
-            with self._api.with_bearer(token.text) as bearer:
-                user = whoami(bearer)
+            with self._api.with_bearer(token.text) as token_client:
+                user = whoami(token_client)
         except Denied as e:
             return f"the API server does not accept it (HTTP {e.status})"
+
         if user.username != f"system:bootstrap:{token.id}":
             return f"the API server identifies it as {user.username or 'nobody'}"
+        # The token must be in Joinery's group and not in kubeadm's, so that Joinery decides who may join.
         if BOOTSTRAP_GROUP not in user.groups:
             return f"the API server does not put it in the group {BOOTSTRAP_GROUP}"
         if KUBEADM_GROUP in user.groups:
@@ -115,7 +130,7 @@ class TokenApi:
         It never gets one if kube-controller-manager runs without its controller ``bootstrapsigner``.
         """
         try:
-            raw = self._api.get(api_paths.config_maps("kube-public", "cluster-info"))
+            cluster_info = self._api.get(api_paths.config_maps("kube-public", "cluster-info"))
         except NotFound:
             return False
-        return f"jws-kubeconfig-{token_id}" in wire.config_map_data(raw)
+        return f"jws-kubeconfig-{token_id}" in wire.config_map_data(cluster_info)
