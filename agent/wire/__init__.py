@@ -1,4 +1,18 @@
-"""Converts Kubernetes JSON to model values and back. Only the fields that Joinery uses are decoded."""
+"""Converts the API server's JSON to the frozen values of ``agent.model``, and a few of those values back to JSON.
+
+Most callers need only the functions here: ``wire.pod(raw)`` returns a ``Pod``, or raises ``WireFault``.
+
+Decoding has two steps, which ``decoder_factory`` combines. First msgspec decodes the JSON into *wire structs*, which
+mirror Kubernetes' schema but declare only the fields that Joinery uses. Their field names are Kubernetes' JSON keys,
+so they cannot be renamed. Then a ``*_model`` function or ``model`` method converts a struct to its model value.
+
+* Start with ``common_fields``: metadata, conditions, taints, quantities and selectors.
+* ``pods`` decodes pods, with the help of ``affinity``, ``pod_resource_requests`` and ``termination_message_filter``.
+  ``database_detection`` and ``data_directory_detection`` guess whether a pod holds data.
+* ``nodes_and_other_kinds``, ``storage``, ``devices``, ``jobs``, ``pod_groups`` and ``longhorn`` decode the other kinds.
+
+Every update of every pod and node passes through this package, so its speed matters.
+"""
 
 from collections.abc import Callable
 
@@ -46,6 +60,7 @@ __all__ = [
     "with_condition",
 ]
 
+# Each of these functions decodes one object's JSON, and raises ``WireFault`` if it is invalid.
 pod: Callable[[bytes | msgspec.Raw], Pod] = reader(WirePod, pod_model)
 node: Callable[[bytes | msgspec.Raw], Node] = reader(nodes_and_other_kinds.WireNode, nodes_and_other_kinds.node_model)
 node_claim: Callable[[bytes | msgspec.Raw], NodeClaim] = reader(
@@ -78,29 +93,29 @@ class _ConfigMap(msgspec.Struct):
     data: dict[str, str] | None = None
 
 
-class _Identity(msgspec.Struct):
+class _MetadataWithUid(msgspec.Struct):
     uid: str = ""
 
 
-class _Identified(msgspec.Struct):
-    metadata: _Identity
+class _ObjectWithUid(msgspec.Struct):
+    metadata: _MetadataWithUid
 
 
-class _Items(msgspec.Struct):
+class _ListResponse(msgspec.Struct):
     items: tuple[msgspec.Raw, ...] | None = None
 
 
-_items = msgspec.json.Decoder(_Items)
+_LIST_DECODER = msgspec.json.Decoder(_ListResponse)
 
 
 def pods(page: bytes) -> tuple[Pod, ...]:
     """Decode the pods of a list response. Raises ``WireFault`` if one of them is invalid."""
-    return tuple(pod(raw) for raw in _items.decode(page).items or ())
+    return tuple(pod(raw) for raw in _LIST_DECODER.decode(page).items or ())
 
 
 def node_claims(page: bytes) -> tuple[NodeClaim, ...]:
     """Decode the NodeClaims of a list response. Raises ``WireFault`` if one of them is invalid."""
-    return tuple(node_claim(raw) for raw in _items.decode(page).items or ())
+    return tuple(node_claim(raw) for raw in _LIST_DECODER.decode(page).items or ())
 
 
 def config_map_data(raw: bytes) -> dict[str, str]:
@@ -109,5 +124,5 @@ def config_map_data(raw: bytes) -> dict[str, str]:
 
 
 def uid(raw: bytes) -> str:
-    """Return the UID of any object, or an empty string for a Status, which has none."""
-    return msgspec.json.decode(raw, type=_Identified).metadata.uid
+    """Return the UID of any object, or "" for a Status response, which has none."""
+    return msgspec.json.decode(raw, type=_ObjectWithUid).metadata.uid

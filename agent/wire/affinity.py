@@ -1,5 +1,11 @@
 """Decodes a pod's node affinity, pod affinity and topology spread constraints.
 
+A term may be *unsupported*: it has an operator or field that Joinery does not know, perhaps from a newer Kubernetes.
+Such a term is left out of the model, and does not make decoding fail. That is harmless for a preference. For a required
+term, ``unsupported_paths`` reports its field path, so that Joinery launches no node on which the pod might not run.
+
+The structs' fields are Kubernetes' JSON keys. Each ``model`` method converts to a value of ``agent.model``.
+
 Sources: kubernetes.io/docs/concepts/scheduling-eviction/assign-pod-node and .../topology-spread-constraints.
 """
 
@@ -26,7 +32,7 @@ _FIELD_OPERATORS: Final[Mapping[str, Operator]] = {"In": "In", "NotIn": "NotIn"}
 
 
 class PodLabels(msgspec.Struct):
-    """The pod's own namespace and labels, which its terms may refer to."""
+    """The namespace and labels of the pod that is being decoded, which its terms may refer to."""
 
     namespace: str
     labels: Mapping[str, str]
@@ -41,12 +47,16 @@ class Term(msgspec.Struct, gc=False, rename="camel"):
     def model(self) -> tuple[Requirement, ...] | None:
         """Return the term's requirements, or None if one has an unsupported operator or field."""
         try:
-            requirements = tuple(r.model() for r in self.match_expressions or ())
+            label_requirements = tuple(entry.model() for entry in self.match_expressions or ())
         except WireFault:
             return None
-        fields = tuple(_field_requirement(r) for r in self.match_fields or ())
-        known = tuple(r for r in fields if r is not None)
-        return (*requirements, *known) if len(known) == len(fields) else None
+        field_requirements = []
+        for entry in self.match_fields or ():
+            requirement = _field_requirement(entry)
+            if requirement is None:
+                return None
+            field_requirements.append(requirement)
+        return (*label_requirements, *field_requirements)
 
 
 def _field_requirement(wire: WireRequirement) -> Requirement | None:
@@ -71,26 +81,24 @@ class NodeSelector(msgspec.Struct, gc=False, rename="camel"):
 
         Unsupported terms are left out. So are empty terms, because they match no node.
         """
-        terms = (t.model() for t in self.node_selector_terms or ())
+        terms = (term.model() for term in self.node_selector_terms or ())
         return tuple(term for term in terms if term)
 
-    def unsupported(self, path: str) -> Iterator[str]:
-        """Yield a field path, starting with ``path``, for each problem that Joinery has with this selector.
-
-        The problems are an unsupported ``matchFields`` entry, an unknown operator, and a selector whose terms are all
-        empty.
-        """
+    def unsupported_paths(self, path: str) -> Iterator[str]:
+        """Yield a field path, starting with ``path``, for each kind of problem that this selector has."""
         path = f"{path}.nodeSelectorTerms"
         terms = self.node_selector_terms or ()
-        if any(_field_requirement(r) is None for t in terms for r in t.match_fields or ()):
+        if any(_field_requirement(entry) is None for term in terms for entry in term.match_fields or ()):
             yield f"{path}[].matchFields"
-        if any(Term(t.match_expressions).model() is None for t in terms):
+        # Each term is tested without its matchFields, so that only an unknown operator makes it fail.
+        if any(Term(match_expressions=term.match_expressions).model() is None for term in terms):
             yield f"{path}[].matchExpressions[].operator"
-        if not any(t.match_expressions or t.match_fields for t in terms):
+        # The model would have no terms, which means "any node". In Kubernetes, such a selector matches none.
+        if not any(term.match_expressions or term.match_fields for term in terms):
             yield f"{path} (all empty: they match no node)"
 
 
-class _WeightedTerm(msgspec.Struct, gc=False):
+class _PreferredNodeTerm(msgspec.Struct, gc=False):
     weight: int | None = None
     preference: Term | None = None
 
@@ -105,10 +113,12 @@ class _WeightedTerm(msgspec.Struct, gc=False):
 
 class _NodeAffinity(msgspec.Struct, gc=False):
     required: NodeSelector | None = msgspec.field(default=None, name=REQUIRED)
-    preferred: tuple[_WeightedTerm, ...] | None = msgspec.field(default=None, name=PREFERRED)
+    preferred: tuple[_PreferredNodeTerm, ...] | None = msgspec.field(default=None, name=PREFERRED)
 
 
 class _PodTerm(msgspec.Struct, gc=False, rename="camel"):
+    """A PodAffinityTerm."""
+
     topology_key: str | None = None
     label_selector: LabelSelector | None = None
     namespaces: tuple[str, ...] | None = None
@@ -119,16 +129,17 @@ class _PodTerm(msgspec.Struct, gc=False, rename="camel"):
     def model(self, pod: PodLabels, weight: int = 0) -> PodAffinityTerm:
         """Convert the term to its model, filling in the pod's namespace and label values.
 
-        Raises ``WireFault`` if a selector has an unknown operator.
+        ``weight`` is 0 for a required term. Raises ``WireFault`` if a selector has an unknown operator.
         """
-        selector = selected(self.label_selector, self.match_label_keys, pod)
+        selector = _pod_selector(self.label_selector, self.match_label_keys, pod)
         if selector is not None:
-            selector = merged(selector, self.mismatch_label_keys, "NotIn", pod)
-        spaces = self.namespace_selector.model() if self.namespace_selector is not None else None
-        listed = tuple(sorted(set(self.namespaces or ())))
-        if not listed and spaces is None:
-            listed = (pod.namespace,)
-        return PodAffinityTerm(self.topology_key or "", selector, listed, spaces, weight)
+            selector = _with_label_keys(selector, self.mismatch_label_keys, "NotIn", pod)
+
+        namespace_selector = self.namespace_selector.model() if self.namespace_selector is not None else None
+        namespaces = tuple(sorted(set(self.namespaces or ())))
+        if not namespaces and namespace_selector is None:
+            namespaces = (pod.namespace,)  # Kubernetes' default
+        return PodAffinityTerm(self.topology_key or "", selector, namespaces, namespace_selector, weight)
 
 
 class _WeightedPodTerm(msgspec.Struct, gc=False, rename="camel"):
@@ -142,25 +153,26 @@ class PodTerms(msgspec.Struct, gc=False):
     required: tuple[_PodTerm, ...] | None = msgspec.field(default=None, name=REQUIRED)
     preferred: tuple[_WeightedPodTerm, ...] | None = msgspec.field(default=None, name=PREFERRED)
 
-    def hard(self, pod: PodLabels) -> tuple[PodAffinityTerm, ...]:
+    def required_terms(self, pod: PodLabels) -> tuple[PodAffinityTerm, ...]:
         """Return the required terms, without unsupported ones."""
         if not self.required:
             return ()
-        return tuple(term for t in self.required if (term := _supported_term(t, pod)) is not None)
+        terms = [_supported_term(entry, pod) for entry in self.required]
+        return tuple(term for term in terms if term is not None)
 
-    def soft(self, pod: PodLabels) -> tuple[PodAffinityTerm, ...]:
+    def preferred_terms(self, pod: PodLabels) -> tuple[PodAffinityTerm, ...]:
         """Return the preferred terms, without unsupported ones."""
         if not self.preferred:
             return ()
-        terms = (_supported_term(t.pod_affinity_term, pod, t.weight or 1) for t in self.preferred)
+        terms = (_supported_term(entry.pod_affinity_term, pod, entry.weight or 1) for entry in self.preferred)
         return tuple(term for term in terms if term is not None)
 
-    def is_unknown(self, pod: PodLabels) -> bool:
-        """Return whether a required term has an unsupported selector."""
-        return any(_supported_term(t, pod) is None for t in self.required or ())
+    def has_unsupported_required_term(self, pod: PodLabels) -> bool:
+        return any(_supported_term(entry, pod) is None for entry in self.required or ())
 
 
 def _supported_term(wire: _PodTerm | None, pod: PodLabels, weight: int = 0) -> PodAffinityTerm | None:
+    """Convert a term to its model, or return None if it is missing or a selector has an unknown operator."""
     try:
         return wire.model(pod, weight) if wire is not None else None
     except WireFault:
@@ -168,6 +180,7 @@ def _supported_term(wire: _PodTerm | None, pod: PodLabels, weight: int = 0) -> P
 
 
 NO_TERMS: Final = PodTerms()
+"""Stands in for a missing ``podAffinity`` or ``podAntiAffinity``."""
 
 
 class Affinity(msgspec.Struct, gc=False, rename="camel"):
@@ -177,30 +190,34 @@ class Affinity(msgspec.Struct, gc=False, rename="camel"):
     pod_affinity: PodTerms | None = None
     pod_anti_affinity: PodTerms | None = None
 
-    def required_nodes(self) -> tuple[tuple[Requirement, ...], ...]:
-        """Return the terms of the required node affinity."""
-        node = self.node_affinity
-        return node.required.model() if node is not None and node.required is not None else ()
+    def required_node_terms(self) -> tuple[tuple[Requirement, ...], ...]:
+        """Return the supported terms of the required node affinity. A node must satisfy one of them."""
+        if self.node_affinity is None or self.node_affinity.required is None:
+            return ()
+        return self.node_affinity.required.model()
 
-    def preferred_nodes(self) -> tuple[PreferredTerm, ...]:
-        """Return the terms of the preferred node affinity."""
-        terms = (self.node_affinity.preferred if self.node_affinity is not None else None) or ()
-        return tuple(term for t in terms if (term := t.model()) is not None)
+    def preferred_node_terms(self) -> tuple[PreferredTerm, ...]:
+        """Return the supported terms of the preferred node affinity."""
+        if self.node_affinity is None or not self.node_affinity.preferred:
+            return ()
+        terms = [entry.model() for entry in self.node_affinity.preferred]
+        return tuple(term for term in terms if term is not None)
 
-    def unsupported(self, pod: PodLabels) -> Iterator[str]:
+    def unsupported_paths(self, pod: PodLabels) -> Iterator[str]:
         """Yield the field paths of required terms that Joinery does not support."""
-        for kind, terms in (("podAffinity", self.pod_affinity), ("podAntiAffinity", self.pod_anti_affinity)):
-            if terms is not None and terms.is_unknown(pod):
-                yield f"spec.affinity.{kind}.{REQUIRED}[].labelSelector"
+        for field, terms in (("podAffinity", self.pod_affinity), ("podAntiAffinity", self.pod_anti_affinity)):
+            if terms is not None and terms.has_unsupported_required_term(pod):
+                yield f"spec.affinity.{field}.{REQUIRED}[].labelSelector"
         if self.node_affinity is not None and self.node_affinity.required is not None:
-            yield from self.node_affinity.required.unsupported(f"spec.affinity.nodeAffinity.{REQUIRED}")
+            yield from self.node_affinity.required.unsupported_paths(f"spec.affinity.nodeAffinity.{REQUIRED}")
 
 
 NO_AFFINITY: Final = Affinity()
+"""Stands in for a missing ``spec.affinity``."""
 
 
 class Spread(msgspec.Struct, gc=False, rename="camel"):
-    """``topologySpreadConstraints[]``."""
+    """An entry of ``spec.topologySpreadConstraints``."""
 
     topology_key: str | None = None
     max_skew: int | None = None
@@ -212,42 +229,51 @@ class Spread(msgspec.Struct, gc=False, rename="camel"):
     node_taints_policy: str | None = None
 
     @property
-    def hard(self) -> bool:
+    def is_required(self) -> bool:
         """Whether the constraint is required. It is optional only if ``whenUnsatisfiable`` is ScheduleAnyway."""
         return self.when_unsatisfiable != "ScheduleAnyway"
 
     def model(self, pod: PodLabels) -> TopologySpread | None:
         """Convert the constraint to its model, or return None if its selector is unsupported."""
         try:
-            selector = selected(self.label_selector, self.match_label_keys, pod)
+            selector = _pod_selector(self.label_selector, self.match_label_keys, pod)
         except WireFault:
             return None
         return TopologySpread(
             self.topology_key or "",
             max(1, self.max_skew or 1),
             selector,
-            self.hard,
+            self.is_required,
             self.min_domains,
+            # By default, Kubernetes honors the node affinity and ignores taints.
             honor_affinity=self.node_affinity_policy != "Ignore",
             honor_taints=self.node_taints_policy == "Honor",
         )
 
 
-def selected(wire: LabelSelector | None, keys: tuple[str, ...] | None, pod: PodLabels) -> Selector | None:
-    """Convert a label selector to its model, and add the pod's own values for ``keys`` (``matchLabelKeys``).
+def _pod_selector(
+    wire: LabelSelector | None, match_label_keys: tuple[str, ...] | None, pod: PodLabels
+) -> Selector | None:
+    """Convert a label selector to its model, and require the pod's own values for ``match_label_keys``.
 
     Returns None if ``wire`` is None; a missing selector selects no pods. Raises ``WireFault`` for an unknown operator.
     """
-    return merged(wire.model(), keys, "In", pod) if wire is not None else None
+    if wire is None:
+        return None
+    return _with_label_keys(wire.model(), match_label_keys, "In", pod)
 
 
-def merged(
+def _with_label_keys(
     selector: Selector, keys: tuple[str, ...] | None, operator: Literal["In", "NotIn"], pod: PodLabels
 ) -> Selector:
-    """Return the selector with one more requirement for each of ``keys``.
+    """Apply ``matchLabelKeys`` (In) or ``mismatchLabelKeys`` (NotIn) to a selector.
 
-    The requirement applies ``operator`` to the pod's own value of that label. A key is skipped if the pod has no such
-    label, or if the API server has already added the requirement.
+    For example, the key ``app`` adds ``app In (web)`` if the pod has the label app=web, and nothing if it has none.
     """
-    wanted = (Requirement(k, operator, (pod.labels[k],)) for k in keys or () if k in pod.labels)
-    return (*selector, *(r for r in wanted if r not in selector))
+    additions = []
+    for key in keys or ():
+        if key in pod.labels:
+            requirement = Requirement(key, operator, (pod.labels[key],))
+            if requirement not in selector:  # the API server may have added it already
+                additions.append(requirement)
+    return (*selector, *additions)

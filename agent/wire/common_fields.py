@@ -1,4 +1,9 @@
-"""Decodes and encodes the parts that objects share: metadata, conditions, taints, quantities and selectors."""
+"""Decodes and encodes the parts that objects share: metadata, conditions, taints, quantities and selectors.
+
+The structs here mirror Kubernetes' JSON, and their field names are its keys. Every field may be None, because a JSON
+null means the same as a missing field. Each ``model`` method fills in the defaults, and returns a value of
+``agent.model``. The functions at the end go the other way, and format model values for the API server.
+"""
 
 from datetime import datetime
 from functools import lru_cache
@@ -13,26 +18,28 @@ from agent.model.scheduling_constraints import Operator, Requirement
 from agent.model.times import rfc3339
 
 
-class WireFault(ValueError):  # noqa: N818 - it is the object that has the fault
-    """Raised if an object cannot be decoded; the message gives the place and the reason."""
+class WireFault(ValueError):  # noqa: N818 - it is the object that is invalid
+    """Raised if an object cannot be decoded. The message names the field and the reason."""
 
 
 Texts = dict[str, str | None]
-"""Labels and the like. The API server stores no null, but a null means unset everywhere."""
+"""A map of strings, such as labels or annotations. The API server stores no null values, but they count as unset."""
 
 
-def texts(given: Texts | None) -> dict[str, str]:
+def texts(entries: Texts | None) -> dict[str, str]:
     """Return the entries whose value is not null."""
-    return {k: v for k, v in given.items() if v is not None} if given else {}
+    return {key: value for key, value in entries.items() if value is not None} if entries else {}
 
 
-LONGEST_GRACE_SECONDS: Final = 2**63 // 10**9
+_MAX_GRACE_SECONDS: Final = 2**63 // 10**9
 """Go's longest duration, 292 years. The API server accepts any 64-bit number of seconds."""
 
 
-def grace_seconds(written: int | None) -> int | None:
-    """Return a grace period, bounded so that it can be added to a time."""
-    return written and min(max(written, 0), LONGEST_GRACE_SECONDS)
+def clamp_grace_seconds(seconds: int | None) -> int | None:
+    """Return a grace period, limited so that adding it to a ``datetime`` cannot overflow. None remains None."""
+    if seconds is None:
+        return None
+    return min(max(seconds, 0), _MAX_GRACE_SECONDS)
 
 
 class Owner(msgspec.Struct, gc=False, rename="camel"):
@@ -65,11 +72,12 @@ class WireMeta(msgspec.Struct, gc=False, rename="camel"):
     def model(self, keep: frozenset[str] | None = None) -> Meta:
         """Convert the metadata to its model.
 
-        If ``keep`` is given, only the annotations with those keys are kept, because annotations can be large.
+        ``keep`` has the keys of the annotations to keep, because annotations can be large. None keeps all of them, and
+        an empty set keeps none.
         """
         annotations = texts(self.annotations)
         if keep is not None and annotations:
-            annotations = {k: v for k, v in annotations.items() if k in keep}
+            annotations = {key: value for key, value in annotations.items() if key in keep}
         return Meta(
             name=self.name or "",
             namespace=self.namespace or "",
@@ -78,7 +86,7 @@ class WireMeta(msgspec.Struct, gc=False, rename="camel"):
             generation=self.generation or 0,
             created_at=self.creation_timestamp,
             deleted_at=self.deletion_timestamp,
-            deletion_grace_seconds=grace_seconds(self.deletion_grace_period_seconds),
+            deletion_grace_seconds=clamp_grace_seconds(self.deletion_grace_period_seconds),
             labels=texts(self.labels),
             annotations=annotations,
             finalizers=self.finalizers or (),
@@ -86,12 +94,12 @@ class WireMeta(msgspec.Struct, gc=False, rename="camel"):
 
     @property
     def controller(self) -> Owner | None:
-        """The owner that manages the object."""
-        return next((o for o in self.owner_references or () if o.controller), None)
+        """The owner reference with ``controller: true``, or None if there is none."""
+        return next((owner for owner in self.owner_references or () if owner.controller), None)
 
 
 class WireCondition(msgspec.Struct, gc=False, rename="camel"):
-    """One of ``status.conditions``."""
+    """An entry of ``status.conditions``."""
 
     type: str | None = None
     status: str | None = None
@@ -102,13 +110,23 @@ class WireCondition(msgspec.Struct, gc=False, rename="camel"):
 
     def model(self) -> Condition:
         """Convert the condition to its model."""
-        known: Status = "True" if self.status == "True" else "False" if self.status == "False" else "Unknown"
-        since, generation = self.last_transition_time, self.observed_generation or 0
-        return Condition(self.type or "", known, self.reason or "", self.message or "", since, generation)
+        status: Status = "Unknown"
+        if self.status == "True":
+            status = "True"
+        elif self.status == "False":
+            status = "False"
+        return Condition(
+            type=self.type or "",
+            status=status,
+            reason=self.reason or "",
+            message=self.message or "",
+            last_transition=self.last_transition_time,
+            observed_generation=self.observed_generation or 0,
+        )
 
 
 class WireTaint(msgspec.Struct, gc=False):
-    """One of ``spec.taints``."""
+    """An entry of ``spec.taints``."""
 
     key: str | None = None
     effect: str | None = None
@@ -119,7 +137,8 @@ class WireTaint(msgspec.Struct, gc=False):
         return Taint(self.key or "", self.effect or "", self.value or "")
 
 
-_OPERATORS: Final[dict[str, Operator]] = {o: o for o in get_args(Operator)}
+_OPERATORS: Final[dict[str, Operator]] = {name: name for name in get_args(Operator)}
+"""Maps each known operator to itself, so that a lookup both validates a string and narrows its type."""
 
 
 class WireRequirement(msgspec.Struct, gc=False, rename="camel"):
@@ -146,8 +165,10 @@ class LabelSelector(msgspec.Struct, gc=False, rename="camel"):
 
     def model(self) -> tuple[Requirement, ...]:
         """Return the selector as requirements that must all hold; an empty result selects everything."""
-        equal = tuple(Requirement(k, "In", (v,)) for k, v in sorted(texts(self.match_labels).items()))
-        return equal + tuple(r.model() for r in self.match_expressions or ())
+        labels = sorted(texts(self.match_labels).items())
+        from_labels = tuple(Requirement(key, "In", (value,)) for key, value in labels)
+        from_expressions = tuple(entry.model() for entry in self.match_expressions or ())
+        return from_labels + from_expressions
 
 
 Quantities = dict[str, str | int | float | None]
@@ -159,7 +180,7 @@ def resources(amounts: Quantities | None) -> Resources:
     if not amounts:
         return ZERO
     try:
-        return _parse_quantities(tuple(amounts.items()))
+        return _parse_quantities(tuple(amounts.items()))  # a tuple, so that it can be a cache key
     except QuantityError as error:
         raise WireFault(str(error)) from error
 
@@ -170,60 +191,69 @@ def _parse_quantities(amounts: tuple[tuple[str, str | int | float | None], ...])
     parsed = parse_resources({name: amount for name, amount in amounts if amount is not None})
     for name, amount in parsed.items():
         if amount < 0:
-            written = next(value for key, value in amounts if key == name)
-            raise QuantityError(f'{name}: "{written}" is negative')
+            original = next(value for key, value in amounts if key == name)
+            raise QuantityError(f'{name}: "{original}" is negative')
     return parsed
 
 
 def quantities(amounts: Resources) -> dict[str, str]:
-    """Format resources as a ResourceList for the API server.
-
-    A reserve can exceed a small type's memory. That is written as zero, because a negative amount cannot be read back.
-    """
+    """Format resources as a ResourceList for the API server. A negative amount is written as zero."""
+    # Allocatable memory is negative if the reserves exceed a small instance type's memory. ``resources`` would reject
+    # that when the object is read back.
     return format_resources(amounts.largest(ZERO))
 
 
-def taints(listed: tuple[Taint, ...]) -> list[dict[str, str]]:
+def taints(items: tuple[Taint, ...]) -> list[dict[str, str]]:
     """Format taints as ``spec.taints`` for the API server."""
-    return [{"key": t.key, "effect": t.effect} | ({"value": t.value} if t.value else {}) for t in listed]
+    entries = []
+    for taint in items:
+        entry = {"key": taint.key, "effect": taint.effect}
+        if taint.value:
+            entry["value"] = taint.value
+        entries.append(entry)
+    return entries
 
 
-def conditions(listed: tuple[Condition, ...]) -> list[dict[str, object]]:
+def conditions(items: tuple[Condition, ...]) -> list[dict[str, object]]:
     """Format conditions as ``status.conditions`` for the API server."""
-    written: list[dict[str, object]] = []
-    for c in listed:
+    entries: list[dict[str, object]] = []
+    for condition in items:
+        # Kubernetes' standard Condition requires a reason and a time, so both have a fallback.
+        changed_at = rfc3339(condition.last_transition) if condition.last_transition else "1970-01-01T00:00:00Z"
         entry: dict[str, object] = {
-            "type": c.type,
-            "status": c.status,
-            "reason": c.reason or c.type,
-            "message": c.message,
-            "lastTransitionTime": rfc3339(c.last_transition) if c.last_transition else "1970-01-01T00:00:00Z",
+            "type": condition.type,
+            "status": condition.status,
+            "reason": condition.reason or condition.type,
+            "message": condition.message,
+            "lastTransitionTime": changed_at,
         }
-        if c.observed_generation:
-            entry["observedGeneration"] = c.observed_generation
-        written.append(entry)
-    return written
+        if condition.observed_generation:
+            entry["observedGeneration"] = condition.observed_generation
+        entries.append(entry)
+    return entries
 
 
-def with_condition(held: tuple[Condition, ...], new: Condition, now: datetime) -> tuple[Condition, ...]:
-    """Return the conditions ``held`` with ``new`` added. An old condition of the same type is dropped.
+def with_condition(existing: tuple[Condition, ...], new: Condition, now: datetime) -> tuple[Condition, ...]:
+    """Return the ``existing`` conditions with ``new`` at the end. An old condition of the same type is dropped.
 
     If the status is unchanged, the old transition time is kept. Otherwise it is that of ``new``, or else ``now``.
     """
-    old = next((c for c in held if c.type == new.type), None)
-    since = old.last_transition if old is not None and old.status == new.status else new.last_transition
-    dated = msgspec.structs.replace(new, last_transition=since or now)
-    return (*(c for c in held if c.type != new.type), dated)
+    old = next((condition for condition in existing if condition.type == new.type), None)
+    changed_at = new.last_transition
+    if old is not None and old.status == new.status:
+        changed_at = old.last_transition
+    other_conditions = [condition for condition in existing if condition.type != new.type]
+    return (*other_conditions, msgspec.structs.replace(new, last_transition=changed_at or now))
 
 
-def requirements(listed: tuple[Requirement, ...]) -> list[dict[str, object]]:
+def requirements(items: tuple[Requirement, ...]) -> list[dict[str, object]]:
     """Format requirements as ``spec.requirements`` for the API server."""
-    written: list[dict[str, object]] = []
-    for r in listed:
-        entry: dict[str, object] = {"key": r.key, "operator": r.operator}
-        if r.values:
-            entry["values"] = list(r.values)
-        if r.min_values is not None:
-            entry["minValues"] = r.min_values
-        written.append(entry)
-    return written
+    entries: list[dict[str, object]] = []
+    for requirement in items:
+        entry: dict[str, object] = {"key": requirement.key, "operator": requirement.operator}
+        if requirement.values:
+            entry["values"] = list(requirement.values)
+        if requirement.min_values is not None:
+            entry["minValues"] = requirement.min_values
+        entries.append(entry)
+    return entries

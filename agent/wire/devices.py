@@ -1,6 +1,16 @@
-"""Decodes the objects of dynamic resource allocation (k8s.io/api/resource/v1)."""
+"""Decodes the objects of dynamic resource allocation (DRA), by which pods ask for devices such as GPUs.
 
-from collections.abc import Iterator
+A driver publishes a node's devices in ResourceSlices. A ResourceClaim, perhaps made from a ResourceClaimTemplate,
+requests devices of a DeviceClass, and a DeviceTaintRule takes devices out of service. The decoders for these five kinds
+are at the end of the file. In this module, a *claim* is a ResourceClaim.
+
+A NodeOverlay can describe the devices of an instance type of which no node exists yet. ``described_devices`` parses
+that description, which has nearly the same format as a ResourceSlice's devices.
+
+The structs mirror k8s.io/api/resource/v1, and their fields are its JSON keys. Each ``model`` method converts to a value
+of ``agent.model.devices``, in which all quantities are in thousandths.
+"""
+
 from typing import Final, Literal
 
 import msgspec
@@ -33,38 +43,42 @@ from agent.wire.pods import WireToleration
 
 API_VERSION: Final = "resource.k8s.io/v1"
 TAINT_RULE_VERSIONS: Final = (API_VERSION, "resource.k8s.io/v1beta2", "resource.k8s.io/v1alpha3")
-"""The APIs that have DeviceTaintRules since Kubernetes 1.37, 1.36 and 1.33. The last two are off by default."""
-_MOST_PARTITIONS: Final = 128
-"""Our own limit for one physical device in a NodeOverlay."""
-_EXTENDED: Final = "resource.kubernetes.io/extended-resource-claim"
+"""The API versions of DeviceTaintRule, since Kubernetes 1.37, 1.36 and 1.33. The last two are off by default."""
+_MAX_PARTITIONS: Final = 128
+"""Joinery's own limit for one physical device in a NodeOverlay."""
+_EXTENDED_RESOURCE_ANNOTATION: Final = "resource.kubernetes.io/extended-resource-claim"
+"""Marks a claim that kube-scheduler created for a pod's extended resources, such as ``nvidia.com/gpu``."""
 
 
-class _Value(msgspec.Struct):
+class _AttributeValue(msgspec.Struct):
+    """The value of a device's attribute. Only one of the fields is set."""
+
     string: str | None = None
     number: int | None = msgspec.field(default=None, name="int")
     flag: bool | None = msgspec.field(default=None, name="bool")
     version: str | None = None
     unknown: bool = False
-    """Only in a NodeOverlay."""
+    """Not part of Kubernetes' API. A NodeOverlay sets it for a value that only a running node knows."""
 
-    def model(self, name: str) -> Iterator[Attribute]:
-        """Yield this value as one attribute called ``name``. Yields nothing if the value is a list."""
+    def model(self, name: str) -> Attribute | None:
+        """Return this value as the attribute ``name``, or None for a type that is not decoded, such as a list."""
         if self.string is not None:
-            yield Attribute(name, "string", self.string)
-        elif self.number is not None:
-            yield Attribute(name, "int", self.number)
-        elif self.flag is not None:
-            yield Attribute(name, "bool", self.flag)
-        elif self.version is not None:
-            yield Attribute(name, "version", self.version)
-        elif self.unknown:
-            yield Attribute(name, "unknown", 0)
+            return Attribute(name, "string", self.string)
+        if self.number is not None:
+            return Attribute(name, "int", self.number)
+        if self.flag is not None:
+            return Attribute(name, "bool", self.flag)
+        if self.version is not None:
+            return Attribute(name, "version", self.version)
+        if self.unknown:
+            return Attribute(name, "unknown", 0)
+        return None
 
 
-def _thousandths(quantity: str | int) -> int:
+def _parse_thousandths(quantity: str | int) -> int:
     """Parse a quantity into thousandths. Raises ``WireFault`` if it is invalid or negative."""
     try:
-        amount = parse_cpu_milli(str(quantity))
+        amount = parse_cpu_milli(str(quantity))  # despite its name, it parses any quantity
     except QuantityError as error:
         raise WireFault(str(error)) from error
     if amount < 0:
@@ -72,37 +86,37 @@ def _thousandths(quantity: str | int) -> int:
     return amount
 
 
-def _amounts(quantities: dict[str, str | int] | None) -> CapacityAmounts:
-    return tuple(sorted((name, _thousandths(quantity)) for name, quantity in (quantities or {}).items()))
+def _parse_capacity_amounts(quantities: dict[str, str | int] | None) -> CapacityAmounts:
+    return tuple(sorted((name, _parse_thousandths(quantity)) for name, quantity in (quantities or {}).items()))
 
 
-class _Range(msgspec.Struct):
+class _ValidRange(msgspec.Struct):
     min: str | int | None = None
     max: str | int | None = None
     step: str | int | None = None
 
 
-class _Policy(msgspec.Struct, rename="camel"):
+class _RequestPolicy(msgspec.Struct, rename="camel"):
     default: str | int | None = None
-    valid_range: _Range | None = None
+    valid_range: _ValidRange | None = None
     valid_values: tuple[str | int, ...] | None = None
 
 
 class _Capacity(msgspec.Struct, rename="camel"):
     value: str | int
-    request_policy: _Policy | None = None
+    request_policy: _RequestPolicy | None = None
 
     def model(self, name: str) -> Capacity:
-        policy = self.request_policy or _Policy()
-        valid = policy.valid_range or _Range()
+        policy = self.request_policy or _RequestPolicy()
+        valid_range = policy.valid_range or _ValidRange()
         return Capacity(
             name,
-            _thousandths(self.value),
-            default=None if policy.default is None else _thousandths(policy.default),
-            least=_thousandths(valid.min or 0),
-            step=_thousandths(valid.step or 0),
-            most=None if valid.max is None else _thousandths(valid.max),
-            valid_values=tuple(sorted(map(_thousandths, policy.valid_values or ()))),
+            _parse_thousandths(self.value),
+            default=None if policy.default is None else _parse_thousandths(policy.default),
+            least=_parse_thousandths(valid_range.min or 0),
+            step=_parse_thousandths(valid_range.step or 0),
+            most=None if valid_range.max is None else _parse_thousandths(valid_range.max),
+            valid_values=tuple(sorted(map(_parse_thousandths, policy.valid_values or ()))),
         )
 
 
@@ -110,7 +124,7 @@ class _Counter(msgspec.Struct):
     value: str | int = 0
 
 
-class _Consumption(msgspec.Struct, rename="camel"):
+class _CounterConsumption(msgspec.Struct, rename="camel"):
     counter_set: str
     counters: dict[str, _Counter] | None = None
 
@@ -120,12 +134,13 @@ class _CounterSet(msgspec.Struct):
     counters: dict[str, _Counter] | None = None
 
 
-def _counter_sets(sets: tuple[_CounterSet, ...] | None, driver: str) -> CounterSets:
-    return {
-        (one.name, qualified(name, driver)): _thousandths(counter.value)
-        for one in sets or ()
-        for name, counter in (one.counters or {}).items()
-    }
+def _counter_totals(counter_sets: tuple[_CounterSet, ...] | None, driver: str) -> CounterSets:
+    """Convert ``sharedCounters``: the amounts, such as memory, that the partitions of a physical device draw from."""
+    totals = {}
+    for counter_set in counter_sets or ():
+        for name, counter in (counter_set.counters or {}).items():
+            totals[counter_set.name, qualified(name, driver)] = _parse_thousandths(counter.value)
+    return totals
 
 
 class _Taint(msgspec.Struct):
@@ -142,31 +157,46 @@ class _Device(msgspec.Struct, rename="camel"):
     """An entry of ``spec.devices`` in a ResourceSlice."""
 
     name: str = ""
-    attributes: dict[str, _Value] | None = None
+    attributes: dict[str, _AttributeValue] | None = None
     capacity: dict[str, _Capacity] | None = None
-    consumes_counters: tuple[_Consumption, ...] | None = None
+    consumes_counters: tuple[_CounterConsumption, ...] | None = None
     allow_multiple_allocations: bool | None = None
     taints: tuple[_Taint, ...] | None = None
 
     def model(self, driver: str) -> Device:
-        """Convert the device to its model. Raises ``WireFault`` if a capacity is invalid."""
-        attributes = (self.attributes or {}).items()
+        """Convert the device to its model. Raises ``WireFault`` if a quantity is invalid.
+
+        ``driver`` is the domain of the attribute, counter and capacity names that have none.
+        """
+        attributes = []
+        for name, value in (self.attributes or {}).items():
+            attribute = value.model(qualified(name, driver))
+            if attribute is not None:
+                attributes.append(attribute)
+
+        counters = []
+        for consumption in self.consumes_counters or ():
+            for name, counter in (consumption.counters or {}).items():
+                amount = _parse_thousandths(counter.value)
+                counters.append(CounterUse(consumption.counter_set, qualified(name, driver), amount))
+
+        taints = [taint.model() for taint in self.taints or ()]
+        capacities = [capacity.model(qualified(name, driver)) for name, capacity in (self.capacity or {}).items()]
         return Device(
-            driver,
-            tuple(one for name, value in attributes for one in value.model(qualified(name, driver))),
-            tuple(
-                CounterUse(used.counter_set, qualified(name, driver), _thousandths(counter.value))
-                for used in self.consumes_counters or ()
-                for name, counter in (used.counters or {}).items()
-            ),
-            bool(self.allow_multiple_allocations),
-            tuple(filter(None, (taint.model() for taint in self.taints or ()))),
-            tuple(capacity.model(qualified(name, driver)) for name, capacity in (self.capacity or {}).items()),
+            driver=driver,
+            attributes=tuple(attributes),
+            counters=tuple(counters),
+            is_shareable=bool(self.allow_multiple_allocations),
+            taints=tuple(taint for taint in taints if taint is not None),
+            capacities=tuple(capacities),
         )
 
 
-class _Described(_Device):
-    """One physical device: an ordinary device, or its partitions with their counters."""
+class _PhysicalDevice(_Device):
+    """A NodeOverlay's description of one physical device.
+
+    An ordinary device uses only the inherited fields. One that can be partitioned lists its partitions in ``devices``.
+    """
 
     devices: tuple[_Device, ...] | None = None
     shared_counters: tuple[_CounterSet, ...] | None = None
@@ -177,15 +207,20 @@ def described_devices(text: str, driver: str) -> tuple[Device, ...]:
 
     Raises ``WireFault`` if the description is invalid.
     """
-    described = reader(_Described, lambda wire: wire)(text.encode())
-    if len(described.devices or ()) > _MOST_PARTITIONS:
-        raise WireFault(f"it has more than {_MOST_PARTITIONS} devices")
-    sets = _counter_sets(described.shared_counters, driver)
-    devices = tuple(device.model(driver) for device in described.devices or (described,))
-    for use in (use for device in devices for use in device.counters):
-        if (use.counter_set, use.name) not in sets:
-            raise WireFault(f"sharedCounters has no set {use.counter_set} with a counter {use.name.partition('/')[2]}")
-    return tuple(device.with_totals(sets, driver) for device in devices)
+    decode = reader(_PhysicalDevice, lambda wire: wire)
+    physical_device = decode(text.encode())
+    if len(physical_device.devices or ()) > _MAX_PARTITIONS:
+        raise WireFault(f"it has more than {_MAX_PARTITIONS} devices")
+
+    totals = _counter_totals(physical_device.shared_counters, driver)
+    entries = physical_device.devices or (physical_device,)
+    devices = [entry.model(driver) for entry in entries]
+    for device in devices:
+        for counter in device.counters:
+            if (counter.counter_set, counter.name) not in totals:
+                short_name = counter.name.partition("/")[2]  # without the driver's domain
+                raise WireFault(f"sharedCounters has no set {counter.counter_set} with a counter {short_name}")
+    return tuple(device.with_totals(totals, driver) for device in devices)
 
 
 class _Pool(msgspec.Struct, rename="camel"):
@@ -207,16 +242,16 @@ class _Slice(msgspec.Struct):
     spec: _SliceSpec
 
     def model(self) -> ResourceSlice:
-        spec, pool = self.spec, self.spec.pool
+        spec = self.spec
         return ResourceSlice(
-            self.metadata.model(frozenset()),
-            spec.driver,
-            pool.name,
-            pool.generation,
-            pool.resource_slice_count,
-            NodeName(spec.node_name) if spec.node_name else None,
-            {device.name: device.model(spec.driver) for device in spec.devices or ()},
-            _counter_sets(spec.shared_counters, spec.driver),
+            meta=self.metadata.model(keep=frozenset()),
+            driver=spec.driver,
+            pool=spec.pool.name,
+            generation=spec.pool.generation,
+            slices_in_pool=spec.pool.resource_slice_count,
+            node_name=NodeName(spec.node_name) if spec.node_name else None,
+            devices={device.name: device.model(spec.driver) for device in spec.devices or ()},
+            counter_sets=_counter_totals(spec.shared_counters, spec.driver),
         )
 
 
@@ -238,11 +273,14 @@ class _TaintRule(msgspec.Struct):
     spec: _TaintRuleSpec
 
     def model(self) -> DeviceTaintRule:
-        """Convert the rule to its model. Selecting by class or CEL ended with Kubernetes 1.34, and is ignored."""
-        meta, of = self.metadata.model(frozenset()), self.spec.device_selector
-        if of is None or of.device_class_name or of.selectors:
+        """Convert the rule to its model. A rule that selects no device, or cannot be evaluated, gets no taint."""
+        meta = self.metadata.model(keep=frozenset())
+        selector = self.spec.device_selector
+        # Selecting by class or by CEL ended with Kubernetes 1.34, so such rules are ignored.
+        if selector is None or selector.device_class_name or selector.selectors:
             return DeviceTaintRule(meta)
-        return DeviceTaintRule(meta, self.spec.taint.model(), (of.driver or "", of.pool or "", of.device or ""))
+        device_id = (selector.driver or "", selector.pool or "", selector.device or "")
+        return DeviceTaintRule(meta, self.spec.taint.model(), device_id)
 
 
 class _Cel(msgspec.Struct):
@@ -253,19 +291,19 @@ class _Selector(msgspec.Struct):
     cel: _Cel
 
 
-class _ClassSpec(msgspec.Struct, rename="camel"):
+class _DeviceClassSpec(msgspec.Struct, rename="camel"):
     selectors: tuple[_Selector, ...] | None = None
     extended_resource_name: str | None = None
 
 
-class _Class(msgspec.Struct):
+class _DeviceClass(msgspec.Struct):
     metadata: WireMeta
-    spec: _ClassSpec | None = None
+    spec: _DeviceClassSpec | None = None
 
     def model(self) -> DeviceClass:
-        spec = self.spec or _ClassSpec()
+        spec = self.spec or _DeviceClassSpec()
         selectors = tuple(selector.cel.expression for selector in spec.selectors or ())
-        return DeviceClass(self.metadata.model(frozenset()), selectors, spec.extended_resource_name or "")
+        return DeviceClass(self.metadata.model(keep=frozenset()), selectors, spec.extended_resource_name or "")
 
 
 class _CapacityRequests(msgspec.Struct):
@@ -278,10 +316,13 @@ class _Toleration(WireToleration, rename="camel"):
 
     @property
     def only_delays_eviction(self) -> bool:
+        """Whether the toleration lets a pod use a tainted device only for a limited time."""
         return self.effect == "NoExecute" and self.toleration_seconds is not None
 
 
-class _Exactly(msgspec.Struct, rename="camel"):
+class _ExactRequest(msgspec.Struct, rename="camel"):
+    """The ``exactly`` of a device request, or an entry of its ``firstAvailable``. Only the latter has a ``name``."""
+
     device_class_name: str
     name: str = ""
     selectors: tuple[_Selector, ...] | None = None
@@ -297,25 +338,28 @@ class _Exactly(msgspec.Struct, rename="camel"):
 
         Raises ``WireFault`` if the count is negative.
         """
-        if (self.count or 1) < 1:
+        count = self.count or 1  # Kubernetes' default
+        if count < 1:
             raise WireFault(f"the count of request {request} must be greater than zero")
+        tolerations = [entry.model() for entry in self.tolerations or () if not entry.only_delays_eviction]
         return DeviceRequest(
-            f"{request}/{self.name}" if self.name else request,
-            self.device_class_name,
-            tuple(selector.cel.expression for selector in self.selectors or ()),
-            None if self.allocation_mode == "All" else self.count or 1,
-            _amounts(self.capacity.requests if self.capacity else None),
-            tuple(one.model() for one in self.tolerations or () if not one.only_delays_eviction),
+            name=f"{request}/{self.name}" if self.name else request,
+            device_class=self.device_class_name,
+            selectors=tuple(selector.cel.expression for selector in self.selectors or ()),
+            count=None if self.allocation_mode == "All" else count,
+            capacity=_parse_capacity_amounts(self.capacity.requests if self.capacity else None),
+            tolerations=tuple(tolerations),
         )
 
 
 class _Request(msgspec.Struct, rename="camel"):
     name: str
-    exactly: _Exactly | None = None
-    first_available: tuple[_Exactly, ...] | None = None
+    exactly: _ExactRequest | None = None
+    first_available: tuple[_ExactRequest, ...] | None = None
 
     @property
-    def alternatives(self) -> tuple[_Exactly, ...]:
+    def alternatives(self) -> tuple[_ExactRequest, ...]:
+        """The ways to satisfy the request, in order of preference. Raises ``WireFault`` if there is none."""
         if self.exactly is not None:
             return (self.exactly,)
         if not self.first_available:
@@ -333,27 +377,40 @@ class _Constraint(msgspec.Struct, rename="camel"):
         return DeviceConstraint(attribute, self.requests or (), is_distinct=not self.match_attribute)
 
 
-class _Devices(msgspec.Struct):
+class _DeviceClaim(msgspec.Struct):
     requests: tuple[_Request, ...] | None = None
     constraints: tuple[_Constraint, ...] | None = None
 
 
 class _ClaimSpec(msgspec.Struct):
-    devices: _Devices | None = None
+    devices: _DeviceClaim | None = None
 
     def model(self) -> ClaimSpec:
-        devices = self.devices or _Devices()
+        devices = self.devices or _DeviceClaim()
         requests = devices.requests or ()
-        ordinary = [request for request in requests if not request.alternatives[0].admin_access]
+        # A request with adminAccess needs a device, but does not take it from other pods. So it is listed separately.
+        ordinary_requests = [request for request in requests if not request.alternatives[0].admin_access]
+        alternatives_per_request = []
+        for request in ordinary_requests:
+            alternatives_per_request.append(tuple(entry.model(request.name) for entry in request.alternatives))
+
+        admin_requests = []
+        has_derived_attributes = False
+        for request in requests:
+            if request.exactly is not None and request.exactly.admin_access:
+                admin_requests.append(request.exactly.model(request.name))
+            if any(entry.derived_attributes for entry in request.alternatives):
+                has_derived_attributes = True
+
         return ClaimSpec(
-            tuple(tuple(one.model(request.name) for one in request.alternatives) for request in ordinary),
-            tuple(constraint.model() for constraint in devices.constraints or ()),
-            tuple(r.exactly.model(r.name) for r in requests if r.exactly is not None and r.exactly.admin_access),
-            any(one.derived_attributes for request in requests for one in request.alternatives),
+            requests=tuple(alternatives_per_request),
+            constraints=tuple(constraint.model() for constraint in devices.constraints or ()),
+            admin_requests=tuple(admin_requests),
+            has_derived_attributes=has_derived_attributes,
         )
 
 
-class _Result(msgspec.Struct, rename="camel"):
+class _AllocatedDevice(msgspec.Struct, rename="camel"):
     driver: str
     pool: str
     device: str
@@ -361,12 +418,12 @@ class _Result(msgspec.Struct, rename="camel"):
     consumed_capacity: dict[str, str | int] | None = None
 
 
-class _Results(msgspec.Struct):
-    results: tuple[_Result, ...] | None = None
+class _AllocatedDevices(msgspec.Struct):
+    results: tuple[_AllocatedDevice, ...] | None = None
 
 
 class _Allocation(msgspec.Struct, rename="camel"):
-    devices: _Results | None = None
+    devices: _AllocatedDevices | None = None
     node_selector: NodeSelector | None = None
 
 
@@ -382,11 +439,16 @@ class _ClaimStatus(msgspec.Struct, rename="camel"):
         """Return the claim's allocation, or None if it has none. Devices allocated for admin access are left out."""
         if self.allocation is None:
             return None
-        results = (self.allocation.devices or _Results()).results or ()
+        results = (self.allocation.devices or _AllocatedDevices()).results or ()
+        devices = []
+        for result in results:
+            if not result.admin_access:
+                device_id = (result.driver, result.pool, result.device)
+                devices.append((device_id, _parse_capacity_amounts(result.consumed_capacity)))
         return Allocation(
-            tuple(((r.driver, r.pool, r.device), _amounts(r.consumed_capacity)) for r in results if not r.admin_access),
-            (self.allocation.node_selector or NodeSelector()).model(),
-            any(consumer.resource != "pods" for consumer in self.reserved_for or ()),
+            devices=tuple(devices),
+            terms=(self.allocation.node_selector or NodeSelector()).model(),
+            has_other_consumers=any(consumer.resource != "pods" for consumer in self.reserved_for or ()),
         )
 
 
@@ -397,9 +459,10 @@ class _Claim(msgspec.Struct):
 
     def model(self) -> ResourceClaim:
         allocation = self.status.model() if self.status is not None else None
-        owner = self.metadata.controller if _EXTENDED in (self.metadata.annotations or {}) else None
-        pod = (owner is not None and owner.uid) or ""
-        return ResourceClaim(self.metadata.model(frozenset()), self.spec.model(), allocation, pod)
+        is_for_extended_resources = _EXTENDED_RESOURCE_ANNOTATION in (self.metadata.annotations or {})
+        owning_pod = self.metadata.controller if is_for_extended_resources else None
+        pod_uid = (owning_pod.uid or "") if owning_pod is not None else ""
+        return ResourceClaim(self.metadata.model(keep=frozenset()), self.spec.model(), allocation, pod_uid)
 
 
 class _TemplateSpec(msgspec.Struct):
@@ -411,10 +474,10 @@ class _Template(msgspec.Struct):
     spec: _TemplateSpec
 
     def model(self) -> ResourceClaimTemplate:
-        return ResourceClaimTemplate(self.metadata.model(frozenset()), self.spec.spec.model())
+        return ResourceClaimTemplate(self.metadata.model(keep=frozenset()), self.spec.spec.model())
 
 
-device_class: Final = reader(_Class, _Class.model)
+device_class: Final = reader(_DeviceClass, _DeviceClass.model)
 resource_slice: Final = reader(_Slice, _Slice.model)
 resource_claim: Final = reader(_Claim, _Claim.model)
 resource_claim_template: Final = reader(_Template, _Template.model)
@@ -426,4 +489,4 @@ KINDS: Final = (
     ("ResourceClaim", "resourceclaims", resource_claim),
     ("ResourceClaimTemplate", "resourceclaimtemplates", resource_claim_template),
 )
-"""Kind, plural and reader, in the order of the first fields of ``DeviceObjects``."""
+"""(kind, plural, decoder) for each kind. The order must match the first fields of ``DeviceObjects``."""

@@ -1,4 +1,8 @@
-"""Decodes Jobs and works out how many evictions each survives.
+"""Decodes Jobs, and works out how many evictions of its pods each Job can survive.
+
+By default, an evicted pod counts as a failure, and a Job fails for good once its failures exceed ``backoffLimit``. A
+``podFailurePolicy`` can make the Job ignore evictions instead, or fail at the first one. Joinery must know which
+applies before it drains a node that runs a Job's pod.
 
 The rules are those of kubernetes.io/docs/concepts/workloads/controllers/job, "Handling Pod and container failures".
 """
@@ -14,13 +18,13 @@ from agent.model.kubernetes import Job
 from agent.wire.common_fields import Owner, WireMeta
 from agent.wire.decoder_factory import reader
 
-DEFAULT_BACKOFF_LIMIT: Final = 6
-NO_BACKOFF_LIMIT: Final = 2**31 - 1
-"""The default where ``backoffLimitPerIndex`` is set."""
-KILLED: Final = frozenset({137, 143})
-"""Exit codes of a container that SIGKILL or SIGTERM has ended."""
-_WITH_ONE_TEMPLATE: Final = frozenset({"CronJob", "ScaledJob"})
-"""The owners whose Jobs differ only after an edit. Others may give each Job its own arguments."""
+_DEFAULT_BACKOFF_LIMIT: Final = 6
+_UNLIMITED_BACKOFF: Final = 2**31 - 1
+"""Kubernetes' default ``backoffLimit`` for a Job that sets ``backoffLimitPerIndex``."""
+_EVICTION_EXIT_CODES: Final = frozenset({137, 143})
+"""The exit codes of a container that was ended by SIGKILL or SIGTERM."""
+_OWNERS_WITH_ONE_TEMPLATE: Final = frozenset({"CronJob", "ScaledJob"})
+"""The owners whose Jobs are all alike until the owner is edited. Others may give each Job its own arguments."""
 
 
 class _OnExitCodes(msgspec.Struct, gc=False):
@@ -33,32 +37,37 @@ class _OnCondition(msgspec.Struct, gc=False):
     status: str | None = None
 
 
-class _Rule(msgspec.Struct, gc=False, rename="camel"):
+class _FailureRule(msgspec.Struct, gc=False, rename="camel"):
     """One rule of a Job's ``podFailurePolicy``."""
 
     action: str | None = None
     on_exit_codes: _OnExitCodes | None = None
     on_pod_conditions: tuple[_OnCondition, ...] | None = None
 
-    def decides_eviction(self) -> bool:
-        """Return whether this rule would match a pod that is evicted.
+    def matches_eviction(self) -> bool:
+        """Return whether this rule would match a pod that is evicted."""
+        if self.on_exit_codes is None:
+            return any(
+                condition.type == "DisruptionTarget" and (condition.status or "True") == "True"
+                for condition in self.on_pod_conditions or ()
+            )
 
-        An evicted container may exit with 137 or 143, so the worse case is assumed. An Ignore rule on exit codes must
-        match both codes. For any other action, one match is enough.
-        """
-        if (codes := self.on_exit_codes) is not None:
-            listed = KILLED.intersection(codes.values or ())
-            matched = listed if codes.operator == "In" else KILLED - listed
-            return matched == KILLED if self.action == "Ignore" else bool(matched)
-        return any((c.type, c.status or "True") == ("DisruptionTarget", "True") for c in self.on_pod_conditions or ())
+        listed_codes = _EVICTION_EXIT_CODES.intersection(self.on_exit_codes.values or ())
+        matched_codes = listed_codes if self.on_exit_codes.operator == "In" else _EVICTION_EXIT_CODES - listed_codes
+        # An evicted container may exit with either code, so assume the worse case. A rule that would spare the Job must
+        # match both codes. For any other rule, one is enough.
+        if self.action == "Ignore":
+            return matched_codes == _EVICTION_EXIT_CODES
+        return bool(matched_codes)
 
 
-class _Policy(msgspec.Struct, gc=False):
-    rules: tuple[_Rule, ...] | None = None
+class _FailurePolicy(msgspec.Struct, gc=False):
+    rules: tuple[_FailureRule, ...] | None = None
 
 
 class _Template(msgspec.Struct, gc=False):
     spec: msgspec.Raw = msgspec.Raw()
+    """Not decoded, because only its checksum is needed."""
 
 
 class _Spec(msgspec.Struct, gc=False, rename="camel"):
@@ -66,10 +75,10 @@ class _Spec(msgspec.Struct, gc=False, rename="camel"):
     backoff_limit: int | None = None
     backoff_limit_per_index: int | None = None
     active_deadline_seconds: int | None = None
-    pod_failure_policy: _Policy | None = None
+    pod_failure_policy: _FailurePolicy | None = None
 
 
-class _Uncounted(msgspec.Struct, gc=False):
+class _UncountedPods(msgspec.Struct, gc=False):
     failed: tuple[str, ...] | None = None
 
 
@@ -77,7 +86,7 @@ class _Status(msgspec.Struct, gc=False, rename="camel"):
     active: int | None = None
     failed: int | None = None
     terminating: int | None = None
-    uncounted_terminated_pods: _Uncounted | None = None
+    uncounted_terminated_pods: _UncountedPods | None = None
 
 
 class WireJob(msgspec.Struct, gc=False):
@@ -90,16 +99,17 @@ class WireJob(msgspec.Struct, gc=False):
 
 def job_model(wire: WireJob) -> Job:
     """Convert a Job to its model."""
-    spec, status = wire.spec or _Spec(), wire.status or _Status()
+    spec = wire.spec or _Spec()
+    status = wire.status or _Status()
     owner = wire.metadata.controller or Owner()
     template_hash = ""
-    if spec.template is not None and owner.kind in _WITH_ONE_TEMPLATE:
+    if spec.template is not None and owner.kind in _OWNERS_WITH_ONE_TEMPLATE:
         template_hash = f"{zlib.crc32(spec.template.spec):08x}"
     return Job(
-        wire.metadata.model(frozenset({names.DISPOSABLE})),
-        _retries(spec, status),
-        spec.backoff_limit_per_index,
-        status.active or 0,
+        meta=wire.metadata.model(keep=frozenset({names.DISPOSABLE})),
+        retries=_survivable_evictions(spec, status),
+        retries_per_index=spec.backoff_limit_per_index,
+        active=status.active or 0,
         owner_uid=owner.uid or "",
         owner_kind=owner.kind or "",
         owner_name=owner.name or "",
@@ -107,23 +117,25 @@ def job_model(wire: WireJob) -> Job:
     )
 
 
-def _retries(spec: _Spec, status: _Status) -> int | None:
-    """Return how many more evictions the Job can take without failing.
-
-    Returns None, meaning any number, if the Job's pod failure policy ignores evictions. Otherwise, a Job with
-    ``activeDeadlineSeconds`` gets 0, because a restarted pod might miss the deadline.
-    """
-    rules = (spec.pod_failure_policy or _Policy()).rules or ()
-    action = next((rule.action for rule in rules if rule.decides_eviction()), "Count")
+def _survivable_evictions(spec: _Spec, status: _Status) -> int | None:
+    """Return how many more pods may be evicted without failing the Job, or None if there is no limit."""
+    rules = (spec.pod_failure_policy or _FailurePolicy()).rules or ()
+    # The first matching rule decides. Without one, the failure counts toward the backoff limit.
+    action = next((rule.action for rule in rules if rule.matches_eviction()), "Count")
     if action == "Ignore":
         return None
-    if action != "Count" or spec.active_deadline_seconds is not None:
-        return 0
+    if action != "Count":
+        return 0  # FailJob or FailIndex
+    if spec.active_deadline_seconds is not None:
+        return 0  # a restarted pod might miss the deadline
+
     limit = spec.backoff_limit
     if limit is None:
-        limit = DEFAULT_BACKOFF_LIMIT if spec.backoff_limit_per_index is None else NO_BACKOFF_LIMIT
-    uncounted = (status.uncounted_terminated_pods or _Uncounted()).failed or ()
-    return max(0, limit - (status.failed or 0) - len(uncounted) - (status.terminating or 0))
+        limit = _DEFAULT_BACKOFF_LIMIT if spec.backoff_limit_per_index is None else _UNLIMITED_BACKOFF
+    # ``status.failed`` lags behind: it lacks the pods that are still terminating or have not been counted yet.
+    uncounted_pods = (status.uncounted_terminated_pods or _UncountedPods()).failed or ()
+    failures = (status.failed or 0) + len(uncounted_pods) + (status.terminating or 0)
+    return max(0, limit - failures)
 
 
 job: Callable[[bytes | msgspec.Raw], Job] = reader(WireJob, job_model)

@@ -1,4 +1,7 @@
-"""Decodes Longhorn's Replica objects, whose API and fields have been the same from Longhorn 1.3 to 1.13.
+"""Decodes Longhorn's Replica objects, which say on which nodes a Longhorn volume is stored.
+
+Longhorn keeps the copies of a volume on the nodes' own disks, so removing a node can destroy data even if no pod there
+uses the volume. The API and these fields are the same from Longhorn 1.3 to 1.13.
 
 See ReplicaSpec in https://github.com/longhorn/longhorn-manager/blob/0acbb5628/k8s/pkg/apis/longhorn/v1beta2/replica.go
 and isHealthyAndActiveReplica in controller/volume_controller.go there.
@@ -19,7 +22,9 @@ class _Spec(msgspec.Struct, gc=False, rename="camel"):
     volume_name: str | None = None
     node: str | None = msgspec.field(default=None, name="nodeID")
     healthy_at: str | None = None
+    """When the replica became healthy. Empty if it has not."""
     failed_at: str | None = None
+    """When the replica failed. Empty if it has not."""
     active: bool | None = None
 
 
@@ -28,10 +33,13 @@ class _Replica(msgspec.Struct, gc=False):
     spec: _Spec | None = None
 
     def model(self) -> LonghornReplica:
-        meta, spec = self.metadata.model(frozenset()), self.spec or _Spec()
-        has_data = bool(spec.healthy_at or spec.failed_at) and meta.deleted_at is None
+        meta = self.metadata.model(keep=frozenset())
+        spec = self.spec or _Spec()
+        # A failed replica counts as data too, because it may still be salvaged.
+        has_been_used = bool(spec.healthy_at or spec.failed_at)
+        has_data = has_been_used and meta.deleted_at is None
         return LonghornReplica(
-            msgspec.structs.replace(meta, labels={}),
+            meta=msgspec.structs.replace(meta, labels={}),
             volume=spec.volume_name or "",
             node=spec.node or "",
             has_data=has_data,
@@ -40,3 +48,4 @@ class _Replica(msgspec.Struct, gc=False):
 
 
 replica: Final = reader(_Replica, _Replica.model)
+"""Decodes one Replica's JSON to a ``LonghornReplica``. Raises ``WireFault`` if it is invalid."""

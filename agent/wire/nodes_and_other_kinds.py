@@ -1,4 +1,9 @@
-"""Decodes Nodes, NodeClaims, DaemonSets, PodDisruptionBudgets and smaller kinds, and builds NodeClaim manifests."""
+"""Decodes Nodes, NodeClaims, DaemonSets, VolumeAttachments, Namespaces, PriorityClasses and PodDisruptionBudgets.
+
+Each kind has a ``Wire*`` struct, whose fields are the Kubernetes JSON keys that Joinery uses, and a ``*_model``
+function, which converts that struct to a value of ``agent.model``. ``agent.wire`` pairs them into decoders such as
+``wire.node``. ``claim_manifest`` goes the other way, and builds the JSON of a new NodeClaim.
+"""
 
 import re
 from datetime import datetime
@@ -40,6 +45,7 @@ from agent.wire.pod_resource_requests import Container
 from agent.wire.pods import WirePod, WirePodSpec, pod_model
 
 _PERCENTAGE: Final = re.compile("0*([0-9]{1,3})%")
+"""A percentage in a PodDisruptionBudget. The group is the number."""
 
 
 class _NodeSpec(msgspec.Struct, gc=False, rename="camel"):
@@ -74,39 +80,48 @@ class WireNode(msgspec.Struct, gc=False):
 
 def node_model(wire: WireNode) -> Node:
     """Convert a Node to its model. Heartbeat times are dropped, so that a heartbeat alone is not a change."""
-    spec, status = wire.spec or _NodeSpec(), wire.status or _NodeStatus()
-    meta = wire.metadata.model(names.NODE_ANNOTATIONS)
+    spec = wire.spec or _NodeSpec()
+    status = wire.status or _NodeStatus()
+    meta = wire.metadata.model(keep=names.NODE_ANNOTATIONS)
+    node_taints = spec.taints or ()
+    node_conditions = status.conditions or ()
     ready = _ready_condition(meta, status)
     return Node(
         meta=meta,
         provider_id=ProviderId(spec.provider_id) if spec.provider_id else None,
         unschedulable=bool(spec.unschedulable),
-        taints=tuple(t.model() for t in spec.taints or () if t.key not in names.SOFT_TAINTS),
-        is_idle=any(t.key == names.IDLE_TAINT for t in spec.taints or ()),
-        is_full=any(t.key == names.MEMORY_TAINT for t in spec.taints or ()),
-        has_move_taint=any(t.key == names.MOVE_TAINT for t in spec.taints or ()),
-        addresses=tuple(one.address for one in status.addresses or () if one.address),
+        # Joinery's own PreferNoSchedule taints only steer kube-scheduler. They become flags, so that Joinery's
+        # scheduling ignores them.
+        taints=tuple(taint.model() for taint in node_taints if taint.key not in names.SOFT_TAINTS),
+        is_idle=any(taint.key == names.IDLE_TAINT for taint in node_taints),
+        is_full=any(taint.key == names.MEMORY_TAINT for taint in node_taints),
+        has_move_taint=any(taint.key == names.MOVE_TAINT for taint in node_taints),
+        addresses=tuple(entry.address for entry in status.addresses or () if entry.address),
         capacity=resources(status.capacity),
         allocatable=resources(status.allocatable),
-        network_available=any(c.type == "NetworkUnavailable" and c.status == "False" for c in status.conditions or ()),
+        network_available=any(
+            condition.type == "NetworkUnavailable" and condition.status == "False" for condition in node_conditions
+        ),
         ready=ready.status,
         ready_since=ready.last_transition,
-        kubelet_version=(status.node_info and status.node_info.kubelet_version) or "",
+        kubelet_version=(status.node_info.kubelet_version or "") if status.node_info is not None else "",
         problems=tuple(
-            msgspec.structs.replace(c.model(), message="") for c in status.conditions or () if _reports_problem(c)
+            msgspec.structs.replace(condition.model(), message="")
+            for condition in node_conditions
+            if _reports_problem(condition)
         ),
     )
 
 
 def _ready_condition(meta: Meta, status: _NodeStatus) -> Condition:
-    """Return a node's Ready condition. An initialized node's failure without a time counts from its creation.
-
-    The node would otherwise never be due for repair, and use up its pool's disruption budget for ever.
-    """
-    ready = next((c.model() for c in status.conditions or () if c.type == "Ready"), None)
+    """Return a node's Ready condition. Its status is Unknown if the node has none."""
+    ready = next((condition.model() for condition in status.conditions or () if condition.type == "Ready"), None)
     if ready is None:
         return Condition("Ready", "Unknown")
-    if ready.status != "True" and ready.last_transition is None and names.INITIALIZED in meta.labels:
+    # A failure without a time counts from the node's creation. Otherwise the node would never be due for repair, and
+    # would use up its NodePool's disruption budget forever.
+    is_undated_failure = ready.status != "True" and ready.last_transition is None
+    if is_undated_failure and names.INITIALIZED in meta.labels:
         return msgspec.structs.replace(ready, last_transition=meta.created_at)
     return ready
 
@@ -117,8 +132,11 @@ def _reports_problem(condition: WireCondition) -> bool:
     A condition whose type ends in "Ready", such as StorageReady, is a problem when False. Any other, such as
     KernelDeadlock, is a problem when True.
     """
-    kind = condition.type or ""
-    return kind != "Ready" and condition.status == ("False" if kind.endswith("Ready") else "True")
+    condition_type = condition.type or ""
+    if condition_type == "Ready":
+        return False
+    bad_status = "False" if condition_type.endswith("Ready") else "True"
+    return condition.status == bad_status
 
 
 class _ClassRef(msgspec.Struct, gc=False):
@@ -159,16 +177,20 @@ class WireClaim(msgspec.Struct, gc=False):
 
 def claim_model(wire: WireClaim) -> NodeClaim:
     """Convert a NodeClaim to its model."""
-    spec, status, meta = wire.spec or _ClaimSpec(), wire.status or _ClaimStatus(), wire.metadata.model()
+    spec = wire.spec or _ClaimSpec()
+    status = wire.status or _ClaimStatus()
+    meta = wire.metadata.model()
     pool = meta.labels.get(names.NODEPOOL)
-    owner = next((owner for owner in wire.metadata.owner_references or () if owner.kind == "NodePool"), Owner())
+    owners = wire.metadata.owner_references or ()
+    pool_owner = next((owner for owner in owners if owner.kind == "NodePool"), Owner())
+    class_name = spec.node_class_ref.name if spec.node_class_ref is not None else None
     return NodeClaim(
         meta=meta,
-        node_class=ClassName((spec.node_class_ref and spec.node_class_ref.name) or ""),
-        requirements=tuple(r.model() for r in spec.requirements or ()),
+        node_class=ClassName(class_name or ""),
+        requirements=tuple(requirement.model() for requirement in spec.requirements or ()),
         requests=resources(spec.resources.requests if spec.resources is not None else None),
-        taints=tuple(t.model() for t in spec.taints or ()),
-        startup_taints=tuple(t.model() for t in spec.startup_taints or ()),
+        taints=tuple(taint.model() for taint in spec.taints or ()),
+        startup_taints=tuple(taint.model() for taint in spec.startup_taints or ()),
         expire_after_seconds=readable_duration(spec.expire_after),
         termination_grace_seconds=readable_duration(spec.termination_grace_period),
         provider_id=ProviderId(status.provider_id) if status.provider_id else None,
@@ -176,12 +198,12 @@ def claim_model(wire: WireClaim) -> NodeClaim:
         image_id=status.image_id or None,
         capacity=resources(status.capacity),
         allocatable=resources(status.allocatable),
-        conditions=tuple(c.model() for c in status.conditions or ()),
+        conditions=tuple(condition.model() for condition in status.conditions or ()),
         last_pod_event_at=status.last_pod_event_time,
         pool=PoolName(pool) if pool else None,
         interruption=parse_time(meta.annotations.get(names.INTERRUPTION, "")),
-        pool_uid=owner.uid or "",
-        blocks_pool_deletion=bool(owner.block_owner_deletion),
+        pool_uid=pool_owner.uid or "",
+        blocks_pool_deletion=bool(pool_owner.block_owner_deletion),
     )
 
 
@@ -194,7 +216,7 @@ def pool_reference(name: str, uid: str, *, blocks_deletion: bool) -> dict[str, o
 def claim_manifest(draft: ClaimDraft) -> dict[str, object]:
     """Return the manifest of a new NodeClaim.
 
-    The NodePool is set as its owner. A finalizer keeps the claim until its instance is gone.
+    The NodePool is set as its owner. A finalizer delays its deletion until its instance is terminated.
     """
     metadata: dict[str, object] = {
         "name": draft.name,
@@ -224,7 +246,7 @@ class _DaemonContainer(Container, gc=False):
 
 
 class _DaemonPodSpec(WirePodSpec, gc=False):
-    """A pod's spec with the images of its containers, which are not read for other pods."""
+    """The spec of a DaemonSet's pod template."""
 
     containers: tuple[_DaemonContainer, ...] | None = None
     init_containers: tuple[_DaemonContainer, ...] | None = None
@@ -248,31 +270,32 @@ class WireDaemonSet(msgspec.Struct, gc=False):
 
 def daemonset_model(wire: WireDaemonSet) -> DaemonSet:
     """Convert a DaemonSet to its model. The pod template becomes a ``Pod`` that is owned by the DaemonSet."""
-    template = (wire.spec and wire.spec.template) or _Template()
-    own, labelled = wire.metadata, template.metadata or WireMeta()
-    metadata = WireMeta(
-        name=own.name,
-        namespace=own.namespace,
-        labels=labelled.labels,
-        annotations=labelled.annotations,
-        owner_references=(Owner(kind="DaemonSet", uid=own.uid, controller=True),),
+    template = (wire.spec or _DaemonSpec()).template or _Template()
+    template_metadata = template.metadata or WireMeta()
+    pod_metadata = WireMeta(
+        name=wire.metadata.name,
+        namespace=wire.metadata.namespace,
+        labels=template_metadata.labels,
+        annotations=template_metadata.annotations,
+        owner_references=(Owner(kind="DaemonSet", uid=wire.metadata.uid, controller=True),),
     )
-    spec = template.spec or _DaemonPodSpec()
+    pod_spec = template.spec or _DaemonPodSpec()
+    containers = (pod_spec.init_containers or ()) + (pod_spec.containers or ())
     return DaemonSet(
-        meta=own.model(frozenset()),
-        template=pod_model(WirePod(metadata=metadata, spec=template.spec)),
-        images=tuple(c.image for c in (*(spec.init_containers or ()), *(spec.containers or ())) if c.image),
-        host_network=bool(spec.host_network),
+        meta=wire.metadata.model(keep=frozenset()),
+        template=pod_model(WirePod(metadata=pod_metadata, spec=template.spec)),
+        images=tuple(container.image for container in containers if container.image),
+        host_network=bool(pod_spec.host_network),
     )
 
 
-class _Source(msgspec.Struct, gc=False, rename="camel"):
+class _AttachmentSource(msgspec.Struct, gc=False, rename="camel"):
     persistent_volume_name: str | None = None
 
 
 class _AttachmentSpec(msgspec.Struct, gc=False, rename="camel"):
     node_name: str | None = None
-    source: _Source | None = None
+    source: _AttachmentSource | None = None
 
 
 class WireAttachment(msgspec.Struct, gc=False):
@@ -285,10 +308,11 @@ class WireAttachment(msgspec.Struct, gc=False):
 def attachment_model(wire: WireAttachment) -> VolumeAttachment:
     """Convert a VolumeAttachment to its model."""
     spec = wire.spec or _AttachmentSpec()
+    source = spec.source or _AttachmentSource()
     return VolumeAttachment(
-        meta=wire.metadata.model(frozenset()),
+        meta=wire.metadata.model(keep=frozenset()),
         node_name=NodeName(spec.node_name or ""),
-        volume=(spec.source and spec.source.persistent_volume_name) or "",
+        volume=source.persistent_volume_name or "",
     )
 
 
@@ -299,12 +323,19 @@ class WireNamespace(msgspec.Struct, gc=False):
 
 
 def namespace_model(wire: WireNamespace) -> Namespace:
-    """Convert a Namespace to its model."""
-    meta = wire.metadata.model(frozenset())
-    marks = [key for key, value in (wire.metadata.annotations or {}).items() if value == "true"]
-    workloads = (key.partition("/")[2] for key in marks if key.startswith(names.DISPOSABLE_WORKLOAD))
-    whole = (meta.name,) if names.DISPOSABLE in marks else ()
-    return Namespace(meta, (*whole, *(f"{meta.name}/{name}" for name in workloads)))
+    """Convert a Namespace to its model.
+
+    Its annotations can mark data as *disposable*, which allows Joinery to remove a node although that data is lost.
+    One annotation covers the whole namespace. The others each cover one workload, whose name is part of their key.
+    """
+    meta = wire.metadata.model(keep=frozenset())
+    enabled_keys = [key for key, value in (wire.metadata.annotations or {}).items() if value == "true"]
+    disposable = [meta.name] if names.DISPOSABLE in enabled_keys else []
+    for key in enabled_keys:
+        if key.startswith(names.DISPOSABLE_WORKLOAD):
+            workload_name = key.partition("/")[2]
+            disposable.append(f"{meta.name}/{workload_name}")
+    return Namespace(meta, tuple(disposable))
 
 
 class WirePriorityClass(msgspec.Struct, gc=False, rename="camel"):
@@ -317,7 +348,7 @@ class WirePriorityClass(msgspec.Struct, gc=False, rename="camel"):
 
 def priority_class_model(wire: WirePriorityClass) -> PriorityClass:
     """Convert a PriorityClass to its model."""
-    return PriorityClass(wire.metadata.model(frozenset()), wire.value or 0, bool(wire.global_default))
+    return PriorityClass(wire.metadata.model(keep=frozenset()), wire.value or 0, bool(wire.global_default))
 
 
 class _BudgetSpec(msgspec.Struct, gc=False, rename="camel"):
@@ -350,37 +381,52 @@ class WireBudget(msgspec.Struct, gc=False):
 
 
 def budget_model(wire: WireBudget) -> PodDisruptionBudget:
-    """Convert a PodDisruptionBudget to its model.
+    """Convert a PodDisruptionBudget to its model."""
+    spec = wire.spec or _BudgetSpec()
+    status = wire.status or _BudgetStatus()
+    meta = wire.metadata.model(keep=frozenset())
 
-    If the budget's status is older than its spec, the model allows no disruptions. The Eviction API follows the same
-    rule.
-    """
-    spec, status = wire.spec or _BudgetSpec(), wire.status or _BudgetStatus()
-    meta = wire.metadata.model(frozenset())
-    desired = status.desired_healthy or 0
-    counted = (status.observed_generation or 0) >= meta.generation
+    # While the status is older than the spec, the Eviction API allows no disruption. The model follows the same rule.
+    is_status_current = (status.observed_generation or 0) >= meta.generation
+    disruptions_allowed = (status.disruptions_allowed or 0) if is_status_current else 0
+
     # A controller that fails leaves its old counts: failSafe in Kubernetes' pkg/controller/disruption/disruption.go.
-    failure = next((c.message or "SyncFailed" for c in status.conditions or () if c.reason == "SyncFailed"), "")
-    healthy = status.current_healthy if counted and not failure else None
+    sync_failure = _sync_failure(status)
+    healthy_pods = None
+    if is_status_current and not sync_failure and status.current_healthy is not None:
+        # ``disruptedPods`` are the evictions that were granted, but that the controller has not seen yet.
+        healthy_pods = status.current_healthy - len(status.disrupted_pods or ())
+
+    desired_healthy = status.desired_healthy or 0
     return PodDisruptionBudget(
         meta=meta,
         selector=spec.selector.model() if spec.selector is not None else None,
         min_available=_parse_pod_count(spec.min_available),
         max_unavailable=_parse_pod_count(spec.max_unavailable),
-        disruptions_allowed=(status.disruptions_allowed or 0) if counted else 0,
+        disruptions_allowed=disruptions_allowed,
         is_counted=status.disruptions_allowed is not None,
-        is_met=(status.current_healthy or 0) >= desired > 0,
+        is_met=desired_healthy > 0 and (status.current_healthy or 0) >= desired_healthy,
         always_allow_unhealthy=spec.unhealthy_pod_eviction_policy == "AlwaysAllow",
         blocks=spec.max_unavailable in {0, "0", "0%"} or spec.min_available == "100%",
         is_owned=bool(wire.metadata.owner_references),
-        healthy=None if healthy is None else healthy - len(status.disrupted_pods or ()),
-        failure=failure,
+        healthy=healthy_pods,
+        failure=sync_failure,
     )
 
 
-def _parse_pod_count(written: int | str | None) -> PodCount | None:
-    """Parse a number or percentage of pods; return None if it is unset or the API server would reject it."""
-    if written is None or isinstance(written, int):
-        return None if written is None else PodCount(written)
-    found = _PERCENTAGE.fullmatch(written)
-    return PodCount(int(found[1]), is_percent=True) if found is not None else None
+def _sync_failure(status: _BudgetStatus) -> str:
+    """Return why the disruption controller cannot count a budget's pods, or "" if it can."""
+    for condition in status.conditions or ():
+        if condition.reason == "SyncFailed":
+            return condition.message or "SyncFailed"
+    return ""
+
+
+def _parse_pod_count(value: int | str | None) -> PodCount | None:
+    """Parse a number or percentage of pods. Return None if it is unset, or if the API server would reject it."""
+    if value is None:
+        return None
+    if isinstance(value, int):
+        return PodCount(value)
+    match = _PERCENTAGE.fullmatch(value)
+    return PodCount(int(match[1]), is_percent=True) if match is not None else None

@@ -1,8 +1,9 @@
-"""Keeps a container's own words out of what Joinery reads, and so out of the chat, the status routes and saved files.
+"""Removes text that may contain secrets from the messages in a container's status.
 
-A termination message is often the end of the container's log. The error of a hook or of the runtime may quote a
-command, its output or a variable (https://github.com/opencontainers/runc/pull/3850). Any of them may have a password,
-so only well-known phrases are taken from them.
+Joinery quotes these messages to explain why a pod fails, so they reach webhooks, the status page and saved snapshots.
+But a termination message is often the end of the container's log. And the error of a hook or of the runtime may quote a
+command, its output or a variable (https://github.com/opencontainers/runc/pull/3850). Any of them may contain a
+password. So only well-known phrases, such as "permission denied", are taken from them.
 """
 
 import re
@@ -13,38 +14,60 @@ from msgspec.structs import replace
 from agent.model.kubernetes import Pod
 
 _WRONG_ARCHITECTURE: Final = "exec format error"
-_CAUSES: Final = (
-    *(_WRONG_ARCHITECTURE, "executable file not found", "no such file or directory", "permission denied"),
-    *("no space left on device", "read-only file system", "too many open files", "context deadline exceeded"),
+_SAFE_PHRASES: Final = (
+    _WRONG_ARCHITECTURE,
+    "executable file not found",
+    "no such file or directory",
+    "permission denied",
+    "no space left on device",
+    "read-only file system",
+    "too many open files",
+    "context deadline exceeded",
 )
-_QUOTING_ONLY_NAMES: Final = frozenset(
-    {"CrashLoopBackOff", "CreateContainerConfigError", "ErrImageNeverPull", "ErrImagePull", "ImageInspectError"}
-    | {"ImagePullBackOff", "InvalidImageName", "RegistryUnavailable", "SignatureValidationFailed"}
+"""The phrases that may be quoted from any message. If a message has several, the first in this list is used."""
+_REASONS_WITH_SAFE_MESSAGES: Final = frozenset(
+    {
+        "CrashLoopBackOff",
+        "CreateContainerConfigError",
+        "ErrImageNeverPull",
+        "ErrImagePull",
+        "ImageInspectError",
+        "ImagePullBackOff",
+        "InvalidImageName",
+        "RegistryUnavailable",
+        "SignatureValidationFailed",
+    }
 )
-"""Reasons for waiting whose messages come from the kubelet or a registry, and name an image, a Secret or the like."""
-_LOGIN_OR_QUERY: Final = re.compile(r"(?<=://)[^\s/]*@|(?<=\S)\?[^\s\"]+")
-"""The secret parts of a URL. A registry sends clients to signed URLs, which a failed pull quotes."""
-_LONGEST: Final = 2000
+"""Waiting reasons whose messages come from the kubelet or a registry, and only name an image, a Secret or the like."""
+_URL_SECRETS: Final = re.compile(r"(?<=://)[^\s/]*@|(?<=\S)\?[^\s\"]+")
+"""The ``user:password@`` and the query of a URL. A registry redirects to signed URLs, which a failed pull quotes."""
+_MAX_MESSAGE_CHARACTERS: Final = 2000
 
 
-def termination_clause(message: str) -> str:
-    """Return ": " and what a termination message says about the node, or "" if it says nothing about it."""
+def safe_termination_suffix(message: str) -> str:
+    """Return ": exec format error" if a termination message contains that phrase, otherwise "".
+
+    That phrase is kept because it concerns the node: the image was built for another CPU architecture.
+    """
     return f": {_WRONG_ARCHITECTURE}" if _WRONG_ARCHITECTURE in message else ""
 
 
 def waiting_words(reason: str, message: str) -> str:
-    """Return "reason: message" for a waiting container, without anything that may be the container's own."""
-    if reason in _QUOTING_ONLY_NAMES:
-        return f"{reason}: {_LOGIN_OR_QUERY.sub('', message[:_LONGEST])}"
-    cause = next((cause for cause in _CAUSES if cause in message), "see the pod's status")
+    """Return "reason: message" for a waiting container, without any text that may be secret."""
+    if reason in _REASONS_WITH_SAFE_MESSAGES:
+        without_secrets = _URL_SECRETS.sub("", message[:_MAX_MESSAGE_CHARACTERS])
+        return f"{reason}: {without_secrets}"
+    cause = next((phrase for phrase in _SAFE_PHRASES if phrase in message), "see the pod's status")
     return f"{reason}: {cause}"
 
 
 def without_container_messages(pod: Pod) -> Pod:
-    """Return the pod as it would be read today. Up to version 0.9.0, snapshots had those messages."""
-    end, _, last_words = pod.crash.partition("): ")
-    reason, _, message = pod.waiting.partition(": ")
-    if not (last_words or message):
+    """Apply this filter to a pod from a saved snapshot. Up to version 0.9.0, snapshots had unfiltered messages."""
+    # ``crash`` has the form "Error (container app, exit code 1): message", and ``waiting`` has "reason: message".
+    crash_summary, _, termination_message = pod.crash.partition("): ")
+    waiting_reason, _, waiting_message = pod.waiting.partition(": ")
+    if not termination_message and not waiting_message:
         return pod
-    crash = f"{end}){termination_clause(last_words)}" if last_words else pod.crash
-    return replace(pod, crash=crash, waiting=waiting_words(reason, message) if message else pod.waiting)
+    crash = f"{crash_summary}){safe_termination_suffix(termination_message)}" if termination_message else pod.crash
+    waiting = waiting_words(waiting_reason, waiting_message) if waiting_message else pod.waiting
+    return replace(pod, crash=crash, waiting=waiting)
